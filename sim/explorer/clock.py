@@ -22,7 +22,8 @@ from kvpoll.sim.explorer.judges import TimePassed
 from kvpoll.sim.explorer.moves import LIVES, Cluster
 from kvpoll.sim.explorer.system import Move, Outcome
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
-from kvpoll.sim.simulator.ordered import Ask, partition_began, partition_ended
+from kvpoll.sim.simulator.ordered import Ask
+from kvpoll.sim.simulator.ordered_world import partition_began, partition_ended
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile

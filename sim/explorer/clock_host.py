@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.explorer.host import POLL_MAX_S, Host, Lives, Process, Timers
-from kvpoll.sim.simulator.ordered import name_of
+from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 

@@ -22,7 +22,7 @@ from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator import cluster
 from kvpoll.sim.simulator.engines import places_of, process_name
-from kvpoll.sim.simulator.ordered import name_of
+from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
@@ -431,7 +431,7 @@ class Host(Simulated):
         self.process_of = {
             rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks
         }
-        self.fleet = Fleet(self)  # type: ignore[arg-type]
+        self.fleet = Fleet(self)
         self.process, self.now = self.PROCESS(), 0.0
         self.tidying: list[Callable[[Process], None]] = []
         self.alive: dict[str, bool] = {}
@@ -670,16 +670,17 @@ class Host(Simulated):
         """No-op: the fault's own move notifies the other processes."""
 
 
-class Fleet(cluster.Fleet):
+class Fleet(cluster.FleetShape):
     """The engines as the router sees them."""
 
     SHARED = True
+    host: Host
 
     def command(
         self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
     ) -> bool:
         """Send a command to an engine. Returns False if the engine is down."""
-        host: Any = self.cluster
+        host = self.host
         if host.alive[engine]:
             host.sent.append((f"R > {host.process_of[leader]}", (request, command)))
         return bool(host.alive[engine])

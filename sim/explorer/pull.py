@@ -21,7 +21,8 @@ from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
 from kvpoll.sim.simulator.engines import Engine, Place
 from kvpoll.sim.simulator.mechanisms.pull import HEARTBEATS_PER_LEASE
-from kvpoll.sim.simulator.ordered import name_of, write_name
+from kvpoll.sim.simulator.ordered import write_name
+from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile

@@ -17,7 +17,7 @@ from kvpoll.sim.simulator.engines import Engine
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import Copied, paste
-from kvpoll.sim.simulator.ordered import name_of
+from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.trace import WriteLanded, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Writer

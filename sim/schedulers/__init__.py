@@ -1,5 +1,8 @@
-"""Models the engines that call the protocol: clients of ``Sender`` and ``Receiver`` with the same
-calls as an endpoint.
+"""Models the engines that call ``Sender`` and ``Receiver``, with the same calls as an endpoint.
+
+A *worker* is one rank's share of an engine, and a *job* is a request there. A *turn* is one
+iteration of the scheduler loop. A *leg* is the router's request to one side. ``own`` is a request's
+incarnation on this rank, and ``pair`` is its (room, attempt).
 
 ``prefill`` and ``decode`` model SGLang's batching schedulers, with collectives and pipeline stages.
 ``direct`` is an engine without batching, whose calls may come in any legal order. The simulator,

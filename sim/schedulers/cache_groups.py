@@ -22,11 +22,12 @@ GROUPS_MAX: Final = 16
 
 @dataclass(frozen=True)
 class CacheGroup:
-    """One group of the model.
+    """One cache group of the model.
 
-    tokens: it holds only so many tokens at the end of a prompt (a window; 1 for a state), or all if
-    0. on: the sides that have it. optional: the other side may lack it. last_stage: of a pipeline,
-    only the last stage has it.
+    tokens: how many tokens at the end of a prompt it holds: a window, 1 for a state, 0 for all.
+    on: the sides that have it.
+    optional: the other side may lack it.
+    last_stage: only the last pipeline stage has it.
     """
 
     name: str = ""
@@ -37,8 +38,9 @@ class CacheGroup:
 
 
 class Run(NamedTuple):
-    """Pages of one group. part: the place of the first among all pages of the request, in decode's
-    order.
+    """A request's pages in one cache group.
+
+    part: the index of the first among all pages of the request, in decode's order.
     """
 
     part: int
@@ -46,8 +48,11 @@ class Run(NamedTuple):
 
 
 class RankCache(NamedTuple):
-    """The groups of one rank. kinds: first those that most prefill ranks write. firsts: the first
-    page of each.
+    """The cache groups of one rank beside its attention cache.
+
+    kinds: the groups, beginning with those that most prefill ranks write.
+    firsts: the first page number of each group.
+    pages: the number of pages in each group.
     """
 
     kinds: tuple[CacheGroup, ...]
@@ -57,58 +62,55 @@ class RankCache(NamedTuple):
 
     @property
     def groups(self) -> tuple[Group, ...]:
-        """As ``RankConfig`` takes them."""
-        named = [
-            Group(each.name, first, self.pages, each.optional)
-            for each, first in zip(*self[:2], strict=True)
+        """All groups in the order of their pages, as ``RankConfig`` takes them."""
+        attention = Group(name="", first=0, pages=self.pages)
+        others = [
+            Group(name=kind.name, first=first, pages=self.pages, optional=kind.optional)
+            for kind, first in zip(self.kinds, self.firsts, strict=True)
         ]
-        return (Group("", 0, self.pages), *sorted(named, key=lambda each: each.first))
+        return (attention, *sorted(others, key=lambda group: group.first))
 
     def runs(self, prompt: Pages, first: int, end: int) -> Iterator[Run]:
-        """What belongs to the attention pages ``prompt[first:end]``: themselves, and the pages of
-        each group.
-        """
+        """Yield the attention pages ``prompt[first:end]``, then their pages in each group."""
         yield Run(first, prompt[first:end])
         part = len(prompt)
         for kind, start in zip(self.kinds, self.firsts, strict=True):
-            oldest = max(0, len(prompt) + -kind.tokens // self.page_tokens) if kind.tokens else 0
+            window_pages = -(-kind.tokens // self.page_tokens) if kind.tokens else len(prompt)
+            oldest = max(0, len(prompt) - window_pages)
             begin = max(first, oldest)
-            yield Run(part + begin - oldest, tuple([start + page for page in prompt[begin:end]]))
+            pages = tuple(start + page for page in prompt[begin:end])
+            yield Run(part=part + begin - oldest, pages=pages)
             part += len(prompt) - oldest
 
     def spread(self, prompt: Pages, first: int = 0, end: int | None = None) -> Pages:
         """The pages of all ``runs``."""
-        return tuple(
-            [
-                page
-                for run in self.runs(prompt, first, len(prompt) if end is None else end)
-                for page in run[1]
-            ]
-        )
+        if end is None:
+            end = len(prompt)
+        return tuple(page for run in self.runs(prompt, first, end) for page in run.pages)
 
     def written_by(self, is_last_stage: bool, published: Pages) -> Pages:
         """Those of decode's pages that a prefill rank has to write."""
         count = sum(
-            each.on == "both" and (is_last_stage or not each.last_stage) for each in self.kinds
+            kind.on == "both" and (is_last_stage or not kind.last_stage) for kind in self.kinds
         )
+        # Decode numbers these groups first, right after the attention cache.
         return tuple([page for page in published if page < self.pages * (1 + count)])
 
 
 def rank_cache(
     model: tuple[CacheGroup, ...], side: str, is_last_stage: bool, pages: int, page_tokens: int
 ) -> RankCache | None:
-    """The groups of a rank; None without any. Prefill numbers them in reverse, so that only their
-    names match them.
-    """
-    own = [
-        each
-        for each in model
-        if each.on in ("both", side) and (is_last_stage or not each.last_stage)
+    """Return the cache groups of a rank, or None if it has only the attention cache."""
+    kinds = [
+        kind
+        for kind in model
+        if kind.on in ("both", side) and (is_last_stage or not kind.last_stage)
     ]
-    own.sort(key=lambda each: (each.on != "both", each.last_stage))
-    firsts = [pages * (1 + index) for index in range(len(own))]
-    return (
-        RankCache(tuple(own), tuple(firsts[:: -1 if side == "prefill" else 1]), pages, page_tokens)
-        if own
-        else None
-    )
+    kinds.sort(key=lambda kind: (kind.on != "both", kind.last_stage))
+    if not kinds:
+        return None
+    firsts = [pages * (1 + index) for index in range(len(kinds))]
+    if side == "prefill":
+        # The sides number their groups differently, so that only the names can match them.
+        firsts.reverse()
+    return RankCache(kinds=tuple(kinds), firsts=tuple(firsts), pages=pages, page_tokens=page_tokens)

@@ -1,6 +1,4 @@
-"""The decode scheduler of a simulated engine: preallocation, transfer and running queues, modelled
-on SGLang's.
-"""
+"""A simulated decode scheduler, with SGLang's preallocation, transfer and running queues."""
 
 from __future__ import annotations
 
@@ -40,8 +38,9 @@ READY: Final = REPORTS["WaitingForInput"]
 
 
 class DecodeScheduler(Scheduler):
-    """The scheduler of one decode rank. waiting: the requests whose next step the ranks must agree
-    on.
+    """The scheduler of one decode rank.
+
+    waiting: the requests that do not run yet, whose next step the ranks must agree on.
     """
 
     rank: Receiver
@@ -64,7 +63,8 @@ class DecodeScheduler(Scheduler):
         )
         super().__init__(engine, node, group, group.turns, index, has_verdicts and not has_pins)
         if has_pins:
-            self.blocks, self._frees_in_group = BlockPool(self._free, self._has_free_pages), True
+            self.blocks = BlockPool(self._free, self._has_free_pages)
+            self._frees_in_group = True
         pp, tp = divmod(index, engine.shape.sizes.tp)
         self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, pp, tp))
         self.waiting: dict[str, Job] = {}
@@ -119,7 +119,7 @@ class DecodeScheduler(Scheduler):
         return own.pair not in self.rank.held
 
     def _step_pins(self) -> None:
-        """A group exchanges its pins in the next turn. A single rank has nobody to wait for."""
+        """Apply the pins: in a group's next turn, or at once on a single rank."""
         if self.collectives.size > 1:
             self.turns.wake()
         elif not self.rank.stopped:
@@ -142,49 +142,49 @@ class DecodeScheduler(Scheduler):
             self.turns.rest(self.index, self._wake)
 
     def _wake(self) -> None:
-        """A turn begins at this rank's own next loop boundary."""
+        """Schedule a turn for this rank's own next loop boundary."""
         if not self.rank.stopped:
-            shape, is_busy = self.engine.shape, len(self.jobs) > len(self.waiting)
-            pause_s = (shape.iteration_s if is_busy else shape.idle_s) * self.engine.pace(self.node)
+            shape = self.engine.shape
+            is_busy = len(self.jobs) > len(self.waiting)
+            loop_s = shape.iteration_s if is_busy else shape.idle_s
+            pause_s = loop_s * self.engine.pace(self.node)
             self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
 
     def begin_turn(self) -> None:
-        """Contribute this rank's polls and free memory to the turn, unless the scheduler is blocked
-        or paused.
-        """
+        """Contribute this rank's polls and free memory to the turn, unless it is blocked."""
         if self.rank.stopped or self.rank.finder.blocks(self.begin_turn):
             return
         if self.pauses:
             self.deferred += (self.begin_turn,)
             return
-        if (
-            self.deep is None
-            and len(self.waiting) > deep_queues.DEEP
-            and self.verdicts is None
-            and self._queues_at_arrival
-        ):
+        can_index = self.verdicts is None and self._queues_at_arrival
+        if can_index and self.deep is None and len(self.waiting) > deep_queues.DEEP:
             self.index_queues()
-        slots, mine = self.engine.shape.slots - len(self.jobs), {}
+        # A request takes its slot only when it leaves the preallocation queue.
+        slots = self.engine.shape.slots - len(self.jobs)
+        own_reports = {}
         if self.deep is None:
             for rid, job in self.waiting.items():
-                slots += job.state[0] == "Preallocation"
-                mine[rid] = self.report(job)
+                if job.state.state == "Preallocation":
+                    slots += 1
+                own_reports[rid] = self.report(job)
         else:
-            slots, mine = (
-                slots + self.deep.lengths["Preallocation"],
-                self.notable_reports(self.deep),
-            )
+            slots += self.deep.lengths["Preallocation"]
+            own_reports = self.notable_reports(self.deep)
+        # This runs in every turn, and tuple.__new__ skips the NamedTuple's slow constructor.
         memory = tuple.__new__(Memory, (len(self.kv.free), len(self.rank.aux.free), slots))
         if self.verdicts is None:
-            self.agree(mine, memory)
-        else:  # the ranks of all stages are in one collective
+            self.agree(own_reports, memory)
+        else:  # The ranks of all stages are in one collective.
             self.agree_on_verdicts(range(0), memory)
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         if commands:
             self._apply_commands(commands)
-            if self.deep is not None:  # an abort acts in this turn
-                reports = {each[1]: UNKNOWN for each in commands if each[0] == "abort"} | reports
+            if self.deep is not None:
+                # An abort acts in this turn, and with the index only reported requests are read.
+                aborted = [arguments[0] for name, *arguments in commands if name == "abort"]
+                reports = dict.fromkeys(aborted, UNKNOWN) | reports
         if self.waiting:
             self._decide(reports)
         self._admit(reports, memory)
@@ -192,30 +192,31 @@ class DecodeScheduler(Scheduler):
 
     def _apply_commands(self, commands: Commands) -> None:
         for command in commands:
-            if command[0] == "open":
-                self._open(command[1])
-            elif command[0] == "drain":
-                self.rank.drain()
-            elif command[0] == "generated":
-                self._generated(command[1])
-            elif command[0] == "sampled":
-                self._sampled(command[1])
-            elif command[1] in self.jobs:
-                self._abort(self.jobs[command[1]], command[2])
-            else:
-                self._abort_unqueued(command[1], command[2])
+            match command:
+                case ("open", request):
+                    self._open(request)
+                case ("drain",):
+                    self.rank.drain()
+                case ("generated", rid):
+                    self._generated(rid)
+                case ("sampled", rid):
+                    self._sampled(rid)
+                case ("abort", rid, cause) if rid in self.jobs:
+                    self._abort(self.jobs[rid], cause)
+                case ("abort", rid, cause):
+                    self._abort_unqueued(rid, cause)
 
     def _abort(self, job: Job, cause: str) -> None:
         if job.state.state == "Running":
             self._end_running(job, "DropAgreed")
-            # ignored if the client already has its first token
+            # The router ignores this if the client already has its first token
             self.report_failure(job.request, cause)
         else:
             job.aborted = job.aborted or cause
             self.rank.abort(job.own.pair, cause)
 
     def _abort_unqueued(self, rid: str, cause: str) -> None:
-        """The request has not joined the queue yet (decode_enqueue = after_resolution)."""
+        """Abort a request that is not queued yet (decode_enqueue = after_resolution)."""
         for job in [job for job in self.by_pair.values() if job.request.rid == rid]:
             self.drop(job, cause)
             del self.by_pair[job.own.pair]
@@ -233,13 +234,13 @@ class DecodeScheduler(Scheduler):
         self.refuse_too_long(job)
 
     def enqueue(self, job: Job) -> None:
-        """The request joins this rank's queue."""
+        """Add a request to this rank's preallocation queue."""
         self.jobs[job.request.rid] = job
         self._move(job, "RequestArrived")
 
     def _move(self, job: Job, fact: str) -> None:
         is_gone = self.move(self.host.machines.decode_request, job, fact)
-        if job.state[0] in self.QUEUES:
+        if job.state.state in self.QUEUES:
             self.waiting[job.request.rid] = job
         else:
             self.waiting.pop(job.request.rid, None)
@@ -250,20 +251,20 @@ class DecodeScheduler(Scheduler):
 
     def _decide(self, reports: dict[str, Report]) -> None:
         """Apply what the merged polls say: drop what failed, commit what succeeded."""
-        decisions, read = [], self.waiting
+        decisions = []
+        candidates = self.waiting
         if self.deep is not None:
-            read = {rid: read[rid] for rid in self.deep.in_order(reports) if rid in read}
-        for rid, job in read.items():
-            if (
-                decision := decide_decode(rid, job.state[0], job.aborted, reports.get(rid))
-            ) is not None:
+            candidates = {
+                rid: candidates[rid] for rid in self.deep.in_order(reports) if rid in candidates
+            }
+        for rid, job in candidates.items():
+            decision = decide_decode(rid, job.state.state, job.aborted, reports.get(rid))
+            if decision is not None:
                 decisions.append(decision)
-            elif (
-                self.deep is not None
-                and job.queue == "Preallocation"
-                and decide_bootstrap(rid, reports[rid])
-            ):
-                self.deep.add_waiting(job)
+            elif self.deep is not None and job.queue == "Preallocation":
+                is_ready = decide_bootstrap(rid, reports[rid]) is not None
+                if is_ready:
+                    self.deep.add_waiting(job)
         for decision in decisions:
             self._trace_decision(decision.rid, decision.outcome)
             job = self.jobs[decision.rid]
@@ -274,14 +275,20 @@ class DecodeScheduler(Scheduler):
 
     def _trace_decision(self, rid: str, outcome: str) -> None:
         if self.collectives.size > 1:
-            self.host.emit(Decided(self.host.now, self.node, self.group.name, rid, outcome))
+            self.host.emit(
+                Decided(
+                    t=self.host.now, node=self.node, group=self.group.name, rid=rid, outcome=outcome
+                )
+            )
 
     def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
-        """Grant memory in arrival order, within the smallest rank's. The first request that does
-        not fit blocks the rest.
+        """Grant memory in arrival order, within the smallest rank's.
+
+        The first request that does not fit blocks the rest.
         """
-        for job in [*self.waiting.values()] if self.deep is None else self.deep.each_waiting():
-            if job.state[0] != "Preallocation":
+        candidates = list(self.waiting.values()) if self.deep is None else self.deep.each_waiting()
+        for job in candidates:
+            if job.state.state != "Preallocation":
                 continue
             rid = job.request.rid
             report = reports.get(rid, None if self.deep is None else READY)
@@ -301,7 +308,7 @@ class DecodeScheduler(Scheduler):
         self._move(job, "MemoryGranted")
         job.was_given_pages = True
         if self.rank.poll(job.entry) != "WaitingForInput":
-            return  # failed since the ranks agreed; the next turn drops it everywhere
+            return  # Failed since the ranks agreed; the next turn drops it everywhere.
         pages = self.kv.reserve(job.own, needed)
         if pages is None:
             self.host.mark(self.node, "allocation_failed")
@@ -324,7 +331,7 @@ class DecodeScheduler(Scheduler):
             self.host.leg_answered(self.node, request, "decode", cause)
 
     def _commit(self, job: Job) -> None:
-        """The transfer is over: the request starts to decode from its pages."""
+        """Start to decode a request from the pages that were transferred."""
         self.rank.commit(job.own.pair)
         self._move(job, "TransferAgreed")
         if self.index == 0:
@@ -332,8 +339,9 @@ class DecodeScheduler(Scheduler):
             self.host.after(step_s, self._first_token, job.request, step_s)
 
     def _first_token(self, request: Request, step_s: float) -> None:
-        """The first forward pass is over on the leader; it is a collective, so every rank has begun
-        by then.
+        """End the first forward pass of a request, on the group's first rank.
+
+        The pass is a collective, so a group answers in its next turn, when every rank has begun it.
         """
         if self.rank.stopped:
             return
@@ -356,7 +364,7 @@ class DecodeScheduler(Scheduler):
             self.host.leg_answered(self.node, job.request, "decode", None)
 
     def _last_token(self, rid: str) -> None:
-        """The sampled token ends the request in the same iteration on every tensor rank."""
+        """End a request after its last token, in the same iteration on every TP rank."""
         if self.rank.stopped:
             return
         if self.collectives.size == 1 and not self.pauses:
@@ -371,9 +379,7 @@ class DecodeScheduler(Scheduler):
             self._end_running(job, "GenerationFinished")
 
     def _end_running(self, job: Job, fact: str) -> None:
-        """The pages belong to the request since its commit; they go back with its last token or its
-        abort.
-        """
+        """Free the pages that a request has owned since its commit, at its end or abort."""
         self._move(job, fact)
         self.finish(job)
         self.turns.wake()

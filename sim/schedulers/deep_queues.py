@@ -20,18 +20,19 @@ DEEP: Final = 24
 
 
 class DeepQueues:
-    """The index of one scheduler.
+    """The index of one scheduler's queues.
 
-    arrival: numbers the requests in order. notable: those that the next turn has to read, with
-        their numbers.
-    waiting: those that are ready on every rank and wait for the engine's resources, in order.
-        lengths: of each queue.
+    arrival: the sequence number of each queued request.
+    notable: the requests that the next turn has to read, with their numbers.
+    waiting: the requests that are ready on every rank and wait for resources, sorted by number.
+    lengths: the length of each queue.
     last_begun: the highest number of a request that prefill has begun to compute.
     """
 
     def __init__(self, rids: Iterable[str], jobs: dict[str, Job]) -> None:
         self._numbers = count()
-        self.notable = dict(zip(dict.fromkeys((*rids, *jobs)), self._numbers, strict=False))
+        distinct_rids = dict.fromkeys((*rids, *jobs))
+        self.notable = {rid: next(self._numbers) for rid in distinct_rids}
         self.arrival = {rid: self.notable[rid] for rid in jobs}
         self.waiting = [
             (self.arrival[rid], job) for rid, job in jobs.items() if job.queue == "Waiting"
@@ -40,49 +41,51 @@ class DeepQueues:
         self.last_begun = len(self.notable)
 
     def touch(self, rid: str) -> None:
-        """The report of a request may have changed."""
+        """Have the next turn read a request, because its report may have changed."""
         if rid in self.arrival:
             self.notable[rid] = self.arrival[rid]
 
     def moved(self, job: Job, before: str) -> None:
-        """A request has arrived, changed its queue or left."""
+        """Update the index for a request that has arrived, changed its queue or left."""
         rid = job.request.rid
         if before == "Unqueued":
             self.arrival[rid] = next(self._numbers)
-        number = self.notable[rid] = (
-            self.arrival.pop(rid) if job.queue == "Done" else self.arrival[rid]
-        )
+        number = self.arrival[rid]
+        self.notable[rid] = number
+        if job.queue == "Done":
+            del self.arrival[rid]
         self.lengths[before] -= 1
         self.lengths[job.queue] += 1
-        place = bisect_left(self.waiting, (number,))
-        if self.waiting[place : place + 1] == [(number, job)]:
-            del self.waiting[place]
+        index = bisect_left(self.waiting, (number,))
+        if self.waiting[index : index + 1] == [(number, job)]:
+            del self.waiting[index]
         if job.queue == "Waiting":
             self.add_waiting(job)
 
     def add_waiting(self, job: Job) -> None:
-        """A request is ready on every rank. It stays so until it fails."""
+        """Record that a request is ready on every rank. It stays so until it fails."""
         insort(self.waiting, (self.arrival[job.request.rid], job))
 
     def is_waiting(self, job: Job) -> bool:
-        """Is a request among ``waiting``?"""
-        place = bisect_left(self.waiting, (self.arrival[job.request.rid],))
-        return place < len(self.waiting) and self.waiting[place][1] is job
+        """Whether a request is among ``waiting``."""
+        index = bisect_left(self.waiting, (self.arrival[job.request.rid],))
+        return index < len(self.waiting) and self.waiting[index][1] is job
 
     def each_waiting(self) -> Iterator[Job]:
-        """The waiting requests. Each may leave the queue when it has its turn."""
+        """Yield the waiting requests. The caller may remove each from the queue meanwhile."""
         number = -1
-        while (place := bisect_left(self.waiting, (number + 1,))) < len(self.waiting):
-            number, job = self.waiting[place]
+        while (index := bisect_left(self.waiting, (number + 1,))) < len(self.waiting):
+            number, job = self.waiting[index]
             yield job
 
     def in_order(self, rids: Iterable[str]) -> list[str]:
-        """Those of these requests that are still queued, in the order of their arrival."""
+        """Return those of these requests that are still queued, in the order of arrival."""
         return sorted(filter(self.arrival.__contains__, rids), key=self.arrival.__getitem__)
 
     def with_dropped(self, rids: Iterable[str]) -> list[str]:
-        """As ``in_order``, but also dropped requests whose verdict is open. Those stay notable on
-        every rank.
+        """As ``in_order``, but also dropped requests whose verdict is open.
+
+        Those stay notable on every rank.
         """
         return sorted(
             rids, key=lambda rid: self.arrival[rid] if rid in self.arrival else self.notable[rid]

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from kvpoll.sim.schedulers.blocks import BlockPool
+from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_config
 from kvpoll.spec.trace import GivenUp, Pair
 from kvpoll.spec.vocabulary import DECLINED, NOBODY, NOT_SERVED, Incarnation, Poll
@@ -25,28 +26,32 @@ from kvpoll.statemachine.ranks.host import Request
 
 
 class Call(Job):
-    """A request of a direct engine. ``node`` names it in an order: "P0 r0 send".
+    """A request of a direct engine, with the calls that the engine makes for it.
 
-    given: pages that the rank has not returned yet. sent: attention pages given to ``send`` so far.
+    node: its name in the lines of an order, as in "P0 r0 send".
+    given: the number of pages that the rank has not returned yet.
+    sent: the number of attention pages that were passed to ``send``.
     """
 
     def __init__(self, worker: DirectWorker, request: Request) -> None:
         super().__init__(request, NOBODY)
         self.worker = worker
         self.node = f"{worker.node} {request.rid}"
-        self.given = self.sent = 0
-        self.is_admitted = self.is_released = self.is_answered = False
+        self.given = 0
+        self.sent = 0
+        self.is_admitted = False
+        self.is_released = False
+        self.is_answered = False
 
     def due(self, call: Callable[[], None]) -> None:
         """Make a call later."""
         worker = self.worker
-        worker.host.after(
-            worker.host.jitter(worker.node, worker.engine.shape.idle_s, 0.5, 1.5), call
-        )
+        delay_s = worker.host.jitter(worker.node, worker.engine.shape.idle_s, 0.5, 1.5)
+        worker.host.after(delay_s, call)
 
     @property
     def is_open(self) -> bool:
-        """May the engine still make calls for it?"""
+        """Whether the engine may still make calls for this request."""
         return not self.is_released and not self.worker.rank.stopped
 
     @abstractmethod
@@ -56,7 +61,8 @@ class Call(Job):
     def begin(self) -> Pair:
         """Give the request its incarnation."""
         pair = self.worker.pair_of(self.request)
-        self.own, self.is_admitted = Incarnation(*pair, self.worker.rank.epoch), True
+        self.own = Incarnation(*pair, self.worker.rank.epoch)
+        self.is_admitted = True
         self.worker.by_pair[pair] = self
         return pair
 
@@ -70,16 +76,18 @@ class Call(Job):
     def release(self) -> None:
         """Release the request, and report a failure to the router."""
         if self.is_open:
-            worker, self.is_released = self.worker, True
+            worker = self.worker
+            self.is_released = True
             poll, cause = worker.rank.report(self.entry)
             worker.rank.release(self.own.pair)
-            cause = cause if poll in (FAILED, SUCCESS) else "released"
+            if poll not in (FAILED, SUCCESS):
+                cause = "released"
             self.ended(cause)
             worker.retire(self)
 
     @abstractmethod
     def ended(self, cause: str | None) -> None:
-        """The request was released; cause: why it had failed."""
+        """React to the release of the request. ``cause`` says why it failed, if it did."""
 
     def answer(self, side: str, cause: str | None) -> None:
         """Answer the router's leg, once."""
@@ -92,13 +100,17 @@ class Call(Job):
         worker = self.worker
         if not self.is_open or self.pages or self.aborted:
             return False
-        self.pages = worker.kv.reserve(self.own, worker.pages_of(self.request)) or ()
-        if not self.pages and worker.pages_of(self.request) <= len(worker.kv.free):
+        needed = worker.pages_of(self.request)
+        self.pages = worker.kv.reserve(self.own, needed) or ()
+        if self.pages:
+            return True
+        if needed <= len(worker.kv.free):
+            # There are enough pages, so a fault has made the allocation fail.
             worker.host.mark(worker.node, "allocation_failed")
             self.abort("allocation_failed")
-        elif not self.pages:
-            worker.hungry.append(self)
-        return bool(self.pages)
+        else:
+            worker.awaiting_pages.append(self)
+        return False
 
     @abstractmethod
     def start(self) -> None:
@@ -106,17 +118,16 @@ class Call(Job):
 
 
 class PrefillCall(Call):
-    """A request on prefill. The prompt is computed at any moment before or after its chunks are
-    sent.
-    """
+    """A request on prefill. Its prompt is computed before or after its chunks are sent."""
 
     worker: DirectPrefill
 
     def admit(self) -> None:
         if self.is_open and not self.is_admitted:
             self.request = self.worker.offer_room(self.request)
+            pair = self.begin()
             self.entry = self.worker.rank.admit(
-                self.begin(), self.worker.engine.prefill_first, self.worker.named_dp(self.request)
+                pair, self.worker.engine.prefill_first, self.worker.named_dp(self.request)
             )
             if self.worker.engine.prefill_first:
                 self.start()
@@ -124,7 +135,8 @@ class PrefillCall(Call):
     def decline(self) -> None:
         """Refuse the request instead of admitting it."""
         self.is_released = True
-        self.worker.rank.decline(self.begin(), NOT_SERVED, "")
+        pair = self.begin()
+        self.worker.rank.decline(pair, NOT_SERVED, "")
         self.ended(NOT_SERVED)
         self.worker.retire(self)
 
@@ -135,7 +147,7 @@ class PrefillCall(Call):
                 self.due(self.send)
 
     def compute(self) -> None:
-        """The forward pass ends."""
+        """End the forward pass, which fills the pages."""
         if self.is_open:
             self.worker.compute(self, 0, self.pages)
             if self.worker.engine.prefill_first:
@@ -143,7 +155,7 @@ class PrefillCall(Call):
                 self.answer("prefill", self.worker.rank.report(self.entry).cause)
 
     def is_computed(self) -> bool:
-        """May the pages be read?"""
+        """Whether the pages may be read."""
         return self.chunks > 0
 
     def send(self) -> None:
@@ -152,11 +164,11 @@ class PrefillCall(Call):
         end = min(len(self.pages), self.sent + lengths.chunk_tokens // lengths.page_tokens)
         pages = self.worker.kv.spread(self.pages, self.sent, end)
         if self.is_open and pages:
-            self.sent, self.given = end, self.given + len(pages)
-            self.worker.rank.send(
-                self.own.pair, pages, self.sent == len(self.pages), None, self.is_computed
-            )
-            if self.sent < len(self.pages):
+            self.sent = end
+            self.given += len(pages)
+            is_last = end == len(self.pages)
+            self.worker.rank.send(self.own.pair, pages, is_last, None, self.is_computed)
+            if not is_last:
                 self.due(self.send)
 
     def ended(self, cause: str | None) -> None:
@@ -171,15 +183,17 @@ class DecodeCall(Call):
 
     def admit(self) -> None:
         if self.is_open and not self.is_admitted:
+            pair = self.begin()
             self.entry = self.worker.rank.admit(
-                self.begin(), f"P{self.request.prefill}", self.worker.named_dp(self.request)
+                pair, f"P{self.request.prefill}", self.worker.named_dp(self.request)
             )
 
     def decline(self) -> None:
         """Decline the request instead of admitting it."""
         self.is_released = True
+        pair = self.begin()
         self.worker.rank.decline(
-            self.begin(), f"P{self.request.prefill}", self.worker.named_dp(self.request)
+            pair, f"P{self.request.prefill}", self.worker.named_dp(self.request)
         )
         self.ended(DECLINED)
         self.worker.retire(self)
@@ -202,13 +216,13 @@ class DecodeCall(Call):
         worker = self.worker
         worker.leave_room(self)
         if worker.blocks is not None and self.pages and not self.entry.is_committed:
-            self.pages = ()  # they are the pool's to free
+            self.pages = ()  # The block pool frees them.
             worker.blocks.load_failed(self.own)
             worker.step_pins()
 
 
 class DirectWorker(Worker):
-    """One rank of a direct engine. hungry: the requests that wait for pages."""
+    """One rank of a direct engine."""
 
     CALL: ClassVar[type[Call]]
     jobs: dict[str, Call]  # type: ignore[assignment]
@@ -216,18 +230,21 @@ class DirectWorker(Worker):
 
     def __init__(self, engine: Home, node: str) -> None:
         super().__init__(engine, node)
-        self.hungry: list[Call] = []
+        self.awaiting_pages: list[Call] = []
 
-    def accept(self, command: tuple[Any, ...]) -> None:
-        if command[0] == "open":
-            call = self.jobs[command[1].rid] = self.CALL(self, command[1])
-            call.due(call.admit)
-        elif command[0] == "drain":
-            for call in list(self.jobs.values()):
-                call.admit()
-            self.rank.drain()
-        elif command[1] in self.jobs and self.jobs[command[1]].is_open:
-            self.jobs[command[1]].abort(command[2])
+    def accept(self, command: Command) -> None:
+        match command:
+            case ("open", request):
+                call = self.CALL(self, request)
+                self.jobs[request.rid] = call
+                call.due(call.admit)
+            case ("drain",):
+                # The requests that came before the drain must still be served.
+                for call in list(self.jobs.values()):
+                    call.admit()
+                self.rank.drain()
+            case ("abort", rid, cause) if rid in self.jobs and self.jobs[rid].is_open:
+                self.jobs[rid].abort(cause)
 
     def legal_calls(self) -> list[str]:
         """The calls that are legal now although they are not due, such as "release r0"."""
@@ -244,27 +261,28 @@ class DirectWorker(Worker):
         method, _, rid = name.partition(" ")
         refusal = DECLINED if isinstance(self.jobs[rid], DecodeCall) else NOT_SERVED
         cause = {"abort": "aborted", "release": "released", "decline": refusal}[method]
-        self.host.emit(GivenUp(self.host.now, self.node, self.jobs[rid].request.pair, cause))
+        self.host.emit(
+            GivenUp(t=self.host.now, node=self.node, pair=self.jobs[rid].request.pair, cause=cause)
+        )
         getattr(self.jobs[rid], method)()
 
     def retire(self, call: Call) -> None:
         """Forget a released request and reuse its pages, once the rank has returned them."""
-        if (
-            call.is_released
-            and not call.given
-            and self.jobs.pop(call.request.rid, None) is not None
-        ):
-            del self.by_pair[call.own.pair]
-            if call.pages:
-                self.free(call.own)
+        if not call.is_released or call.given or call.request.rid not in self.jobs:
+            return
+        del self.jobs[call.request.rid]
+        del self.by_pair[call.own.pair]
+        if call.pages:
+            self.free(call.own)
 
     def free(self, own: Incarnation) -> None:
         """Reuse the pages of a request."""
         self.kv.release(own)
-        hungry, self.hungry = self.hungry, []
-        for each in hungry:
-            if each.is_open:
-                each.due(each.start)
+        awaiting_pages = self.awaiting_pages
+        self.awaiting_pages = []
+        for call in awaiting_pages:
+            if call.is_open:
+                call.due(call.start)
 
     def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         call = self.by_pair.get(own.pair)
@@ -304,11 +322,14 @@ class DirectDecode(DirectWorker):
         if engine.prefill_first:
             self.blocks = BlockPool(self.free, self._has_free_pages)
 
-    def accept(self, command: tuple[Any, ...]) -> None:
-        if command[0] == "open" and not self.claim_room(command[1]):
-            self.host.leg_answered(self.node, command[1], "decode", ROOM_IN_USE)
-        else:
-            super().accept(command)
+    def accept(self, command: Command) -> None:
+        match command:
+            case ("open", request):
+                has_room = self.claim_room(request)
+                if not has_room:
+                    self.host.leg_answered(self.node, request, "decode", ROOM_IN_USE)
+                    return
+        super().accept(command)
 
     def _has_free_pages(self, own: Incarnation) -> bool:
         call = self.by_pair.get(own.pair)
@@ -322,11 +343,10 @@ class DirectDecode(DirectWorker):
     def step_pins(self) -> None:
         """Pin and unpin blocks, and try again later if that fails."""
         blocks = self.blocks
-        if (
-            blocks is not None
-            and not self.rank.stopped
-            and not blocks.step([blocks.report()], self.kv)
-        ):
+        if blocks is None or self.rank.stopped:
+            return
+        is_done = blocks.step([blocks.report()], self.kv)
+        if not is_done:
             self.host.after(self.engine.shape.iteration_s, self.step_pins)
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:

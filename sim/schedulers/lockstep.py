@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvpoll.sim.schedulers.worker import Home
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.host import Host, replica_names
@@ -21,8 +22,9 @@ Then = Callable[[list[Any]], None]
 
 
 class Collectives:
-    """The sequence of collectives of one group. Rank i's k-th entry meets every other rank's k-th
-    entry.
+    """The collectives of one group. Each rank's k-th entry meets every other rank's k-th.
+
+    blocked: the ranks have entered different collectives, and wait forever.
     """
 
     def __init__(self, engine: Home, name: str, size: int) -> None:
@@ -35,28 +37,39 @@ class Collectives:
         self._open: dict[int, tuple[Collective, list[Any], list[Then]]] = {}
 
     def enter(self, index: int, node: str, kind: str, shape: Any, payload: Any, then: Then) -> None:
-        """Enter the next collective. Once all ranks have entered, ``then`` gets their payloads, in
-        order of rank. It is never called when the ranks disagree about kind or shape.
+        """Enter the next collective.
+
+        Once all ranks have entered, ``then`` gets their payloads, in order of rank. It is never
+        called when the ranks disagree about kind or shape.
         """
-        host, sequence = self.host, self._next[index]
+        host = self.host
+        sequence = self._next[index]
         self._next[index] += 1
-        host.emit(CollectiveEntered(host.now, node, self.name, sequence, kind, shape, self.size))
-        state, payloads, waiting = self._open.get(sequence) or (
-            Collective(),
-            [None] * self.size,
-            [],
+        host.emit(
+            CollectiveEntered(
+                t=host.now,
+                node=node,
+                group=self.name,
+                sequence=sequence,
+                kind=kind,
+                shape=shape,
+                ranks=self.size,
+            )
         )
+        if sequence not in self._open:
+            self._open[sequence] = (Collective(), [None] * self.size, [])
+        state, payloads, callbacks = self._open[sequence]
         payloads[index] = payload
-        waiting.append(then)
-        state, orders = host.machines.collective.step(
+        callbacks.append(then)
+        state, actions = host.machines.collective.step(
             state, "RankEntered", (index, self.size, (kind, shape))
         )
-        self._open[sequence] = (state, payloads, waiting)
-        for order, _ in orders:
-            if order == "DeliverDecision":
+        self._open[sequence] = (state, payloads, callbacks)
+        for action, _ in actions:
+            if action == "DeliverDecision":
                 del self._open[sequence]
-                host.after(0.0, self._deliver, waiting, payloads)
-            elif order == "BlockRanks":
+                host.after(0.0, self._deliver, callbacks, payloads)
+            elif action == "BlockRanks":
                 self.blocked = True
                 host.mark(node, "collective_mismatch")
                 self.engine.report_health()
@@ -73,8 +86,8 @@ class Collectives:
         if not self._open and min(self._next) == max(self._next):
             self._next = [0] * self.size
 
-    def _deliver(self, waiting: list[Then], payloads: list[Any]) -> None:
-        for then in waiting:
+    def _deliver(self, callbacks: list[Then], payloads: list[Any]) -> None:
+        for then in callbacks:
             then(payloads)
 
 
@@ -94,14 +107,14 @@ class Turns:
     def wake(self) -> None:
         """Request one more turn of every rank, after any that a rank has already begun."""
         if 0 in self._owed:
-            self._one_more()
+            self._add_turn()
 
     def again(self, index: int) -> None:
-        """The turn that rank ``index`` has just taken changed something: one more after it."""
+        """Request another turn after the one in which rank ``index`` has changed something."""
         if not self._owed[index]:
-            self._one_more()
+            self._add_turn()
 
-    def _one_more(self) -> None:
+    def _add_turn(self) -> None:
         for index, begin in enumerate(self._resting):
             self._owed[index] += 1
             if begin is not None:
@@ -109,7 +122,7 @@ class Turns:
                 self.host.after(0.0, self._begin, index, begin)
 
     def rest(self, index: int, begin: Callable[[], None]) -> None:
-        """Rank ``index`` has nothing to do: ``begin`` is called when it owes a turn."""
+        """Let rank ``index`` sleep, and call ``begin`` as soon as it owes a turn."""
         if self._owed[index]:
             self._begin(index, begin)
         else:
@@ -121,35 +134,38 @@ class Turns:
 
 
 def separate_stages(engine: str, sizes: Sizes) -> int:
-    """How many groups a replica has. Prefill's stages take their own turns; decode's all follow one
-    shared verdict.
+    """How many groups a replica has.
+
+    Prefill's stages take their own turns; decode's all follow one shared verdict.
     """
-    return sizes.pp if engine[0] == "P" else 1
+    return sizes.pp if NodeName.parse(engine).is_prefill else 1
 
 
 class Group:
-    """The ranks that take their turns together: those of one prefill stage, or of a decode replica.
+    """The ranks that take their turns together: one prefill stage, or a decode replica.
 
-    name, dp, names: of their replica, and of all its ranks, stage by stage.
+    name: the name of their replica.
+    names: the names of all ranks of that replica, stage by stage.
     """
 
     def __init__(self, engine: Home, dp: int, pp: int) -> None:
         sizes = engine.shape.sizes
         width = sizes.cp * sizes.tp * sizes.pp // separate_stages(engine.name, sizes)
-        self.dp, self.pp = dp, pp
+        self.dp = dp
+        self.pp = pp
         self.name = f"{engine.name}/dp{dp}"
         self.names = replica_names(engine.name, sizes, dp)
         self.turns = Turns(engine.host, width)
-        self.collectives = Collectives(
-            engine, f"{self.name}/pp{pp}" if engine.name[0] == "P" else self.name, width
-        )
+        is_prefill = NodeName.parse(engine.name).is_prefill
+        collective_name = f"{self.name}/pp{pp}" if is_prefill else self.name
+        self.collectives = Collectives(engine, collective_name, width)
 
     @property
     def own(self) -> tuple[str, ...]:
-        """Names of these ranks."""
+        """The names of the ranks in this group."""
         width = self.collectives.size
         return self.names[self.pp * width : (self.pp + 1) * width]
 
     def stage_turns(self) -> Turns:
-        """Turns of a rank of a later stage, which follows the steps of stage 0."""
+        """Create the turns of a later stage's rank, which follows the steps of stage 0."""
         return Turns(self.turns.host)

@@ -46,12 +46,21 @@ class KVMemory(Pool):
 
     def reserve(self, incarnation: Incarnation, count: int) -> tuple[int, ...] | None:
         if self.fail_next:
-            self.fail_next.pop(0)()
+            record_fault = self.fail_next.pop(0)
+            record_fault()
             return None
         pages = super().reserve(incarnation, count)
         if pages and self.cache is not None:
+            # The base class has traced the attention pages.
+            group_pages = self.spread(pages)[count:]
             self.host.emit(
-                Reserved(self.host.now, self.node, "kv", incarnation, self.spread(pages)[count:])
+                Reserved(
+                    t=self.host.now,
+                    node=self.node,
+                    pool="kv",
+                    incarnation=incarnation,
+                    pages=group_pages,
+                )
             )
         return pages
 
@@ -61,34 +70,36 @@ class KVMemory(Pool):
             return
         pages = self.held.pop(incarnation.pair, ())
         self.free.extend(pages)
-        free = self.size * len(self.cache.groups) - sum(
-            len(self.spread(each)) for each in self.held.values()
-        )
+        used = sum(len(self.spread(prompt)) for prompt in self.held.values())
+        free = self.size * len(self.cache.groups) - used
         self.host.emit(
-            Released(self.host.now, self.node, "kv", incarnation, self.spread(pages), free)
+            Released(
+                t=self.host.now,
+                node=self.node,
+                pool="kv",
+                incarnation=incarnation,
+                pages=self.spread(pages),
+                free=free,
+            )
         )
 
     def spread(
         self, prompt: tuple[int, ...], first: int = 0, end: int | None = None
     ) -> tuple[int, ...]:
-        """The attention pages ``prompt[first:end]``, and the pages of the other groups that belong
-        to them.
-        """
+        """Return the attention pages ``prompt[first:end]`` and their pages in the other groups."""
         return prompt[first:end] if self.cache is None else self.cache.spread(prompt, first, end)
 
     def part_of(self, incarnation: Incarnation, pages: tuple[int, ...], default: int) -> int:
-        """Which of a request's pages, counted through all groups, the first of these source pages
-        really holds.
+        """Return the index of ``pages[0]`` among a request's pages in all groups,
+        or ``default``.
         """
-        own = self.spread(self.held.get(incarnation.pair, ()))
-        return own.index(pages[0]) if pages and pages[0] in own else default
+        request_pages = self.spread(self.held.get(incarnation.pair, ()))
+        return request_pages.index(pages[0]) if pages and pages[0] in request_pages else default
 
     def computed(
         self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]
     ) -> None:
-        """The forward pass has filled these source pages. No-op: only real memory has bytes to
-        write.
-        """
+        """No-op: only real memory has bytes for a forward pass to write."""
 
     def place(
         self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]
@@ -96,13 +107,13 @@ class KVMemory(Pool):
         """Record a write of a prompt's pages from ``first`` on, regardless of who owns the target
         pages now.
         """
-        placed = tuple.__new__(
-            Placed, (tuple.__new__(PageTag, (pair, source, first, chunk, len(pages))), pages)
-        )
+        # This runs for every write, and tuple.__new__ skips the NamedTuple's slow constructor.
+        tag = tuple.__new__(PageTag, (pair, source, first, chunk, len(pages)))
+        placed = tuple.__new__(Placed, (tag, pages))
         self.contents.setdefault(source, {}).update(zip(pages, repeat(placed)))
 
     def place_row(self, row: int | None, pair: Pair, source: str) -> None:
-        """The last write of a prefill rank fills the aux row, if that rank was given one."""
+        """Fill the aux row at a prefill rank's last write, if that rank was given one."""
         if row is not None:
             self.rows[row] = (pair, source)
 
@@ -111,30 +122,31 @@ class KVMemory(Pool):
         self.rows.pop(row, None)
 
     def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
-        """What these pages hold from each prefill rank that should have written its share
-        of them.
-        """
+        """Return what these pages hold from each prefill rank that should have written them."""
         return {name: tuple(_tags(self.contents.get(name, {}), pages)) for name in sources}
 
     def read_row(self, row: int, routes: tuple[PeerRank, ...]) -> RowOwner:
-        """What an aux row holds. routes: the prefill ranks that may have filled it."""
+        """Return what an aux row holds. Only real memory needs the ``routes`` to tell that."""
         return self.rows.get(row, (None, None))
 
 
 def _tags(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageTag | None]:
     """The tags of these pages, in order. Pages that still hold one whole write share one tag."""
-    place = 0
-    while place < len(pages):
-        placed = contents.get(pages[place])
+    index = 0
+    while index < len(pages):
+        placed = contents.get(pages[index])
         if placed is None:
             yield None
-            place += 1
+            index += 1
             continue
-        tag, theirs = placed
-        length, mine = len(theirs), pages[place : place + len(theirs)]
-        if (mine is not theirs and mine != theirs) or [*map(contents.get, theirs)].count(
-            placed
-        ) < length:
-            tag, length = tag._replace(part=tag.part + theirs.index(pages[place]), length=1), 1
+        tag, written = placed
+        length = len(written)
+        next_pages = pages[index : index + length]
+        # The identity test and ``count`` keep a long prompt out of a Python loop.
+        is_aligned = next_pages is written or next_pages == written
+        is_intact = is_aligned and list(map(contents.get, written)).count(placed) == length
+        if not is_intact:
+            length = 1
+            tag = tag._replace(part=tag.part + written.index(pages[index]), length=length)
         yield tag
-        place += length
+        index += length

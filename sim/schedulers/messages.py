@@ -1,5 +1,7 @@
-"""The messages that only simulated engines send: between pipeline stages, and in the model of
-vLLM's pull.
+"""The messages that only simulated engines send.
+
+They pass between pipeline stages, or belong to the model of vLLM's pull protocol. ``addressed``
+is the incarnation that a message is about.
 """
 
 from __future__ import annotations
@@ -10,12 +12,26 @@ from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine.agreement import Report, Ring
 from kvpoll.statemachine.scheduling.verdicts import Verdict
 
-Commands = tuple[tuple[Any, ...], ...]
+Command = tuple[Any, ...]
+"""A command to a scheduler: its name, and then its arguments.
+
+The router sends ("open", request), ("abort", request id, cause) and ("drain",). Decode's first
+rank sends its group ("sampled", request id) and ("generated", request id).
+"""
+
+Commands = tuple[Command, ...]
+
 Changes = tuple[tuple[str, Verdict], ...]
+"""The verdicts that have changed in a turn, each with its request id."""
 
 
 class Work(NamedTuple):
-    """A piece of a batch: this many tokens of a request, starting here."""
+    """One request's chunk of a batch.
+
+    first: the index of the chunk's first token in the prompt.
+    tokens: the length of the chunk.
+    last: whether the chunk ends the prompt.
+    """
 
     rid: str
     first: int
@@ -24,7 +40,7 @@ class Work(NamedTuple):
 
 
 class StageStatus(NamedTuple):
-    """A later pipeline stage to stage 0: the state of a transfer."""
+    """Reports the state of a transfer from a later pipeline stage to stage 0."""
 
     addressed: Incarnation
     stage: int
@@ -33,8 +49,9 @@ class StageStatus(NamedTuple):
 
 
 class Step(NamedTuple):
-    """A pipeline stage to the next: the commands, batch and verdicts of a turn, or under some
-    defects its ring.
+    """Passes a turn's commands, batch and verdicts to the next pipeline stage.
+
+    Under some defects, ``ring`` takes the place of the verdicts.
     """
 
     commands: Commands
@@ -45,16 +62,14 @@ class Step(NamedTuple):
 
 
 class Agreed(NamedTuple):
-    """The last pipeline stage to stage 0, under some defects: the requests that are ready
-    everywhere.
-    """
+    """Reports to stage 0 which requests are ready on all stages. Only defects use it."""
 
     rids: tuple[str, ...]
     addressed: Incarnation = NOBODY
 
 
 class Heartbeat(NamedTuple):
-    """Pull, decode to prefill: renew the lease."""
+    """Asks prefill to renew a lease of the pull protocol."""
 
     addressed: Incarnation
     node: str
@@ -62,14 +77,14 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatAck(NamedTuple):
-    """Pull, prefill to decode: the lease is renewed."""
+    """Confirms to decode that a lease of the pull protocol is renewed."""
 
     addressed: Incarnation
     sent_s: float
 
 
 class Release(NamedTuple):
-    """Pull, decode to prefill: this rank reads no more."""
+    """Reports to prefill that one of ``readers`` decode ranks reads no more."""
 
     addressed: Incarnation
     node: str

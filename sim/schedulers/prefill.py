@@ -1,6 +1,4 @@
-"""The prefill scheduler of a simulated engine: queues, batches, chunks and pipeline stages,
-modelled on SGLang's.
-"""
+"""A simulated prefill scheduler, with SGLang's queues, batches, chunks and pipeline stages."""
 
 from __future__ import annotations
 
@@ -17,6 +15,7 @@ from kvpoll.spec.trace import CollectiveEntered, Decided, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import (
     BOOTSTRAPPING,
+    FAILED,
     UNKNOWN,
     WAITING,
     Decision,
@@ -37,7 +36,7 @@ from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import LIVE
 from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict
 
-NOTHING = Step((), Ring(), ())
+NOTHING = Step(commands=(), ring=Ring(), batch=())
 
 TAKEN_BY_TURNS = ("Step",)
 """Messages that a rank only queues. Each turn consumes one of them."""
@@ -49,8 +48,15 @@ unread.
 
 
 class PrefillScheduler(Scheduler):
-    """The scheduler of one prefill rank. column: the ranks with its index in each
-    pipeline stage.
+    """The scheduler of one prefill rank.
+
+    Stage 0 decides, and the later stages follow its steps. The reference protocol sends them
+    verdicts. Under some defects they exchange polls and a ring message instead.
+
+    column: the rank with this one's index in each pipeline stage.
+    steps: the steps of the previous stage that this one has not taken yet.
+    stage_reports: the polls that each later stage has sent, if there are no verdicts.
+    agreed: the requests that the ring has found ready on every stage.
     """
 
     rank: Sender
@@ -62,12 +68,15 @@ class PrefillScheduler(Scheduler):
     QUEUES: ClassVar = ("Bootstrap", "Transfer")
 
     def __init__(self, engine: Home, group: Group, node: str, tp: int, cp: int) -> None:
-        pp, profile = group.pp, engine.host.profile
+        pp = group.pp
+        profile = engine.host.profile
         turns = group.turns if pp == 0 else group.stage_turns()
         has_verdicts = engine.shape.sizes.pp > 1 and stage0_decides_by_id(profile)
-        super().__init__(engine, node, group, turns, cp * engine.shape.sizes.tp + tp, has_verdicts)
+        index = cp * engine.shape.sizes.tp + tp
+        super().__init__(engine, node, group, turns, index, has_verdicts)
         self.rank = Sender(self.host, self, rank_config(engine, node, group.dp, pp, tp, cp))
-        self.pp, self.column = pp, group.names[self.index :: group.collectives.size]
+        self.pp = pp
+        self.column = group.names[self.index :: group.collectives.size]
         self.stages = len(self.column)
         self.steps: deque[Step] = deque()
         self.stage_reports: list[dict[str, Report]] = [{} for _ in range(self.stages)]
@@ -75,7 +84,9 @@ class PrefillScheduler(Scheduler):
         self._uses_ring = uses_ring(profile, self.stages)
         self._watched_states = watched_states(profile, self.stages)
         self._is_leader = pp == 0 and self.index == 0
-        self._answers = self._is_leader and awaits_prefill(profile) and not engine.prefill_first
+        self._answers_router = (
+            self._is_leader and awaits_prefill(profile) and not engine.prefill_first
+        )
         self._rest()
 
     def kept(self) -> dict[str, int]:
@@ -97,7 +108,7 @@ class PrefillScheduler(Scheduler):
             self.rank.receive(message)
 
     def report(self, job: Job) -> Report:
-        """With prefill first, a request is computed without waiting for decode."""
+        """Return a request's report. With prefill first, it is ready without waiting for decode."""
         report = self.rank.report(job.entry)
         is_ready = (
             self.engine.prefill_first and report.poll == BOOTSTRAPPING and not job.entry.is_parked
@@ -113,8 +124,8 @@ class PrefillScheduler(Scheduler):
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         if self.deep is not None:
             self.touch(pair)
-        if poll == "Failed" and pair not in self.rank.held:  # its pages, if any, were never sent
-            self.pages_freed(Incarnation(*pair, self.rank.epoch), (), False)
+        if poll == "Failed" and pair not in self.rank.held:  # Its pages, if any, were never sent.
+            self.pages_freed(Incarnation(*pair, self.rank.epoch), (), were_taken=False)
         elif poll == "WaitingForInput" and self.engine.prefill_first and pair in self.by_pair:
             self.host.after(0.0, self._send_prompt, self.by_pair[pair])
         if self.pp == 0:
@@ -125,52 +136,49 @@ class PrefillScheduler(Scheduler):
 
     def _replicate(self, job: Job) -> None:
         """Report the poll of a request on this stage to stage 0."""
-        job.entry = self.rank.entries[job.own.pair]  # its admission may not have returned yet
+        job.entry = self.rank.entries[job.own.pair]  # Its admission may not have returned yet.
         if self.verdicts is None:
             self._send_status(job.own, job.request.rid, self.report(job))
         else:
-            self._report(job.request.rid)
+            self._send_verdict(job.request.rid)
 
     def _send_status(self, own: Incarnation, rid: str, report: Report | Verdict) -> None:
-        self.host.send(self.node, self.column[0], StageStatus(own, self.pp, rid, report))
+        self.host.send(
+            self.node,
+            self.column[0],
+            StageStatus(addressed=own, stage=self.pp, rid=rid, report=report),
+        )
 
-    def _report(self, rid: str) -> None:
+    def _send_verdict(self, rid: str) -> None:
         """Send this rank's own verdict to stage 0, if it has changed."""
         staged = self.verdicts.open.get(rid) if self.verdicts else None
-        if staged is not None:
-            own = staged.own_verdict()
-            if own != staged.reports.get(self.pp, UNDECIDED) and (
-                own.is_quiet or not staged.has_failed
-            ):
-                staged.reports[self.pp] = own
-                self._send_status(staged.own, rid, own)
+        if staged is None:
+            return
+        verdict = staged.own_verdict()
+        has_changed = verdict != staged.reports.get(self.pp, UNDECIDED)
+        if has_changed and staged.is_relevant(verdict):
+            staged.reports[self.pp] = verdict
+            self._send_status(staged.own, rid, verdict)
 
     def report_again(self, rid: str) -> None:
         if self.pp == 0:
             super().report_again(rid)
         else:
-            self._report(rid)
+            self._send_verdict(rid)
 
     def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         if self.verdicts is None or self.pp == 0:
             super().pages_freed(own, pages, were_taken)
         else:
-            for rid in [
-                rid
-                for rid, each in self.verdicts.open.items()
-                if each.own == own and each.job is None
-            ]:
-                self._report(rid)
+            for rid, staged in list(self.verdicts.open.items()):
+                if staged.own == own and staged.job is None:
+                    self._send_verdict(rid)
 
     def receive_stage_status(self, message: StageStatus) -> None:
-        """A later stage's report: its own verdict, or without verdicts its poll."""
+        """Record a later stage's own verdict, or its poll if there are no verdicts."""
         _, stage, rid, report = message
         staged = self.verdicts.open.get(rid) if self.verdicts else None
-        if (
-            staged is not None
-            and isinstance(report, Verdict)
-            and (report.is_quiet or not staged.has_failed)
-        ):
+        if staged is not None and isinstance(report, Verdict) and staged.is_relevant(report):
             staged.reports[stage] = report
             self.touch(staged.own.pair)
             self.turns.wake()
@@ -190,61 +198,62 @@ class PrefillScheduler(Scheduler):
             self._wake()
 
     def _wake(self) -> None:
-        """A turn begins at this rank's own next loop boundary."""
+        """Schedule a turn for this rank's own next loop boundary."""
         if not self.rank.stopped:
             pause_s = self.engine.shape.idle_s * self.engine.pace(self.node)
             self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
 
     def begin_turn(self) -> None:
-        """On stage 0, contribute this rank's polls to the turn. On a later stage, take the previous
-        stage's next step.
-        """
+        """Begin a turn: stage 0 agrees on its polls, and a later stage takes its next step."""
         if self.rank.stopped:
             return
-        if (
-            self.deep is None
-            and len(self.jobs) > deep_queues.DEEP
-            and (self.stages == 1 or self.verdicts is not None)
-        ):
+        can_index = self.stages == 1 or self.verdicts is not None
+        if can_index and self.deep is None and len(self.jobs) > deep_queues.DEEP:
             self.index_queues()
         if self.pauses:
             self.deferred += (self.begin_turn,)
-        elif self.pp == 0 and self.verdicts is not None:
-            self.agree_on_verdicts(
-                range(1, self.stages), tuple.__new__(Memory, (len(self.kv.free), 0, 0))
-            )
-        elif self.pp == 0 and self.deep is not None:
-            self.agree(self.notable_reports(self.deep), Memory(self._free_pages(), 0, 0))
         elif self.pp == 0:
+            self._contribute()
+        elif not self.steps:
+            self._rest()
+        elif self.verdicts is not None:
+            self._follow_verdicts(self.steps.popleft())
+        else:
+            self._follow(self.steps.popleft())
+
+    def _contribute(self) -> None:
+        """Bring this rank's polls and free pages to the agreement of stage 0."""
+        free_pages = self._free_pages() if self.verdicts is None else len(self.kv.free)
+        # This runs in every turn, and tuple.__new__ skips the NamedTuple's slow constructor.
+        # Prefill counts only pages, not rows or slots.
+        memory = tuple.__new__(Memory, (free_pages, 0, 0))
+        if self.verdicts is not None:
+            self.agree_on_verdicts(range(1, self.stages), memory)
+        elif self.deep is not None:
+            self.agree(self.notable_reports(self.deep), memory)
+        else:
             reports = {}
-            for rid, job in self.jobs.items():  # a comprehension costs a call, in every turn
+            for rid, job in self.jobs.items():  # A comprehension would cost a call.
                 reports[rid] = self.report(job)
             if self.stages > 1:
                 reports = merge_by_request([reports, *self.stage_reports[1:]])
-            self.agree(reports, tuple.__new__(Memory, (self._free_pages(), 0, 0)))
-        elif self.steps and self.verdicts is not None:
-            self._follow_verdicts(self.steps.popleft())
-        elif self.steps:
-            self._follow(self.steps.popleft())
-        else:
-            self._rest()
+            self.agree(reports, memory)
 
     def _has_waiting(self) -> bool:
         return bool(self.queue("Waiting") if self.deep is None else self.deep.waiting)
 
     def _free_pages(self) -> int:
-        """Pages for requests that have not begun. Without verdicts, the stages get theirs back at
-        different times.
-        """
+        """Count the pages for requests that have not begun."""
         if self.stages == 1:
             return len(self.kv.free)
-        return min(
-            len(self.kv.free), self.kv.size - sum(len(job.pages) for job in self.jobs.values())
-        )
+        # Without verdicts the stages free pages at different times, so all queued requests count.
+        assigned = sum(len(job.pages) for job in self.jobs.values())
+        return min(len(self.kv.free), self.kv.size - assigned)
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
-        """One turn of stage 0: what the ranks agree on is decided, handed on and computed."""
-        agreed, self.agreed = self.agreed, ()
+        """Take a turn of stage 0: apply what the ranks agree on, pass it on, and compute."""
+        agreed = self.agreed
+        self.agreed = ()
         queue, bootstrap, transfer = self._decisions(reports, agreed)
         ring = self._ring_message(queue, bootstrap, transfer, agreed) if self.stages > 1 else None
         if commands:
@@ -253,10 +262,10 @@ class PrefillScheduler(Scheduler):
             self._apply(bootstrap + transfer)
         batch = self._pick(memory.pages)
         if ring:
-            self._hand_on(Step(commands, ring, batch, self.changes))
+            self._send_step(Step(commands=commands, ring=ring, batch=batch, verdicts=self.changes))
         if not batch:
             if (bootstrap or transfer) and self._has_waiting():
-                self.turns.again(self.index)  # what was decided may have made room
+                self.turns.again(self.index)  # What was decided may have made room.
             self._rest()
             return
         if self.stages > 1:
@@ -266,23 +275,22 @@ class PrefillScheduler(Scheduler):
     def _decisions(
         self, reports: dict[str, Report], agreed: tuple[str, ...] = ()
     ) -> tuple[list[str], list[Decision], list[Decision]]:
-        """The bootstrap queue, the decisions that these polls imply for it, and those for the
-        requests past it.
-        """
-        queue, transfer = [], []
-        for rid in self.jobs if self.deep is None else reports:
-            state = self.jobs[rid].state[0]
+        """Return the bootstrap queue, the decisions for it, and those for the requests past it."""
+        queue = []
+        transfer = []
+        candidates = self.jobs if self.deep is None else reports
+        for rid in candidates:
+            state = self.jobs[rid].state.state
             if state == "Bootstrap":
                 queue.append(rid)
-            elif state in self._watched_states and (
-                found := decide_transfer(rid, reports.get(rid, UNKNOWN))
-            ):
-                transfer.append(found)
-        return (
-            queue,
-            stage0_decisions(reports, queue, agreed if self._uses_ring else None) if queue else [],
-            transfer,
-        )
+            elif state in self._watched_states:
+                decision = decide_transfer(rid, reports.get(rid, UNKNOWN))
+                if decision is not None:
+                    transfer.append(decision)
+        bootstrap = []
+        if queue:
+            bootstrap = stage0_decisions(reports, queue, agreed if self._uses_ring else None)
+        return queue, bootstrap, transfer
 
     def _ring_message(
         self,
@@ -291,30 +299,39 @@ class PrefillScheduler(Scheduler):
         transfer: list[Decision],
         agreed: tuple[str, ...],
     ) -> Ring:
-        """The ring message that stage 0 sends for this turn. It is empty if the pipeline uses
-        verdicts.
+        """The ring message that stage 0 sends for this turn.
+
+        It is empty if the pipeline uses verdicts.
         """
         if self.verdicts is not None:
             return NOTHING.ring
-        decisions = (*bootstrap, *transfer)
+        decisions = transfer if self._uses_ring else bootstrap + transfer
         ready = tuple(rid for rid in queue if self.report(self.jobs[rid]).poll == WAITING)
-        dropped = tuple(
-            each.rid for each in bootstrap if each.outcome == "drop" and self._uses_ring
-        )
         return Ring(
-            tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed, dropped
+            decisions=tuple(decisions),
+            queue=tuple(queue),
+            candidates=ready,
+            agreed=agreed,
+            dropped=self._ring_drops(bootstrap),
         )
+
+    def _ring_drops(self, decisions: list[Decision]) -> tuple[str, ...]:
+        """Return the dropped requests that the ring carries to the next stage."""
+        if not self._uses_ring:
+            return ()
+        return tuple(decision.rid for decision in decisions if decision.outcome == "drop")
 
     def queue(self, name: str) -> list[str]:
-        """The queue "Transfer" has the requests past the bootstrap queue whose polls this profile
-        still looks at.
+        """Return a queue. "Transfer" has the bootstrapped requests that this profile
+        still polls.
         """
         states = self._watched_states if name == "Transfer" else (name,)
-        return [rid for rid, job in self.jobs.items() if job.state[0] in states]
+        return [rid for rid, job in self.jobs.items() if job.state.state in states]
 
-    def _hand_on(self, step: Step) -> None:
-        """Send a step to the next stage. With verdicts the stages need not meet every turn, so an
-        empty step is skipped.
+    def _send_step(self, step: Step) -> None:
+        """Send a step to the next stage.
+
+        With verdicts the stages need not meet every turn, so an empty step is skipped.
         """
         if step == NOTHING and self.verdicts is not None:
             return
@@ -324,12 +341,12 @@ class PrefillScheduler(Scheduler):
             self.host.send(self.node, self.column[0], Agreed(step.ring.candidates))
 
     def receive_step(self, step: Step) -> None:
-        """The stage before has taken a turn."""
+        """Queue a step of the previous stage."""
         self.steps.append(step)
         self.turns.wake()
 
     def receive_agreed(self, candidates: tuple[str, ...]) -> None:
-        """The ring is closed: these requests are ready on every stage."""
+        """Record the requests that the ring has found ready on every stage."""
         fresh = tuple(
             rid
             for rid in candidates
@@ -340,29 +357,23 @@ class PrefillScheduler(Scheduler):
             self.turns.wake()
 
     def _follow_verdicts(self, step: Step) -> None:
-        """One turn of a later stage: decide from the same verdicts as stage 0, and compute the same
-        batch.
-        """
+        """Take a later stage's turn: apply stage 0's verdicts, and compute the same batch."""
         _, bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts))
         self._apply_commands(step.commands)
         self._apply([*bootstrap, *transfer])
         if self.deep is not None:
             self.deep.keep(())
-        self._hand_on(step)
+        self._send_step(step)
         self._compute_step(step, step.batch)
 
     def _follow(self, step: Step) -> None:
-        """One turn of a later stage without verdicts: apply what the ring carries, and pick a
-        batch.
-        """
+        """Take a later stage's turn without verdicts: apply the ring, and pick its own batch."""
         profile = self.host.profile
         queue = self.queue("Bootstrap")
         polls = {rid: self.report(self.jobs[rid]) for rid in queue}
-        failed = {rid: report.cause for rid, report in polls.items() if report.poll == 0}
+        failed = {rid: report.cause for rid, report in polls.items() if report.poll == FAILED}
         decisions = stage_decisions(profile, step.ring, queue, failed)
-        dropped = tuple(
-            each.rid for each in decisions if each.outcome == "drop" and self._uses_ring
-        )
+        dropped = self._ring_drops(decisions)
         if self._uses_ring:
             decisions += [decision for decision in step.ring.decisions if decision.rid not in queue]
         self._apply_commands(step.commands)
@@ -371,29 +382,38 @@ class PrefillScheduler(Scheduler):
             rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING
         )
         batch = self._pick(len(self.kv.free))
-        self._hand_on(step._replace(ring=step.ring._replace(candidates=ready, dropped=dropped)))
+        ring = step.ring._replace(candidates=ready, dropped=dropped)
+        self._send_step(step._replace(ring=ring))
         self._compute_step(step, batch)
 
     def _compute_step(self, step: Step, batch: tuple[Work, ...]) -> None:
-        if self._pipeline_agrees(step, batch) and step.batch:
+        has_joined = self._join_forward_pass(step, batch)
+        if has_joined and step.batch:
             self._compute(step.batch)
         else:
             self._rest()
 
     def _enter_pipe(self, sent: tuple[Work, ...], batch: tuple[Work, ...]) -> None:
-        """This stage begins the forward pass that stage 0 has ``sent``, with the batch that it has
-        itself.
-        """
+        """Trace that this stage enters the pass that stage 0 has ``sent``, with its own batch."""
         name = next((f"{work.rid}@{work.first}" for work in sent), "none")
         shape = tuple([work.rid for work in batch])
         group = f"{self.group.name}/pipe{self.index}"
         self.host.emit(
-            CollectiveEntered(self.host.now, self.node, group, name, "forward", shape, self.stages)
+            CollectiveEntered(
+                t=self.host.now,
+                node=self.node,
+                group=group,
+                sequence=name,
+                kind="forward",
+                shape=shape,
+                ranks=self.stages,
+            )
         )
 
-    def _pipeline_agrees(self, step: Step, batch: tuple[Work, ...]) -> bool:
-        """Stage-to-stage receives match by order alone: a stage with another batch waits
-        for ever.
+    def _join_forward_pass(self, step: Step, batch: tuple[Work, ...]) -> bool:
+        """Enter a step's forward pass. If the batches differ, stop the rank and return False.
+
+        Receives between stages match by order alone, so a stage with another batch waits forever.
         """
         host = self.host
         if batch or step.batch:
@@ -410,23 +430,25 @@ class PrefillScheduler(Scheduler):
 
     def _apply_commands(self, commands: Commands) -> None:
         for command in commands:
-            if command[0] == "open":
-                self._open(command[1])
-            elif command[0] == "drain":
-                self.rank.drain()
-            elif command[1] in self.jobs:
-                self._abort(self.jobs[command[1]], command[2])
+            match command:
+                case ("open", request):
+                    self._open(request)
+                case ("drain",):
+                    self.rank.drain()
+                case ("abort", rid, cause) if rid in self.jobs:
+                    self._abort(self.jobs[rid], cause)
 
     def _abort(self, job: Job, cause: str) -> None:
         self.rank.abort(job.own.pair, cause)
 
     def _open(self, request: Request) -> None:
-        job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
+        job = self.new_job(self.offer_room(request))
+        self.jobs[request.rid] = job
         self._move(job, "RequestArrived")
         job.entry = self.rank.admit(
             job.own.pair, self.engine.prefill_first, self.named_dp(job.request)
         )
-        # already ready or ended, so no poll change will follow
+        # If the request is already ready or has ended, no poll change will wake the scheduler.
         if self.report(job).poll != BOOTSTRAPPING:
             if self.pp == 0:
                 self.turns.wake()
@@ -435,7 +457,8 @@ class PrefillScheduler(Scheduler):
         self.refuse_too_long(job)
 
     def _move(self, job: Job, fact: str) -> None:
-        if self.move(self.host.machines.prefill_request, job, fact):
+        is_gone = self.move(self.host.machines.prefill_request, job, fact)
+        if is_gone:
             del self.jobs[job.request.rid]
             self.by_pair.pop(job.own.pair, None)
             for reports in self.stage_reports:
@@ -448,7 +471,11 @@ class PrefillScheduler(Scheduler):
             if job is None:
                 continue
             if len(self.group.names) > 1:
-                host.emit(Decided(host.now, self.node, self.group.name, rid, outcome))
+                host.emit(
+                    Decided(
+                        t=host.now, node=self.node, group=self.group.name, rid=rid, outcome=outcome
+                    )
+                )
             if outcome == "admit":
                 self._move(job, "AdmissionAgreed")
             elif outcome == "drop":
@@ -456,7 +483,7 @@ class PrefillScheduler(Scheduler):
             else:
                 self._move(job, "TransferAgreed")
                 self.finish(job)
-                if self._answers:
+                if self._answers_router:
                     host.leg_answered(self.node, job.request, "prefill", None)
 
     def _drop(self, job: Job, cause: str) -> None:
@@ -475,25 +502,31 @@ class PrefillScheduler(Scheduler):
         begun goes on, because its pages are what the others wait for.
         """
         topology = self.host.topology
-        budget, page_tokens, batch, has_room = topology.chunk_tokens, topology.page_tokens, [], True
+        budget = topology.chunk_tokens
+        page_tokens = topology.page_tokens
+        batch = []
+        has_pages = True
         deep = self.deep
-        for number, job in enumerate(self.jobs.values()) if deep is None else deep.waiting:
-            if job.state[0] != "Waiting":
+        candidates = enumerate(self.jobs.values()) if deep is None else deep.waiting
+        for number, job in candidates:
+            if job.state.state != "Waiting":
                 continue
-            if budget < page_tokens or (
-                not has_room and deep is not None and number > deep.last_begun
-            ):
+            is_past_begun = deep is not None and number > deep.last_begun
+            if budget < page_tokens or (is_past_begun and not has_pages):
                 break
             if job.computed == 0:
                 needed = self.pages_of(job.request)
-                has_room = has_room and needed <= free_pages
-                if not has_room:
+                has_pages = has_pages and needed <= free_pages
+                if not has_pages:
                     continue
                 free_pages -= needed
             remaining = job.request.input_tokens - job.computed
+            # Every chunk but the last ends at a page boundary.
             tokens = remaining if remaining <= budget else budget - budget % page_tokens
             batch.append(
-                tuple.__new__(Work, (job.request.rid, job.computed, tokens, tokens == remaining))
+                Work(
+                    rid=job.request.rid, first=job.computed, tokens=tokens, last=tokens == remaining
+                )
             )
             budget -= tokens
             if deep is not None:
@@ -506,14 +539,11 @@ class PrefillScheduler(Scheduler):
             tokens += work.tokens
             if work.first == 0:
                 self._reserve(self.jobs[work.rid])
-        self.host.after(
-            tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node),
-            self._send_batch,
-            batch,
-        )
+        duration_s = tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node)
+        self.host.after(duration_s, self._send_batch, batch)
 
     def _send_batch(self, batch: tuple[Work, ...]) -> None:
-        """The forward pass is over."""
+        """Send the chunks of a batch whose forward pass is over."""
         if self.rank.stopped:
             return
         for work in batch:
@@ -532,9 +562,8 @@ class PrefillScheduler(Scheduler):
         failed here.
         """
         poll = self.rank.poll(job.entry)
-        if self.verdicts is None and (
-            poll not in LIVE or (poll == "Bootstrapping" and not self.engine.prefill_first)
-        ):
+        awaits_decode = poll == "Bootstrapping" and not self.engine.prefill_first
+        if self.verdicts is None and (poll not in LIVE or awaits_decode):
             return
         pages = self.kv.reserve(job.own, self.pages_of(job.request))
         if pages is None:
@@ -545,9 +574,10 @@ class PrefillScheduler(Scheduler):
 
     def _send_chunk(self, job: Job, work: Work) -> None:
         page_tokens = self.host.topology.page_tokens
-        job.computed, job.was_given_pages = work.first + work.tokens, True
+        job.computed = work.first + work.tokens
+        job.was_given_pages = True
         first = work.first // page_tokens
-        pages = job.pages[first : -(-job.computed // page_tokens)]
+        pages = job.pages[first : self.pages_for(job.computed)]
         self.compute(job, first, pages)
         if pages and not self.engine.prefill_first:
             self.send(job, first, pages, work.last)
@@ -565,12 +595,9 @@ class PrefillScheduler(Scheduler):
         """With prefill first: send all pages once they are computed and decode has published,
         whichever is later.
         """
-        if (
-            job.state.state == "Inflight"
-            and job.pages
-            and self.rank.poll(job.entry) == "WaitingForInput"
-        ):
-            self.send(job, 0, job.pages, True)
+        is_computed = job.queue == "Inflight" and bool(job.pages)
+        if is_computed and self.rank.poll(job.entry) == "WaitingForInput":
+            self.send(job, first=0, pages=job.pages, last=True)
 
     def send(self, job: Job, first: int, pages: tuple[int, ...], last: bool) -> None:
         """Hand computed pages to the rank. They are the prompt's from page ``first`` on."""

@@ -24,7 +24,7 @@ Answer = Literal["completed", "failed", ""]
 
 
 class Read(NamedTuple):
-    """An offer and its read. name: tells it from the others of its room."""
+    """An offer and its read. ``name`` distinguishes it from the others of its room."""
 
     room: Incarnation
     generation: int
@@ -40,34 +40,38 @@ def offer_name(source: str, chunk: int, destination: Destination) -> str:
 
 
 class Reader:
-    """running: the reads that can place bytes, and why each has failed, if it has.
+    """Runs the reads of one decode rank.
 
-    ends_reads: a cancelled read drains. If not, a read that has failed runs until its generation is
-    closed.
+    table: the protocol's record of the reads.
+    running: the reads that can place bytes, and why each has failed, if it has.
+    ends_reads: a cancelled read drains. Otherwise it runs until its generation is closed.
     """
 
     def __init__(self, host: Host, node: str, ends_reads: bool) -> None:
-        self.host, self.node, self._ends_reads = host, node, ends_reads
+        self.host = host
+        self.node = node
+        self._ends_reads = ends_reads
         self.table: Reads[Read] = Reads(self._answer, self._cancel)
         self.running: dict[Read, str | None] = {}
         self._answered: Answer = ""
 
     def offered(self, read: Read) -> Answer:
-        """An offer arrives."""
-        if self.table.take(read.room, read):
+        """Start the read for an offer, unless the table refuses it."""
+        is_taken = self.table.take(read.room, read)
+        if is_taken:
             self.running[read] = None
         else:
             self.host.mark(self.node, "offer_refused")
         return self._take_answer()
 
     def landed(self, read: Read) -> Answer:
-        """All bytes of a read are placed. The library does not notice that if the read
-        has failed.
-        """
-        return self._drain(read) if self.running.get(read) is None else ""
+        """End a read whose bytes are all placed."""
+        if self.running.get(read) is not None:
+            return ""  # The library no longer watches a read that has failed.
+        return self._drain(read)
 
     def failed(self, read: Read, reason: str = "the read has failed") -> Answer:
-        """The library gives a read up. It may still place bytes."""
+        """Give up a read. It may still place bytes."""
         if read in self.running and self.running[read] is None:
             self.running[read] = reason
             self.table.ended(read.room, read, reason, False)
@@ -76,13 +80,13 @@ class Reader:
     def close(self, generation: int) -> tuple[Read, ...]:
         """Begin a fence. Returns the reads that it will end."""
         self.table.close(generation)
-        reads = tuple(each for each in self.running if each.generation == generation)
+        reads = tuple(read for read in self.running if read.generation == generation)
         for read in reads:
             self.failed(read, FENCED)
         return reads
 
     def drain_reads(self, *reads: Read) -> None:
-        """These failed reads place no more bytes."""
+        """End these failed reads, so that they place no more bytes."""
         for read in reads:
             self._drain(read)
 
@@ -91,17 +95,18 @@ class Reader:
         self.host.after(READ_S, self.end_reads, then)
 
     def end_reads(self, then: Callable[[], None]) -> None:
-        """The rank learns that the reads of a room have drained."""
+        """Report to the rank that the reads of a room have drained."""
         self.host.mark(self.node, "reads_ended")
         then()
 
     def _drain(self, read: Read) -> Answer:
         if read in self.running:
-            self.table.ended(read.room, read, self.running.pop(read), True)
+            failure = self.running.pop(read)
+            self.table.ended(read.room, read, failure, True)
         return self._take_answer()
 
     def _cancel(self, read: Read, reason: str) -> None:
-        """Prefill receives this failure at the time at which the read would have ended."""
+        """Fail a read. Prefill learns that at the time at which the read would have ended."""
         self.failed(read, reason)
         if self._ends_reads:
             self.host.after(READ_S, self.drain_reads, read)
@@ -110,5 +115,6 @@ class Reader:
         self._answered = "completed" if refusal is None else "failed"
 
     def _take_answer(self) -> Answer:
-        answer, self._answered = self._answered, ""
+        answer = self._answered
+        self._answered = ""
         return answer

@@ -1,5 +1,6 @@
-"""The simulated router and its clients: draws rooms, dispatches both legs of a request, and joins
-their responses.
+"""The simulated router, which sends a request to both sides and joins their responses.
+
+The request to one side is called a leg.
 """
 
 from __future__ import annotations
@@ -7,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
 
+from kvpoll.sim.schedulers.messages import Command
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Admitted, GivenUp, Resulted
 from kvpoll.spec.vocabulary import DECLINED, DRAINING
 from kvpoll.statemachine.mapping import map_ranks
@@ -44,11 +47,12 @@ class RouterHost(Protocol):
 class Fleet(Protocol):
     """The engines that a router dispatches to.
 
-    prefill, decode: what every engine of that side looks like. load_balance: how prefill's
-    controller picks a DP rank, by room, least requests, or least tokens. follows_room: does it
-    dispatch by room mod dp? mla: does every tensor rank of prefill hold the same KV? latency_s: how
-    long it takes to learn that nobody listens. prefill_first: decode gets a request when prefill
-    has answered (vLLM), not at the same moment (SGLang).
+    prefill, decode: the shape of every engine of that side.
+    load_balance: how prefill's controller picks a DP rank: by room, requests or tokens.
+    follows_room: the controller dispatches by room mod dp.
+    mla: every TP rank of prefill holds the same KV.
+    latency_s: how long it takes to learn that a connection is refused.
+    prefill_first: decode gets a request after prefill's answer (vLLM), not at once (SGLang).
     avoids_draining, fails_over: as in ``Topology``.
     """
 
@@ -63,16 +67,12 @@ class Fleet(Protocol):
     fails_over: bool
 
     def share(self, tokens: int) -> float:
-        """How much of what the ranks of a request can serve at once a prompt
-        takes (``share_of``).
-        """
+        """Return the fraction of its ranks' capacity that a prompt takes (``share_of``)."""
 
     def command(
-        self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
+        self, engine: str, leader: str, request: Request, message: str, command: Command
     ) -> bool:
-        """Hand a command to an engine's controller, which hands it to ``leader``. False: the
-        connection is refused.
-        """
+        """Send a command to an engine's ``leader`` rank. Return False if it refuses to connect."""
 
     def draw(self, bits: int) -> int:
         """A random room number of this many bits."""
@@ -81,10 +81,15 @@ class Fleet(Protocol):
 class Router:
     """Dispatches every request to one prefill and one decode replica.
 
-    computing: requests that have not been sent to decode yet. draining: engines that get no new
-    requests. held_drains: those of them whose drain has not started, because a computing request
-    will still come to them. failed_over: requests whose decode leg has gone to a second engine.
-    FORGETTABLE: caches and counters, which decide nothing.
+    active: each unanswered request and the state of its machine, by request id.
+    computing: the requests that have not been sent to decode yet.
+    draining: the engines that get no new requests.
+    held_drains: those whose drain waits, because a computing request will still come to them.
+    sent_to_draining: the requests that were routed to a draining engine.
+    failed_over: the requests whose decode leg has gone to a second engine.
+    attempts: the latest attempt in each room that was named or reused.
+    override, reuse_room, before_dispatch: where faults intervene (``FaultRouter``).
+    FORGETTABLE: the counters, which decide nothing and so are no part of an explored state.
     """
 
     FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s"}
@@ -114,30 +119,29 @@ class Router:
     def submit(
         self, rid: str, input_tokens: int, output_tokens: int, room: int | None = None
     ) -> Request:
-        """A client's request arrives: draw a room (or take the one that it names), pick replicas,
-        send both legs.
-        """
-        host, fleet = self.host, self.fleet
+        """Dispatch a client's request: pick its replicas and, unless it names one, its room."""
+        host = self.host
+        fleet = self.fleet
         number = self.admitted
         self.admitted += 1
-        pair = self._use(room)
+        pair = self._choose_room(room)
         prefill = number % fleet.prefill.count
         decode = number % fleet.decode.count
         decode_dp = (number // fleet.decode.count) % fleet.decode.sizes.dp
         request = Request(
-            rid,
-            pair,
-            host.now,
-            input_tokens,
-            output_tokens,
-            prefill,
-            self._prefill_dp(pair[0], prefill),
-            decode,
-            decode_dp,
+            rid=rid,
+            pair=pair,
+            t=host.now,
+            input_tokens=input_tokens,
+            output_tokens=output_tokens,
+            prefill=prefill,
+            prefill_dp=self._prefill_dp(pair[0], prefill),
+            decode=decode,
+            decode_dp=decode_dp,
         )
         if self.override is not None:
             request = request._replace(prefill_dp=self.override(request))
-        self._weigh(request, 1)
+        self._add_load(request, sign=1)
         self.active[rid] = (request, Routed())
         self._trace_admission(request)
         for hook in self.before_dispatch:
@@ -147,11 +151,12 @@ class Router:
         for side in SIDES:
             is_draining = self.draining and self._engine(side, request) in self.draining
             if is_draining:
-                host.emit(GivenUp(host.now, "R", pair, "endpoint_draining"))
+                host.emit(GivenUp(t=host.now, node="R", pair=pair, cause="endpoint_draining"))
                 self.sent_to_draining.add(rid)
+            is_held_back = self._is_withheld if side == "prefill" else fleet.prefill_first
             if is_draining and fleet.avoids_draining:
                 host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
-            elif not (self._is_withheld if side == "prefill" else fleet.prefill_first):
+            elif not is_held_back:
                 self._send(side, request, "Request", ("open", request))
         self._is_withheld = False
         return request
@@ -170,10 +175,8 @@ class Router:
         self.host.emit(admitted)
 
     def withhold_from_prefill(self, request: Request, cause: str) -> None:
-        """For ``before_dispatch``: prefill's scheduler never gets this request. The caller answers
-        that leg.
-        """
-        self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
+        """Keep a request from prefill. Call this in ``before_dispatch``, and answer that leg."""
+        self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=cause))
         self._is_withheld = True
 
     def drain(self, engine: str) -> None:
@@ -182,35 +185,51 @@ class Router:
         """
         self.draining.add(engine)
         self.held_drains.add(engine)
-        self._order_drains()
+        self._start_drains()
 
-    def _order_drains(self) -> None:
+    def _start_drains(self) -> None:
+        """Start the drain of each engine that no computing request will still come to."""
         expecting = {self._engine("decode", self.active[rid][0]) for rid in self.computing}
         for engine in sorted(self.held_drains - expecting):
             self.held_drains.remove(engine)
-            side, number = "prefill" if engine[0] == "P" else "decode", int(engine[1:])
-            for dp in range(getattr(self.fleet, side).sizes.dp):
-                self._send(
-                    side,
-                    Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp),
-                    "Drain",
-                    ("drain",),
+            name = NodeName.parse(engine)
+            side = "prefill" if name.is_prefill else "decode"
+            shape = self.fleet.prefill if name.is_prefill else self.fleet.decode
+            for dp in range(shape.sizes.dp):
+                # Commands are routed by their request, so a placeholder addresses the replica.
+                placeholder = Request(
+                    rid="all",
+                    pair=(0, 0),
+                    t=0.0,
+                    input_tokens=0,
+                    output_tokens=0,
+                    prefill=name.engine_number,
+                    prefill_dp=dp,
+                    decode=name.engine_number,
+                    decode_dp=dp,
                 )
+                self._send(side, placeholder, "Drain", ("drain",))
 
     def engine_drained(self, engine: str) -> None:
-        """A drained engine has exited. Only a request that was sent during the drain can still wait
-        for it.
+        """A drained engine has exited.
+
+        Only a request that was sent during the drain can still wait for it.
         """
         self.draining.discard(engine)
-        for request, _ in [self.active[rid] for rid in sorted(self.sent_to_draining)]:
+        for rid in sorted(self.sent_to_draining):
+            request, _ = self.active[rid]
             self._break_connection(request, engine)
 
-    def _use(self, named: int | None) -> tuple[int, int]:
-        """The room of a request, and how often its number has been used before."""
-        room = self.reuse_room() if named is None and self.reuse_room is not None else named
+    def _choose_room(self, named: int | None) -> tuple[int, int]:
+        """Choose the (room, attempt) of a request, which may have named its room."""
+        room = named
+        if room is None and self.reuse_room is not None:
+            room = self.reuse_room()
         if room is None:
             return (self.fleet.draw(ROOM_BITS) or 1, 0)
-        self.attempts[room] = self.attempts.get(room, 0 if named is None else -1) + 1
+        # Drawn rooms are not recorded, so one that a fault reuses has already had attempt 0.
+        unrecorded_attempt = 0 if named is None else -1
+        self.attempts[room] = self.attempts.get(room, unrecorded_attempt) + 1
         return (room, self.attempts[room])
 
     def _prefill_dp(self, room: int, prefill: int) -> int:
@@ -220,52 +239,57 @@ class Router:
             return room % dp
         return min(range(dp), key=lambda rank: self._load.get((prefill, rank), 0))
 
-    def _weigh(self, request: Request, sign: int) -> None:
+    def _add_load(self, request: Request, sign: int) -> None:
         key = (request.prefill, request.prefill_dp)
         weight = request.input_tokens if self.fleet.load_balance == "total_tokens" else 1
         self._load[key] = self._load.get(key, 0) + sign * weight
 
     def _ranks(self, side: str, request: Request) -> tuple[str, ...]:
-        is_prefill = side == "prefill"
-        place = (
-            (request.prefill, request.prefill_dp)
-            if is_prefill
-            else (request.decode, request.decode_dp)
-        )
-        known = self._names.get((side, place))
-        if known is None:
-            sizes = self.fleet.prefill.sizes if is_prefill else self.fleet.decode.sizes
-            known = self._names[side, place] = replica_names(
-                self._engine(side, request), sizes, place[1]
-            )
-        return known
+        """Return the names of the ranks that serve a request on one side."""
+        if side == "prefill":
+            number = request.prefill
+            dp = request.prefill_dp
+            sizes = self.fleet.prefill.sizes
+        else:
+            number = request.decode
+            dp = request.decode_dp
+            sizes = self.fleet.decode.sizes
+        key = (side, (number, dp))
+        if key not in self._names:
+            self._names[key] = replica_names(self._engine(side, request), sizes, dp)
+        return self._names[key]
 
     def _writers(self, request: Request) -> tuple[tuple[str, ...], ...]:
         """For each decode rank, the prefill ranks that have to write to it; the first one fills its
         aux row.
         """
-        engine, dp = f"P{request.prefill}", request.prefill_dp
-        known = self._writers_of.get((engine, dp))
-        if known is None:
-            prefill, decode, mla = self.fleet.prefill.sizes, self.fleet.decode.sizes, self.fleet.mla
+        engine = f"P{request.prefill}"
+        dp = request.prefill_dp
+        writers = self._writers_of.get((engine, dp))
+        if writers is None:
+            prefill = self.fleet.prefill.sizes
+            decode = self.fleet.decode.sizes
+            mla = self.fleet.mla
             mappings = [
                 map_ranks(prefill, decode, tp, mla, pp)
                 for pp in range(decode.pp)
                 for tp in range(decode.tp)
             ]
-            known = self._writers_of[engine, dp] = tuple(
+            writers = tuple(
                 [
                     tuple(contacts(engine, prefill, dp, mapping, with_dummies=False))
                     for mapping in mappings
                 ]
             )
-        return known
+            self._writers_of[engine, dp] = writers
+        return writers
 
-    def _send(self, side: str, request: Request, message: str, command: tuple[Any, ...]) -> None:
-        """One message to an engine's controller; a dead engine refuses, a severed one loses it."""
-        engine, leader = self._engine(side, request), self._ranks(side, request)[0]
-        is_heard = self.fleet.command(engine, leader, request, message, command)
-        if not is_heard and message == "Request":
+    def _send(self, side: str, request: Request, message: str, command: Command) -> None:
+        """Send a command to an engine. A dead engine refuses it, and a severed link loses it."""
+        engine = self._engine(side, request)
+        leader = self._ranks(side, request)[0]
+        is_connected = self.fleet.command(engine, leader, request, message, command)
+        if not is_connected and message == "Request":
             self.host.after(
                 self.fleet.latency_s, self.leg_answered, request, side, "connection_refused"
             )
@@ -276,9 +300,7 @@ class Router:
     # -- what comes back
 
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
-        """An engine answered a leg with its first token; or with an error, or the connection broke,
-        for this cause.
-        """
+        """Handle the end of a leg: its first token if ``cause`` is None, or else its failure."""
         is_turned_away = side == "decode" and cause in (DRAINING, DECLINED)
         if request.rid in self.failed_over:
             current, _ = self.active[request.rid]
@@ -291,12 +313,13 @@ class Router:
         if side == "prefill" and cause is None and request.rid in self.computing:
             self.computing.remove(request.rid)
             self._send("decode", request, "Request", ("open", request))
-        well = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
-        self._step(request, well if cause is None else "LegFailed", (side, cause))
+        success_fact = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
+        self._step(request, success_fact if cause is None else "LegFailed", (side, cause))
 
     def _fail_over(self, request: Request, cause: str | None) -> None:
-        """Give the decode leg to the next engine, with the same room and attempt. Prefill's leg
-        goes on.
+        """Give the decode leg to the next engine, with the same room and attempt.
+
+        Prefill's leg goes on.
         """
         request = request._replace(decode=(request.decode + 1) % self.fleet.decode.count)
         _, state = self.active[request.rid]
@@ -306,24 +329,24 @@ class Router:
         # The invariants follow the ranks of the latest admission.
         self._trace_admission(request)
         if cause == DECLINED:
-            self.host.emit(GivenUp(self.host.now, "R", request.pair, DECLINED))
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DECLINED))
         if any(self._engine(side, request) in self.draining for side in SIDES):
-            self.host.emit(GivenUp(self.host.now, "R", request.pair, DRAINING))
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
             self.sent_to_draining.add(request.rid)
         if request.rid not in self.computing:
             self._send("decode", request, "Request", ("open", request))
 
     def client_leaves(self, rid: str) -> bool:
-        """The client closes its connection. False when its request is already over."""
+        """Close a client's connection. Return False if its request is already over."""
         if rid not in self.active:
             return False
         request, _ = self.active[rid]
-        self.host.emit(GivenUp(self.host.now, "R", request.pair, "client_left"))
+        self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause="client_left"))
         self._step(request, "ClientLeft", None)
         return True
 
     def engine_crashed(self, name: str) -> None:
-        """Connections to a dead engine are reset."""
+        """Reset the connections to an engine that has died."""
         self.draining.discard(name)
         self.held_drains.discard(name)
         for request, _ in list(self.active.values()):
@@ -336,28 +359,28 @@ class Router:
                     self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed"
                 )
 
-    def _step(self, request: Request, fact: str, detail: Any) -> None:
+    def _step(self, request: Request, fact: str, detail: tuple[str, str | None] | None) -> None:
         if request.rid not in self.active:
             return
         _, state = self.active[request.rid]
-        state, orders = self.host.machines.router.step(state, fact, detail)
+        state, actions = self.host.machines.router.step(state, fact, detail)
         self.active[request.rid] = (request, state)
-        for order, argument in orders:
-            if order == "AnswerClient":
+        for action, argument in actions:
+            if action == "AnswerClient":
                 self._answer(request, state, argument == "ok")
-            elif order == "CancelLeg":
+            elif action == "CancelLeg":
                 self._cancel(request, argument, state.cause or "cancelled")
         if request.rid not in self.active:
             self.computing.discard(request.rid)
         if self.held_drains:
-            self._order_drains()
+            self._start_drains()
 
     def _answer(self, request: Request, state: Routed, ok: bool) -> None:
         host = self.host
         del self.active[request.rid]
         self.sent_to_draining.discard(request.rid)
         self.failed_over.discard(request.rid)
-        self._weigh(request, -1)
+        self._add_load(request, sign=-1)
         ttft_s = host.now - request.t if ok else None
         if ttft_s is not None:
             self.succeeded += 1
@@ -365,26 +388,32 @@ class Router:
         else:
             cause = (state.cause or "unknown").partition(":")[0]
             self.causes[cause] = self.causes.get(cause, 0) + 1
-        host.emit(Resulted(host.now, "R", request.rid, request.pair, ok, state.cause, ttft_s))
+        host.emit(
+            Resulted(
+                t=host.now,
+                node="R",
+                rid=request.rid,
+                pair=request.pair,
+                ok=ok,
+                cause=state.cause,
+                ttft_s=ttft_s,
+            )
+        )
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
         """Abort one leg of a request, or both. No effect on a leg that is not open."""
         if side is None or side in self._open_legs(request):
-            self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=cause))
             self._cancel(request, side, cause)
-            # prefill's answer may be on its way, and must not reach decode
+            # Prefill's answer may be on its way, and must not reach decode.
             if request.rid in self.computing:
                 self._step(request, "LegFailed", ("prefill", cause))
 
     def _open_legs(self, request: Request) -> tuple[str, ...]:
-        """With prefill first only one leg is open at a time."""
-        return (
-            SIDES
-            if not self.fleet.prefill_first
-            else SIDES[:1]
-            if request.rid in self.computing
-            else SIDES[1:]
-        )
+        """Return the sides that have a request now. With prefill first, that is one at a time."""
+        if not self.fleet.prefill_first:
+            return SIDES
+        return ("prefill",) if request.rid in self.computing else ("decode",)
 
     def _cancel(self, request: Request, side: str | None, cause: str) -> None:
         for leg in self._open_legs(request):

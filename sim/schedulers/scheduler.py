@@ -1,6 +1,4 @@
-"""What the prefill and decode schedulers share: turns in lockstep, agreement on polls, and the
-release of pages.
-"""
+"""What both schedulers share: turns in lockstep, agreement on polls, and freeing pages."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.sim.schedulers.deep_queues import DeepQueues
 from kvpoll.sim.schedulers.lockstep import Group, Turns
-from kvpoll.sim.schedulers.messages import Changes, Commands
+from kvpoll.sim.schedulers.messages import Changes, Command, Commands
 from kvpoll.sim.schedulers.stages import StagedJob
 from kvpoll.sim.schedulers.worker import Home, Job, Worker
 from kvpoll.spec.trace import Pair, Queued
@@ -40,6 +38,10 @@ NOTHING_TO_DO: Final = frozenset(
 """Polls on which no scheduler acts. A turn that would see only these is skipped."""
 
 
+Column = dict[str, tuple[Verdict | None, ...]]
+"""For each request, the verdicts of one rank and of its counterparts in the later stages."""
+
+
 class Scheduler(Worker):
     """A worker whose loop runs in lockstep with its group. Rank 0 receives the router's commands
     and shares them.
@@ -49,7 +51,8 @@ class Scheduler(Worker):
     changes: the verdicts that changed in the current turn.
     pauses: the number of active faults that pause the loop.
     deferred: the calls to make when the last pause ends.
-    deep: the index of deep queues. may_index: its reports change only with the events of its rank.
+    deep: the index of deep queues, once they are long.
+    may_index: that index may be used, because reports change only with the events of its rank.
     QUEUES: the queues that are agreed on one after another, if ranks vote by position.
     GAUGES: queue -> SGLang's metric for it.
     """
@@ -65,22 +68,19 @@ class Scheduler(Worker):
         self, engine: Home, node: str, group: Group, turns: Turns, index: int, has_verdicts: bool
     ) -> None:
         super().__init__(engine, node)
-        self.group, self.collectives, self.turns, self.index = (
-            group,
-            group.collectives,
-            turns,
-            index,
-        )
-        self.commands: deque[tuple[Any, ...]] = deque()
+        self.group = group
+        self.collectives = group.collectives
+        self.turns = turns
+        self.index = index
+        self.commands: deque[Command] = deque()
         self.dropped: dict[str, Incarnation] = {}
         self._by_request_id = agrees_by_request_id(self.host.profile)
         self.verdicts: Verdicts[str, StagedJob] | None = Verdicts() if has_verdicts else None
         self.changes: Changes = ()
-        self._frees_in_group = has_verdicts or (
-            self._by_request_id and group.collectives.size > 1 and group.pp == 0
-        )
+        agrees_on_pages = self._by_request_id and group.collectives.size > 1 and group.pp == 0
+        self._frees_in_group = has_verdicts or agrees_on_pages
 
-    def accept(self, command: tuple[Any, ...]) -> None:
+    def accept(self, command: Command) -> None:
         self.commands.append(command)
         self.group.turns.wake()
 
@@ -119,48 +119,51 @@ class Scheduler(Worker):
             self.deferred = ()
 
     def _report_progress(self) -> None:
-        """A real loop reports every step, also an idle one. Those are skipped here, so it reports
-        by the clock.
+        """Report periodically to the rank that the loop runs.
+
+        A real loop reports every step, also an idle one, but idle steps are skipped here.
         """
-        if (
-            not self.pauses
-            and not self.rank.stopped
-            and (stall_s := self.host.profile.number("engine_stall_s"))
-        ):
+        stall_s = self.host.profile.number("engine_stall_s")
+        if stall_s and not self.pauses and not self.rank.stopped:
             self.rank.progressed()
             self.host.after(stall_s / 2, self._report_progress)
 
     # -- deep queues
 
     def index_queues(self) -> None:
-        """Start to index the queues. Under a defect the ranks of a group may differ, so every
-        request is read.
+        """Start to index the queues.
+
+        Under a defect the ranks of a group may differ, so every request is read.
         """
         if self.may_index and not self.host.profile.defects and self._by_request_id:
             self.deep = DeepQueues(self.verdicts.open if self.verdicts else (), self.jobs)
 
     def touch(self, pair: Pair) -> None:
-        """The poll of a request has changed."""
+        """Record in the index that the poll of a request has changed."""
         if self.deep is not None and pair in self.by_pair:
             self.deep.touch(self.by_pair[pair].request.rid)
 
     def notable_reports(self, deep: DeepQueues) -> dict[str, Report]:
-        """The reports that could lead to a decision. To the merge, a request that is left out is
-        Bootstrapping.
+        """The reports that could lead to a decision.
+
+        To the merge, a request that is left out is Bootstrapping.
         """
         reports = {}
         for rid in deep.in_order(deep.notable):
             job = self.jobs[rid]
             is_new = job.queue == self.QUEUES[0] and not deep.is_waiting(job)
             decide = decide_bootstrap if is_new else decide_transfer
-            if job.queue != "Running" and decide(rid, report := self.report(job)):
+            if job.queue == "Running":
+                continue
+            report = self.report(job)
+            if decide(rid, report) is not None:
                 reports[rid] = report
         deep.keep(reports)
         return reports
 
     # -- agreement
 
-    def agree(self, mine: dict[str, Report], memory: Memory) -> None:
+    def agree(self, own_reports: dict[str, Report], memory: Memory) -> None:
         """Agree with the other ranks on commands, polls, free pages and the tightest memory; then
         take the turn.
         """
@@ -170,26 +173,26 @@ class Scheduler(Worker):
                 "requests",
                 "fixed",
                 commands,
-                partial(self._vote, Ballot(mine, self.QUEUES), memory),
+                partial(self._vote, Ballot(own_reports, self.QUEUES), memory),
             )
         elif self.collectives.size == 1:
-            self.turn(commands, mine, memory)
+            self.turn(commands, own_reports, memory)
         else:
-            self._enter("step", "fixed", (commands, mine, memory, self.report_pages()), self._merge)
+            self._enter(
+                "step", "fixed", (commands, own_reports, memory, self.report_pages()), self._merge
+            )
 
     def report_pages(self) -> Any:
-        """This rank's report to its group: the dropped requests whose pages are free here."""
+        """Return the dropped requests whose pages are free on this rank, for its group."""
+        if not self.dropped:
+            return ()
         held = self.rank.held
-        return (
-            tuple([rid for rid, own in self.dropped.items() if own.pair not in held])
-            if self.dropped
-            else ()
-        )
+        return tuple([rid for rid, own in self.dropped.items() if own.pair not in held])
 
     def take_pages(self, reports: Sequence[Any]) -> None:
         """Free the pages that the ``report_pages`` of all ranks allow."""
         for rid in [*self.dropped]:
-            if free_in_group(self.host.profile, [rid in each for each in reports]):
+            if free_in_group(self.host.profile, [rid in report for report in reports]):
                 self._free(self.dropped.pop(rid))
 
     def _take_commands(self) -> Commands:
@@ -198,20 +201,27 @@ class Scheduler(Worker):
         return commands
 
     def agree_on_verdicts(self, stages: range, memory: Memory) -> None:
-        """As ``agree``, in a pipeline. Each rank brings its own report, and those that these stages
-        have sent it.
+        """As ``agree``, in a pipeline.
+
+        Each rank brings its own report, and those that these stages have sent it.
         """
         assert self.verdicts is not None
-        known, deep = self.verdicts.open, self.deep
-        read = known if deep is None else {rid: known[rid] for rid in deep.notable if rid in known}
+        open_jobs = self.verdicts.open
+        deep = self.deep
+        candidates = (
+            open_jobs
+            if deep is None
+            else {rid: open_jobs[rid] for rid in deep.notable if rid in open_jobs}
+        )
         column = {
-            rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in read.items()
+            rid: (staged.own_verdict(), *map(staged.reports.get, stages))
+            for rid, staged in candidates.items()
         }
         if deep is not None:
             column = {
                 rid: reports
                 for rid, reports in column.items()
-                if not known[rid].is_unchanged_by(reports)
+                if not open_jobs[rid].is_unchanged_by(reports)
             }
             deep.keep(column)
         payload = (self._take_commands() if self.commands else (), column, memory)
@@ -220,55 +230,67 @@ class Scheduler(Worker):
         else:
             self._enter("step", "fixed", payload, self._merge_columns)
 
-    def _merge_columns(self, payloads: list[Any]) -> None:
+    def _merge_columns(self, payloads: list[tuple[Commands, Column, Memory]]) -> None:
+        """Merge the verdicts that all ranks have brought, and take the turn."""
         assert self.verdicts is not None
         commands, columns, memories = zip(*payloads, strict=True)
-        merged, known, deep = {}, self.verdicts.open, self.deep
-        for rid in known if deep is None else deep.with_dropped(set().union(*columns)):
+        merged = {}
+        open_jobs = self.verdicts.open
+        deep = self.deep
+        rids = open_jobs if deep is None else deep.with_dropped(set().union(*columns))
+        for rid in rids:
+            # With the index, a rank leaves out the reports that only repeat the verdict.
+            omitted = None if deep is None else open_jobs[rid].verdict
             reports: list[Verdict | None] = []
             for column in columns:
-                reports += column.get(rid) or (None if deep is None else known[rid].verdict,)
+                reports += column.get(rid) or (omitted,)
             merged[rid] = self.verdicts.merge(self.host.profile, reports)
         self.changes = self.verdicts.changes(merged)
-        self.turn(commands[0], self.take_verdicts(self.changes), tightest(memories))
+        agreed_reports = self.take_verdicts(self.changes)
+        self.turn(commands[0], agreed_reports, tightest(memories))
         self.changes = ()
 
     def take_verdicts(self, changes: Changes) -> dict[str, Report]:
-        """Apply changed verdicts, and free the pages that waited for them. Returns what the
-        scheduler now sees.
+        """Apply changed verdicts, and free the pages that waited for them.
+
+        Returns what the scheduler now sees.
         """
         assert self.verdicts is not None
-        jobs, seen = self.jobs, self.verdicts.open
+        jobs = self.jobs
+        staged = self.verdicts.open
         if self.deep is not None:
             jobs = {rid: jobs[rid] for rid, _ in changes if rid in jobs}
         if changes:
-            seen = {rid: seen[rid] for rid in jobs if rid in seen}
+            # Applying a final verdict removes its entry, which this turn still has to read.
+            staged = {rid: staged[rid] for rid in jobs if rid in staged}
         for rid, verdict in changes:
             self.verdicts.apply(rid, verdict)
             if verdict.is_final and rid in self.dropped:
                 self._free(self.dropped.pop(rid))
+        # This runs in every turn, and tuple.__new__ skips the NamedTuple's slow constructor.
         return {
-            rid: tuple.__new__(Report, ((seen[rid].verdict or UNDECIDED).poll, job.aborted))
+            rid: tuple.__new__(Report, ((staged[rid].verdict or UNDECIDED).poll, job.aborted))
             for rid, job in jobs.items()
-            if rid in seen
+            if rid in staged
         }
 
     def _enter(
-        self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]
+        self, kind: str, shape: str | int, payload: object, then: Callable[[list[Any]], None]
     ) -> None:
         self.collectives.enter(self.index, self.node, kind, shape, payload, then)
 
     def _merge(self, payloads: list[Any]) -> None:
+        """Merge the polls that all ranks have brought, and take the turn."""
         commands, reports, memories, free = zip(*payloads, strict=True)
         self.take_pages(free)
         if self.deep is not None:
-            reports = (
-                dict.fromkeys(self.deep.in_order(set().union(*reports)), UNKNOWN) | reports[0],
-                *reports[1:],
-            )
+            # The merge follows the first rank's requests, so add those that only others report.
+            rids = self.deep.in_order(set().union(*reports))
+            first_reports = dict.fromkeys(rids, UNKNOWN) | reports[0]
+            reports = (first_reports, *reports[1:])
         self.turn(commands[0], merge_by_request(reports), tightest(memories))
 
-    def _vote(self, ballot: Ballot, memory: Memory, commands: list[Any]) -> None:
+    def _vote(self, ballot: Ballot, memory: Memory, commands: list[Commands]) -> None:
         """Agree on the polls of one queue after another, by position; an empty queue is skipped."""
         while ballot.queues:
             name, *ballot.queues = ballot.queues
@@ -285,7 +307,7 @@ class Scheduler(Worker):
         self.turn(commands[0], ballot.merged, memory)
 
     def _count(
-        self, ballot: Ballot, memory: Memory, commands: list[Any], vectors: list[Any]
+        self, ballot: Ballot, memory: Memory, commands: list[Commands], vectors: list[Any]
     ) -> None:
         ballot.count(vectors)
         self._vote(ballot, memory, commands)
@@ -303,32 +325,40 @@ class Scheduler(Worker):
     def new_job(self, request: Request) -> Job:
         """Record a request that is about to be admitted."""
         pair = self.pair_of(request)
-        job = self.by_pair[pair] = Job(
-            request, tuple.__new__(Incarnation, (*pair, self.rank.epoch))
-        )
+        job = Job(request, Incarnation(*pair, self.rank.epoch))
+        self.by_pair[pair] = job
         if self.verdicts is not None:
             self.verdicts.watch(request.rid, StagedJob(self, job.own))
         return job
 
     def queue(self, name: str) -> list[str]:
         """The requests in a queue, in order."""
-        return [rid for rid, job in self.jobs.items() if job.state[0] == name]
+        return [rid for rid, job in self.jobs.items() if job.state.state == name]
 
     def move(self, machine: Machine, job: Job, fact: str) -> bool:
-        """Step a request's queue machine and trace it. Returns True if the request has left the
-        scheduler.
+        """Step a request's queue machine and trace it.
+
+        Returns True if the request has left the scheduler.
         """
         before = job.state
-        after = job.state = machine.step(before, fact)[0]
+        after, _ = machine.step(before, fact)
+        job.state = after
         if before == after:
             return False
         if self.deep is not None:
             self.deep.moved(job, before.state)
-        host, gauges = self.host, self.GAUGES
-        entered = gauges.get(after[0], "")
+        host = self.host
+        gauges = self.GAUGES
+        entered = gauges.get(after.state, "")
         if host.wants(Queued):
             host.emit(
-                Queued(host.now, self.node, job.request.rid, gauges.get(before[0], ""), entered)
+                Queued(
+                    t=host.now,
+                    node=self.node,
+                    rid=job.request.rid,
+                    left=gauges.get(before.state, ""),
+                    entered=entered,
+                )
             )
         return not entered
 
@@ -338,7 +368,7 @@ class Scheduler(Worker):
             self.rank.abort(job.own.pair, "prompt_too_long")
 
     def drop(self, job: Job, cause: str) -> None:
-        """The group has dropped a request."""
+        """Abort and release a request that the group has dropped."""
         self.rank.abort(job.own.pair, cause)
         self.rank.release(job.own.pair)
         if not self._frees_in_group:
@@ -358,9 +388,7 @@ class Scheduler(Worker):
         self.turns.again(self.index)
 
     def finish(self, job: Job) -> None:
-        """A request has succeeded on every rank of the group, so no rank holds its pages after
-        this.
-        """
+        """Release a request that has succeeded on every rank, so that none holds its pages."""
         self.rank.release(job.own.pair)
         if self._frees_in_group:
             self._free(job.own)
@@ -368,8 +396,9 @@ class Scheduler(Worker):
     # -- pages
 
     def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
-        """The rank has returned pages. In a group they wait for the other ranks (``finish``,
-        ``dropped``).
+        """The rank has returned pages.
+
+        In a group they wait for the other ranks (``finish``, ``dropped``).
         """
         if self._frees_in_group:
             if own in self.dropped.values():
@@ -387,4 +416,4 @@ class Scheduler(Worker):
 
     @abstractmethod
     def memory_came_back(self) -> None:
-        """Pages are free again, so a request that waits for memory may fit."""
+        """React to freed pages, with which a request that waits for memory may fit."""

@@ -1,6 +1,4 @@
-"""The common base of the simulator's and the explorer's host: what a simulated transport lets a
-rank observe.
-"""
+"""The base of the simulator's and the explorer's host."""
 
 from __future__ import annotations
 
@@ -26,28 +24,26 @@ GENERATION_S: Final = 0.2
 
 
 def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
-    """The key of a closed generation among the refused rooms. It uses room 0, which no
-    request has.
-    """
-    return node, Incarnation(0, generation, epoch)
+    """Return a closed generation's key among the refused rooms. No request has its room, 0."""
+    return node, Incarnation(room=0, attempt=generation, epoch=epoch)
 
 
 def is_fenced(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
-    """Is the generation closed through which this destination is written?"""
+    """Whether the generation through which this destination is written is closed."""
     return generation_key(destination.node, destination.epoch, destination.generation) in refused
 
 
 def is_refused(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
-    """Can nothing be written to this destination any more?"""
+    """Whether nothing can be written to this destination any more."""
     return (destination.node, destination.incarnation) in refused or is_fenced(destination, refused)
 
 
 class Simulated(EngineHost, ABC):
-    """A host of simulated ranks. It knows which processes are up, but reveals only what its
-    transport could prove.
+    """A host that knows which processes are up, but reveals only what its transport could prove.
 
-    alive, epochs: by engine or server. survivors: engine -> the epoch of an instance that was
-    replaced while paused.
+    alive: whether each engine and bootstrap server is up.
+    epochs: the latest process instance of each.
+    survivors: for an engine that was replaced while paused, the epoch of the old process.
     """
 
     profile: Profile
@@ -68,30 +64,26 @@ class Simulated(EngineHost, ABC):
 
     @abstractmethod
     def is_silent(self, node: str, other: str) -> bool:
-        """Would a heartbeat from one to the other get no answer, and no refusal either?"""
+        """Whether a heartbeat between two nodes would get neither an answer nor a refusal."""
 
     def is_refused(self, node: str, other: str) -> bool:
-        """Would a new connection from one rank to another be refused?"""
+        """Whether a new connection from one rank to another would be refused."""
         return not self.alive.get(engine_of(other), False) and not self.is_silent(node, other)
 
     def keeps_address(self, engine: str) -> bool:
-        """Does a successor of this engine listen at the same address, so that it answers its
-        predecessor's probes?
-        """
+        """Whether an engine restarts at its address, and so answers its predecessor's probes."""
         return True
 
     @abstractmethod
     def crashed(self, engine: str) -> None:
-        """An engine has died."""
+        """Drop the connections and writes of an engine that has died."""
 
     @abstractmethod
     def forget_after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function that expires a table entry, after every timeout that is running."""
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """True if the transport can prove it, and the process really is gone. It is first seen with
-        a successor.
-        """
+        """Whether a peer is provably gone. That is first seen when it has a successor."""
         engine = engine_of(peer.name)
         is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
         return self.topology.proves_exit and is_gone
@@ -117,22 +109,24 @@ class Simulated(EngineHost, ABC):
         worker = self.worker_of(node) if self.topology.mapped else None
         if worker is None:
             return None
-        worker.reader = worker.reader or Reader(self, node, self.topology.ends_reads)
+        if worker.reader is None:
+            worker.reader = Reader(self, node, self.topology.ends_reads)
         return worker.reader
 
     def invite_offers(self, message: AnyMessage) -> None:
         """Take offers for the pages that this outgoing message publishes for reading, if any."""
-        target = message.destination if isinstance(message, Metadata) else None
-        if (
-            target is not None
-            and target.is_read
-            and target.pages
-            and (reader := self.reader_of(target.node))
-        ):
+        if not isinstance(message, Metadata):
+            return
+        target = message.destination
+        if target is None or not target.is_read or not target.pages:
+            return
+        reader = self.reader_of(target.node)
+        if reader is not None:
             reader.table.invite(target.incarnation, target.generation)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        if self.topology.mapped and (reader := self.reader_of(node)):
+        reader = self.reader_of(node)
+        if reader is not None:
             reader.table.stop(own)
         if self.topology.refuses_writes:
             self.refuse_writes((node, own))
@@ -147,7 +141,8 @@ class Simulated(EngineHost, ABC):
         return Path(bool(self.topology.mapped) and covers(self.topology.mapped, peer))
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
-        if reader := self.reader_of(node):
+        reader = self.reader_of(node)
+        if reader is not None:
             reader.table.stop(own, partial(reader.report_drained, then))
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
@@ -156,9 +151,10 @@ class Simulated(EngineHost, ABC):
     def close_generation(
         self, node: str, epoch: int, generation: int, then: Callable[[bool], None]
     ) -> None:
-        """Writes go on landing until the moment at which it is reported closed."""
+        """Close a generation after a delay. Writes go on landing until it is reported closed."""
         key = generation_key(node, epoch, generation)
-        self.after(GENERATION_S, _Closing(self, node, generation).close_generation, key, then)
+        closing = _Closing(self, node, generation)
+        self.after(GENERATION_S, closing.close_generation, key, then)
 
     def plan(self, engine: str) -> Plan:
         return self.topology.plan
@@ -193,7 +189,9 @@ class _Closing:
     """A generation that is being closed. The step is named after ``node`` in a counterexample."""
 
     def __init__(self, host: Simulated, node: str, generation: int) -> None:
-        self.host, self.node, self.reader = host, node, host.reader_of(node)
+        self.host = host
+        self.node = node
+        self.reader = host.reader_of(node)
         self.reads = () if self.reader is None else self.reader.close(generation)
 
     def close_generation(self, key: tuple[str, Incarnation], then: Callable[[bool], None]) -> None:

@@ -9,15 +9,16 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, own_verd
 
 
 class StagedJob:
-    """One rank's part of a request in a pipeline, until the verdict is final. That may be long
-    after its drop.
+    """One rank's part of a request in a pipeline.
 
-    reports: by stage. Prefill's stage 0 keeps what the later ranks of its column have sent; they
-    keep their own last.
+    It lives until the verdict is final, which may be long after the request was dropped.
+
+    reports: on stage 0, what each later stage has sent. On a later stage, its own last report.
     """
 
     def __init__(self, worker: Worker, own: Incarnation) -> None:
-        self.worker, self.own = worker, own
+        self.worker = worker
+        self.own = own
         self.verdict: Verdict | None = None
         self.reports: dict[int, Verdict] = {}
 
@@ -28,25 +29,33 @@ class StagedJob:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the verdict is Failed. After that, only a report that a rank is quiet matters."""
+        """Whether the verdict is Failed."""
         return (self.verdict or UNDECIDED).poll == FAILED
 
+    def is_relevant(self, report: Verdict) -> bool:
+        """Whether a report matters. After a failure, it does only if its rank is quiet."""
+        return report.is_quiet or not self.has_failed
+
     def is_unchanged_by(self, reports: tuple[Verdict | None, ...]) -> bool:
-        """Is the request live, and do these reports all repeat its verdict?"""
-        return not self.has_failed and all((each or UNDECIDED) == self.verdict for each in reports)
+        """Whether the request is live, and these reports all repeat its verdict."""
+        return not self.has_failed and all(
+            (report or UNDECIDED) == self.verdict for report in reports
+        )
 
     def own_verdict(self) -> Verdict:
         """This rank's own verdict on the request."""
-        worker, pair = self.worker, self.own.pair
+        worker = self.worker
+        pair = self.own.pair
         job = worker.by_pair.get(pair)
         poll, cause = (FAILED, None) if job is None else worker.report(job)
-        return own_verdict(
-            poll, job is None or self.has_failed, pair not in worker.rank.held, cause
-        )
+        has_given_up = job is None or self.has_failed
+        are_pages_free = pair not in worker.rank.held
+        return own_verdict(poll, has_given_up, are_pages_free, cause)
 
     def failed_in_pipeline(self, cause: str | None) -> None:
         """Abort the transfer on this rank. The scheduler drops the request in the same turn."""
         self.reports = {stage: report for stage, report in self.reports.items() if report.is_quiet}
-        if (job := self.job) is not None:
+        job = self.job
+        if job is not None:
             job.aborted = job.aborted or cause or "failed"
             self.worker.rank.abort(self.own.pair, job.aborted)

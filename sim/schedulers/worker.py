@@ -1,18 +1,18 @@
-"""What every simulated engine keeps for one rank: its requests, its KV memory, and the rank that it
-calls.
-"""
+"""What every simulated engine keeps for one rank: its requests and its KV memory."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 from zlib import crc32
 
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.memory import KVMemory
+from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.reader import Reader
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine import roles
@@ -45,9 +45,9 @@ class EngineHost(Host, Protocol):
 class Home(Protocol):
     """The engine that a worker belongs to. Its ranks start and stop together.
 
-    dp_attention, follows_room: of a prefill engine, as in ``RankConfig``. prefill_first: the router
-    sends a request to decode when prefill has answered. counts_attempts: the engine passes the
-    router's attempt numbers to its ranks.
+    dp_attention, follows_room: the settings of a prefill engine, as in ``RankConfig``.
+    prefill_first: the router sends a request to decode when prefill has answered.
+    counts_attempts: the engine passes the router's attempt numbers to its ranks.
     has_digest: as in ``Topology``.
     """
 
@@ -76,13 +76,14 @@ class Home(Protocol):
 
 
 def is_last_stage(node: str, stages: int) -> bool:
-    """Is this rank in the last of so many pipeline stages?"""
-    return stages == 1 or f"pp{stages - 1}" in node.split("/")
+    """Whether this rank is in the last of so many pipeline stages."""
+    return stages == 1 or NodeName.parse(node).pp == stages - 1
 
 
 def cache_of(engine: Home, node: str) -> RankCache | None:
     """The further cache groups of one rank of an engine."""
-    side, shape = "prefill" if engine.name[0] == "P" else "decode", engine.shape
+    side = "prefill" if NodeName.parse(engine.name).is_prefill else "decode"
+    shape = engine.shape
     is_last = is_last_stage(node, shape.sizes.pp)
     return rank_cache(
         engine.cache_groups, side, is_last, shape.kv_pages, engine.host.topology.page_tokens
@@ -91,20 +92,21 @@ def cache_of(engine: Home, node: str) -> RankCache | None:
 
 def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
     """The configuration of one rank of an engine."""
-    # see ``Worker.named_dp``
-    shape, is_dp_given = engine.shape, engine.prefill_first and not engine.counts_attempts
+    shape = engine.shape
+    # As in vLLM, both sides are then given the DP rank (``Worker.named_dp``).
+    is_dp_given = engine.prefill_first and not engine.counts_attempts
     cache = cache_of(engine, node)
     return RankConfig(
-        engine.name,
-        node,
-        engine.epoch,
-        shape.sizes,
-        shape.kv_pages,
-        shape.rows,
-        dp,
-        pp,
-        tp,
-        cp,
+        engine=engine.name,
+        node=node,
+        epoch=engine.epoch,
+        sizes=shape.sizes,
+        pages=shape.kv_pages,
+        rows=shape.rows,
+        dp=dp,
+        pp=pp,
+        tp=tp,
+        cp=cp,
         follows_room=engine.follows_room or is_dp_given,
         dp_attention=engine.dp_attention,
         groups=() if cache is None else cache.groups,
@@ -131,7 +133,8 @@ class Job:
         self.own = own
         self.state = UNQUEUED
         self.pages: tuple[int, ...] = ()
-        self.computed = self.chunks = 0
+        self.computed = 0
+        self.chunks = 0
         self.aborted: str | None = None
         self.was_given_pages = False
 
@@ -147,12 +150,13 @@ class Job:
 
 
 class Worker(ABC):
-    """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the
-    rank's attempt.
+    """One rank's share of an engine, and that rank's ``Client``.
 
-    choice: of rooms, if the engine runs as vLLM does. blocks: the pins of a decode engine behind
-        prefill first.
-    reader: of a decode rank that reads.
+    jobs: its requests, by request id.
+    by_pair: its requests, by their (room, attempt) on this rank.
+    choice: chooses the rooms, if the engine runs as vLLM does.
+    blocks: pins failed loads, on a decode engine that comes after prefill.
+    reader: the transfer library of a decode rank that reads.
     """
 
     rank: Rank
@@ -171,39 +175,47 @@ class Worker(ABC):
             self.choice = RoomChoice()
 
     @abstractmethod
-    def accept(self, command: tuple[Any, ...]) -> None:
-        """Take a command of the router: ("open", request), ("abort", request id, cause) or
-        ("drain",).
-        """
+    def accept(self, command: Command) -> None:
+        """Take a command of the router."""
 
     def receive(self, message: AnyMessage) -> None:
         """Pass a control message on to the rank."""
         self.rank.receive(message)
 
     def pair_of(self, request: Request) -> Pair:
-        """The (room, attempt) under which the rank admits a request."""
-        room = request.handover or request.pair[0]
-        pair = self.rank.pair_of(room, request.pair[1] if self.engine.counts_attempts else None)
-        if not self.engine.counts_attempts and (pair[1] or request.pair[1] or request.handover):
+        """Choose the (room, attempt) under which the rank admits a request."""
+        router_room, router_attempt = request.pair
+        room = request.handover or router_room
+        if self.engine.counts_attempts:
+            return self.rank.pair_of(room, router_attempt)
+        pair = self.rank.pair_of(room, None)
+        _, own_attempt = pair
+        # The invariants need the mapping wherever it may differ from the router's numbers.
+        if own_attempt or router_attempt or request.handover:
             self.host.emit(
                 Assigned(
-                    self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair
+                    t=self.host.now,
+                    node=self.node,
+                    incarnation=Incarnation(*pair, self.rank.epoch),
+                    request=request.pair,
                 )
             )
         return pair
 
     def offer_room(self, request: Request) -> Request:
-        """Prefill: the request as its answer will carry it to decode, with another room if the
-        router's is used up.
-        """
+        """Return the request for prefill's answer, with a new room if the router's is used up."""
         if self.choice is None:
             return request
-        dp = self.engine.shape.sizes.dp  # every rank draws the same, and a room of its own replica
-        room = self.choice.offer(
-            request.pair[0],
-            lambda: request.pair[0] % dp + dp * (1 + crc32(b"%r" % (request.pair,))),
-        )
-        return request if room == request.pair[0] else request._replace(handover=room)
+        router_room, _ = request.pair
+        dp_size = self.engine.shape.sizes.dp
+
+        def draw_room() -> int:
+            # Every rank must draw the same room, and room mod dp must stay the same.
+            checksum = crc32(repr(request.pair).encode())
+            return router_room % dp_size + dp_size * (1 + checksum)
+
+        room = self.choice.offer(router_room, draw_room)
+        return request if room == router_room else request._replace(handover=room)
 
     def named_dp(self, request: Request) -> int | None:
         """The prefill DP rank, if both sides are given it: in vLLM each DP rank has its own
@@ -212,19 +224,19 @@ class Worker(ABC):
         return None if self.choice is None else request.prefill_dp
 
     def claim_room(self, request: Request) -> bool:
-        """Decode: may the request load from its room? If not, it has been given up, and the caller
-        answers it.
-        """
+        """Claim a request's room on decode. If this returns False, the caller must fail it."""
         room = request.handover or request.pair[0]
         if self.choice is None or self.choice.claim(room, request.rid):
             return True
         self.choice.finish(room, request.rid)
         self.host.mark(self.node, "room_not_claimed")
-        self.host.emit(GivenUp(self.host.now, self.node, request.pair, ROOM_IN_USE))
+        self.host.emit(
+            GivenUp(t=self.host.now, node=self.node, pair=request.pair, cause=ROOM_IN_USE)
+        )
         return False
 
     def leave_room(self, job: Job) -> None:
-        """Decode: a request has left the engine."""
+        """End the claim of a request that has left the decode engine."""
         if self.choice is not None:
             self.choice.finish(job.own.room, job.request.rid)
 
@@ -233,8 +245,9 @@ class Worker(ABC):
         return self.rank.report(job.entry)
 
     def request_of(self, own: Incarnation) -> Pair | None:
-        """The router's id of a request, which stands for its prompt. None where the run does not
-        follow prompts.
+        """The router's id of a request, which stands for its prompt.
+
+        None where the run does not follow prompts.
         """
         if self.engine.counts_attempts and self.engine.has_digest:
             return None
@@ -244,16 +257,15 @@ class Worker(ABC):
     def read_late(
         self, destination: Destination, source: str, pages: tuple[int, ...], is_last: bool
     ) -> None:
-        """A read has ended after prefill gave its pages up. What it has fetched belongs to no
-        request.
-        """
-        self.kv.place(source, NOBODY.pair, 0, 0, pages)
-        if is_last:  # at worst, the aux row has not been reused yet
+        """Place the bytes of a read that has outlasted its source pages. They are no request's."""
+        self.kv.place(source, NOBODY.pair, chunk=0, first=0, pages=pages)
+        if is_last:  # At worst, the aux row has not been reused yet.
             self.kv.place_row(destination.row, destination.incarnation.pair, source)
 
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
-        """The request whose bytes a write to this incarnation holds. written: ``request_of`` on the
-        writer.
+        """Return the request whose bytes a write holds.
+
+        ``written`` is its writer's ``request_of``.
         """
         is_foreign = written is not None and self.request_of(own) not in (None, written)
         return (own.room, OTHER_REQUEST) if is_foreign else own.pair
@@ -261,7 +273,8 @@ class Worker(ABC):
     def has_own_prompt(self, entry: Entry) -> bool:
         if not self.engine.has_digest:
             return True
-        return self.kv.rows.get(entry.row, (None,))[0] != (entry.incarnation.room, OTHER_REQUEST)
+        row_pair, _ = self.kv.rows.get(entry.row, (None, None))
+        return row_pair != (entry.incarnation.room, OTHER_REQUEST)
 
     def give_up(self, request: Request, cause: str) -> bool:
         """Abort a request on this rank alone. Returns False if the rank does not have it."""
@@ -272,30 +285,54 @@ class Worker(ABC):
             return True
         return False
 
+    def pages_for(self, tokens: int) -> int:
+        """Return how many pages these tokens take, rounded up."""
+        return -(-tokens // self.host.topology.page_tokens)
+
     def pages_of(self, request: Request) -> int:
         """How many pages the prompt takes."""
-        return -(-request.input_tokens // self.host.topology.page_tokens)
+        return self.pages_for(request.input_tokens)
 
     def compute(self, job: Job, first: int, pages: tuple[int, ...]) -> None:
-        """A forward pass has filled these pages, the prompt's from ``first`` on."""
+        """Fill these pages as a forward pass does. They are the prompt's from ``first`` on."""
         if self.kv.cache is None:
             self.kv.computed(job.own, self.node, job.chunks, first, pages)
         else:
             for run in self.kv.cache.runs(job.pages, first, first + len(pages)):
-                self.kv.computed(job.own, self.node, job.chunks, *run)
+                self.kv.computed(job.own, self.node, job.chunks, run.part, run.pages)
             pages = self.kv.spread(job.pages, first, first + len(pages))
         if self.host.wants(Computed):
-            self.host.emit(Computed(self.host.now, self.node, job.own, job.chunks, pages))
+            self.host.emit(
+                Computed(
+                    t=self.host.now,
+                    node=self.node,
+                    incarnation=job.own,
+                    chunk=job.chunks,
+                    pages=pages,
+                )
+            )
         job.chunks += 1
 
     def read_pages(self, rank: Receiver, entry: Entry) -> None:
         """Trace what the pages and the aux row of a committed request really hold (S5)."""
-        own, host = entry.incarnation, self.host
+        own = entry.incarnation
+        host = self.host
         if host.wants(Committed):
             routes = rank.routes.get(rank.key(own), ())
-            writers = tuple([each.node for each in routes if not each.dummy])
-            contents, row = self.contents(rank, entry, writers), self.kv.read_row(entry.row, routes)
-            host.emit(Committed(host.now, self.node, own, writers, contents, *row))
+            writers = tuple([route.node for route in routes if not route.dummy])
+            contents = self.contents(rank, entry, writers)
+            row_pair, row_source = self.kv.read_row(entry.row, routes)
+            host.emit(
+                Committed(
+                    t=host.now,
+                    node=self.node,
+                    incarnation=own,
+                    components=writers,
+                    contents=contents,
+                    row_pair=row_pair,
+                    row_source=row_source,
+                )
+            )
 
     def contents(self, rank: Receiver, entry: Entry, writers: tuple[str, ...]) -> Contents:
         """What the pages of a request hold from each prefill rank, in the groups that the model
@@ -332,12 +369,12 @@ class Worker(ABC):
 
     @property
     def is_running(self) -> bool:
-        """Is its loop alive, and not stuck in a collective?"""
+        """Whether its loop is alive, and not stuck in a collective."""
         return not self.rank.stopped
 
     @property
     def is_drained(self) -> bool:
-        """Has it finished a drain?"""
+        """Whether it has finished a drain."""
         return self.rank.is_drained and not self.jobs
 
     @property
@@ -346,9 +383,7 @@ class Worker(ABC):
         return {}
 
     def kept(self) -> dict[str, int]:
-        """The size of every per-request table of the engine and its rank. All are 0 when
-        idle (R1).
-        """
+        """Return the size of every per-request table. All are 0 when idle (leak check R1)."""
         kept = self.rank.kept() | {
             "requests": len(self.jobs),
             "kv_pages": self.kv.size - len(self.kv.free),
@@ -356,12 +391,16 @@ class Worker(ABC):
         if self.choice is not None:
             kept["claims"] = len(self.choice.claims)
         if self.blocks is not None:
-            kept["pins"] = len(self.blocks.references) + self.blocks.pins.has_work
+            kept["pins"] = len(self.blocks.references) + int(self.blocks.pins.has_work)
         return kept
 
     def survey(self) -> Surveyed:
         """What is left on this rank, and what its gauges report."""
         gauges = tuple((name, float(value)) for name, value in self.gauges.items())
         return Surveyed(
-            self.host.now, self.node, tuple(self.kept().items()), gauges, self.rank.timers.overdue()
+            t=self.host.now,
+            node=self.node,
+            tables=tuple(self.kept().items()),
+            gauges=gauges,
+            overdue=self.rank.timers.overdue(),
         )

@@ -1,11 +1,9 @@
-"""The simulated bootstrap server, which can crash, lose its tables and restart, and the HTTP calls
-to it.
-"""
+"""The simulated bootstrap server and the HTTP calls to it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested
@@ -15,9 +13,22 @@ from kvpoll.statemachine.roles import Registry
 Reply = Callable[[int | str, Any], None]
 
 
+HTTP_STATUS: Final = {
+    "AnswerRoute": 200,
+    "AnswerUnknownRank": 404,
+    "AnswerStale": 409,
+    "AnswerNotReady": 503,
+}
+"""The status of the response for each action of the registry's machine."""
+
+
 class BootstrapServer:
-    """Rank registration, route lookup, DP-rank registration and batch query of one
-    prefill engine.
+    """Serves the routes and DP ranks of one prefill engine. It can crash and restart.
+
+    slow_s: the delay that faults add to each request.
+    error_share: the share of requests that faults answer with 500.
+    registry: the prefill ranks that have registered.
+    dp_table: the prefill DP rank of each room.
     """
 
     def __init__(self, world: World, name: str) -> None:
@@ -34,7 +45,7 @@ class BootstrapServer:
         world.alive[name] = False
 
     def start(self, amnesia: bool = True) -> None:
-        """Start listening. amnesia: start with empty tables, as after a crash."""
+        """Start listening, with empty tables if ``amnesia`` is set."""
         if self.up:
             return
         self.up = True
@@ -45,7 +56,7 @@ class BootstrapServer:
         if amnesia:
             self.registry = Registry()
             self.dp_table.filed.clear()
-        world.emit(NodeStarted(world.now, self.name, self.epoch))
+        world.emit(NodeStarted(t=world.now, node=self.name, epoch=self.epoch))
         self._is_expiring = False
         self._expire_later()
 
@@ -54,16 +65,19 @@ class BootstrapServer:
         if self.up:
             self.up = False
             self.world.alive[self.name] = False
-            self.world.emit(NodeStopped(self.world.now, self.name, self.epoch))
+            self.world.emit(NodeStopped(t=self.world.now, node=self.name, epoch=self.epoch))
 
     # -- HTTP as a client sees it
 
     def request(self, client: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        """Send one request; ``reply(status, body)`` is called with a code, "refused"
-        or "timeout".
+        """Send one HTTP request to this server.
+
+        ``reply`` gets the status and the body. The status is a code, "refused" or "timeout".
         """
         world = self.world
-        world.emit(Requested(world.now, client, self.name, route, repeat))
+        world.emit(
+            Requested(t=world.now, node=client, server=self.name, route=route, repeat=repeat)
+        )
         timeout_s = world.profile.number("http_timeout_s")
         latency_s = world.topology.http_latency_s / 2 + world.network.latency_s(client)
         if world.network.is_silent(client, self.name):
@@ -98,7 +112,9 @@ class BootstrapServer:
     def _answer(self, client: str, route: str, status: int | str, body: Any, reply: Reply) -> None:
         world = self.world
         if world.stream.wants(Answered):
-            world.emit(Answered(world.now, client, self.name, route, status))
+            world.emit(
+                Answered(t=world.now, node=client, server=self.name, route=route, status=status)
+            )
         reply(status, body)
 
     # -- what the server does
@@ -110,27 +126,30 @@ class BootstrapServer:
             self.registry, _ = machines.registry.step(self.registry, "RankRegistered", detail)
             return 200, None
         if route == "DELETE /route":
-            self.registry, actions = machines.registry.step(
-                self.registry, "RankUnregistered", detail
-            )
-            return {"AnswerRoute": 200, "AnswerUnknownRank": 404, "AnswerStale": 409}[
-                actions[0][0]
-            ], None
+            return self._step_registry("RankUnregistered", detail), None
         if route == "GET /route":
-            self.registry, actions = machines.registry.step(self.registry, "RouteRequested", detail)
-            status = {"AnswerRoute": 200, "AnswerNotReady": 503, "AnswerUnknownRank": 404}[
-                actions[0][0]
-            ]
-            return status, dict(self.registry.ranks) if status == 200 else None
-        table, now_s = self.dp_table, self.world.now
+            status = self._step_registry("RouteRequested", detail)
+            ranks = dict(self.registry.ranks) if status == 200 else None
+            return status, ranks
         if route == "POST /register_dp_rank":
-            table.register(_asked(detail[0]), detail[1], now_s)
+            key, dp_rank = detail
+            self.dp_table.register(_table_key(key), dp_rank, self.world.now)
             self._expire_later()
             return 200, None
-        keys, asker = detail
-        return 200, {
-            key: rank for key in keys if (rank := table.rank(_asked(key), asker, now_s)) is not None
-        }
+        # The remaining route is the batch query, which leaves out the rooms that it does not know.
+        keys, client = detail
+        dp_ranks = {}
+        for key in keys:
+            dp_rank = self.dp_table.rank(_table_key(key), client, self.world.now)
+            if dp_rank is not None:
+                dp_ranks[key] = dp_rank
+        return 200, dp_ranks
+
+    def _step_registry(self, fact: str, detail: Any) -> int:
+        """Step the registry's machine, and return the HTTP status of its answer."""
+        self.registry, actions = self.world.machines.registry.step(self.registry, fact, detail)
+        answer, _ = actions[0]
+        return HTTP_STATUS[answer]
 
     def _expire_later(self) -> None:
         expiry_s = self.dp_table.next_expiry_s
@@ -144,5 +163,6 @@ class BootstrapServer:
         self._expire_later()
 
 
-def _asked(key: int | tuple[int, int]) -> Asked:
+def _table_key(key: int | tuple[int, int]) -> Asked:
+    """Return (room, attempt) for a key that may be a bare room number."""
     return key if isinstance(key, tuple) else (key, None)

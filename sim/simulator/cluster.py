@@ -1,18 +1,19 @@
-"""The simulated cluster: servers, engines, router and transport, and the lookup of ranks by node
-name.
-"""
+"""The simulated cluster: its bootstrap servers, engines, router and transport."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
+from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Router
+from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, PrefillEngine
 from kvpoll.sim.simulator.transport import Transport
 from kvpoll.sim.simulator.world import World
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import share_of
@@ -24,13 +25,17 @@ OVERDUE_CHECK_S: Final = 30.0
 
 
 class Cluster:
-    """All processes of one run."""
+    """Holds all processes of one run, and finds them by node name.
+
+    It implements ``world.Nodes`` and the cluster protocols of ``fault_targets``.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.topology = world.topology
         self.transport = self.make_transport()
-        self.post, self.settle_writes = self.transport.post, self.transport.settle_writes
+        self.post = self.transport.post
+        self.settle_writes = self.transport.settle_writes
         self.withdraw_offers = self.transport.withdraw_offers
         count = self.topology.prefill.count
         self.servers = [BootstrapServer(world, f"B{number}") for number in range(count)]
@@ -41,7 +46,7 @@ class Cluster:
         self.leg_answered = self.router.leg_answered
         self._engine_of = {rank: self._engines[engine_of(rank)] for rank in self.topology.ranks}
         world.cluster = self
-        world.network.on_gap = self._gap
+        world.network.on_gap = self._repair_gap
 
     # -- the parts, which ``sim/simulator/mechanisms`` replaces
 
@@ -58,7 +63,7 @@ class Cluster:
         return Router(self.world, Fleet(self))
 
     def engines(self) -> list[Engine]:
-        """Prefill engines first."""
+        """Return all engines, prefill first."""
         return [*self.prefill, *self.decode]
 
     def start(self, servers_late: Collection[str] = ()) -> None:
@@ -77,7 +82,7 @@ class Cluster:
 
     def server_of(self, engine: str) -> BootstrapServer:
         """The bootstrap server of a prefill engine."""
-        return self.servers[int(engine[1:])]
+        return self.servers[NodeName.parse(engine).engine_number]
 
     def worker(self, node: str) -> Worker | None:
         """The worker of a rank, or None while its engine is down."""
@@ -110,9 +115,7 @@ class Cluster:
     # -- disturbances
 
     def disturb(self, target: str) -> None:
-        """Start the heartbeats of every detector that could notice a change to ``target`` or its
-        links.
-        """
+        """Start the heartbeats that could notice a change to ``target`` or its links."""
         for engine in self.engines():
             engine.disturb(target)
 
@@ -123,7 +126,7 @@ class Cluster:
         self.disturb(target)
 
         def resume() -> None:
-            network.go_on(target)
+            network.resume(target)
             self.disturb(target)
 
         return resume
@@ -145,16 +148,14 @@ class Cluster:
         self.disturb(engine.name)
 
     def replace(self, engine: PrefillEngine) -> None:
-        """Pause a prefill engine and start its successor. The writes that the old process has
-        posted survive.
-        """
+        """Pause a prefill engine and start its successor. Its posted writes survive."""
         self.transport.orphan(engine.name)
         self.world.survivors[engine.name] = engine.epoch
         self.server_of(engine.name).stop()
         engine.crash()
         self.restart(engine)
 
-    def bury(self, engine: str) -> None:
+    def end_predecessor(self, engine: str) -> None:
         """Let the replaced process of an engine exit."""
         del self.world.survivors[engine]
         self.disturb(engine)
@@ -165,7 +166,8 @@ class Cluster:
         self.router.engine_crashed(engine)
         self.disturb(engine)
 
-    def _gap(self, node: str, peer: str) -> None:
+    def _repair_gap(self, node: str, peer: str) -> None:
+        """Let a rank resend to a peer, because messages between them were lost."""
         rank = self.rank(node)
         if rank is not None and not rank.stopped:
             rank.peers.restored(peer)
@@ -173,67 +175,86 @@ class Cluster:
     # -- surveys
 
     def look_for_overdue(self) -> None:
-        """From now on, report entries that have expired and were not removed, also while there is
-        traffic (L5).
-        """
-        for worker in [
-            worker for engine in self.engines() if engine.up for worker in engine.workers.values()
-        ]:
-            if overdue := worker.survey().overdue:
-                self.world.emit(Surveyed(self.world.now, worker.node, (), (), overdue))
+        """Periodically report expired entries that were not removed, also under traffic (L5)."""
+        for engine in self.engines():
+            if not engine.up:
+                continue
+            for worker in engine.workers.values():
+                overdue = worker.survey().overdue
+                if overdue:
+                    self.world.emit(
+                        Surveyed(
+                            t=self.world.now,
+                            node=worker.node,
+                            tables=(),
+                            gauges=(),
+                            overdue=overdue,
+                        )
+                    )
         self.world.after(OVERDUE_CHECK_S, self.look_for_overdue)
 
     def survey(self) -> None:
-        """Emit the health and tables of every node, for the leak checks. The cluster should be
-        idle.
-        """
+        """Trace the health and tables of every node of an idle cluster, for the leak checks."""
         for engine in self.engines():
             engine.report_health()
             for worker in engine.workers.values():
                 self.world.emit(worker.survey())
         for server in self.servers:
             tables = (("dp_entries", len(server.dp_table.filed)),)
-            self.world.emit(Surveyed(self.world.now, server.name, tables, (), 0))
+            self.world.emit(
+                Surveyed(t=self.world.now, node=server.name, tables=tables, gauges=(), overdue=0)
+            )
 
 
-class Fleet:
-    """The cluster as its router sees it."""
+class FleetShape:
+    """What a router knows about simulated engines, in the simulator and the explorer."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        topology = cluster.topology
-        self.cluster = cluster
-        self.prefill, self.decode = topology.prefill, topology.decode
-        self.load_balance, self.follows_room = topology.load_balance, topology.follows_room
-        self.latency_s, self.mla = topology.latency_s, topology.mla
-        self.prefill_first, self.avoids_draining = topology.prefill_first, topology.avoids_draining
+    def __init__(self, host: Simulated) -> None:
+        topology = host.topology
+        self.host = host
+        self.prefill = topology.prefill
+        self.decode = topology.decode
+        self.load_balance = topology.load_balance
+        self.follows_room = topology.follows_room
+        self.latency_s = topology.latency_s
+        self.mla = topology.mla
+        self.prefill_first = topology.prefill_first
+        self.avoids_draining = topology.avoids_draining
         self.fails_over = topology.fails_over
-        self.draw = cluster.world.random("rooms").getrandbits
+        self.draw = host.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:
-        """The fraction of capacity that a prompt takes; a full load must be served within
-        ``admission_timeout_s``.
+        """Return the fraction of the capacity that a prompt takes.
+
+        The capacity is what can be served within ``admission_timeout_s``.
         """
-        topology = self.cluster.topology
-        within_s = self.cluster.world.profile.number("admission_timeout_s")
+        topology = self.host.topology
+        within_s = self.host.profile.number("admission_timeout_s")
         return share_of(
             tokens, topology.page_tokens, self.prefill, self.decode, topology.tokens_per_s, within_s
         )
 
+
+class Fleet(FleetShape):
+    """Carries the router's commands over the simulated network."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster.world)
+        self.cluster = cluster
+
     def command(
-        self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
+        self, engine: str, leader: str, request: Request, message: str, command: Command
     ) -> bool:
-        """Send a message to an engine's controller. Returns False if the engine is down; a
-        partition loses it.
-        """
+        """Send a command to an engine's controller. Return False if the engine is down."""
         target = self.cluster.engine(engine)
         if target is None or not target.up:
             return False
-        identity = tuple.__new__(Incarnation, (*request.pair, target.epoch))
+        identity = Incarnation(*request.pair, epoch=target.epoch)
         self.cluster.world.network.send(
             "R", leader, message, identity, self._arrive, target, request, command
         )
         return True
 
-    def _arrive(self, engine: Any, request: Request, command: tuple[Any, ...]) -> None:
+    def _arrive(self, engine: Engine, request: Request, command: Command) -> None:
         if engine.up:
             engine.accept(request, command)

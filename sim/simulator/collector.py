@@ -1,6 +1,4 @@
-"""Tunes Python's garbage collector for work that creates many small objects and keeps most
-of them.
-"""
+"""Tunes Python's garbage collector for work that keeps many small objects."""
 
 from __future__ import annotations
 
@@ -18,9 +16,9 @@ exploration.
 @contextmanager
 def collecting_rarely() -> Iterator[None]:
     """Collect garbage less often inside this context."""
-    former = gc.get_threshold()
-    gc.set_threshold(KEPT_BETWEEN, *former[1:])
+    thresholds = gc.get_threshold()
+    gc.set_threshold(KEPT_BETWEEN, *thresholds[1:])
     try:
         yield
     finally:
-        gc.set_threshold(*former)
+        gc.set_threshold(*thresholds)

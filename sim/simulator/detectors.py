@@ -1,10 +1,12 @@
-"""Simulated heartbeats. A probe of a healthy peer changes nothing, so probes are sent only after a
-disturbance.
+"""Simulated heartbeats.
+
+A probe of a healthy peer changes nothing, so probes are sent only after a disturbance.
 """
 
 from __future__ import annotations
 
 from kvpoll.sim.schedulers.simulated import Simulated
+from kvpoll.spec.node_name import NodeName
 from kvpoll.statemachine.hosting.probes import QuickRetries, ServerWatch
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.rank import Rank
@@ -19,7 +21,7 @@ class Detector:
     """
 
     def __init__(self, host: Simulated, rank: Rank, target: str, phase: float) -> None:
-        """phase: where in the interval this rank probes, from 0 to 1."""
+        """Create a detector that probes at ``phase``, from 0 to 1, of each interval."""
         self.host = host
         self.rank = rank
         self.target = target
@@ -55,53 +57,59 @@ class Detector:
 
     def observe(self) -> bool:
         """Report one round of heartbeats to the rank. Returns whether all were answered."""
-        host, peers, node = self.host, self.rank.peers, self.rank.node
-        is_up, epoch = host.alive.get(self.target, False), host.epochs[self.target]
+        host = self.host
+        peers = self.rank.peers
+        node = self.rank.node
+        is_up = host.alive.get(self.target, False)
+        epoch = host.epochs[self.target]
         all_answer = is_up and not host.is_silent(node, self.target)
         for peer in peers.instances(self.target):
             is_silent = host.is_silent(node, peer.name)
-            if is_up and not is_silent and (peer.epoch == epoch or host.keeps_address(self.target)):
+            is_reachable = is_up and not is_silent
+            is_current = peer.epoch == epoch
+            # A successor at the same address answers the probe, but with its own epoch.
+            if is_reachable and (is_current or host.keeps_address(self.target)):
                 peers.heard(peer.name, epoch)
             else:
                 all_answer = False
-            if (is_silent or not is_up or peer.epoch != epoch) and not peer.has_ended:
+            has_answered = is_reachable and is_current
+            if not has_answered and not peer.has_ended:
                 self.rank.missed(peer, is_refused=not is_silent or self._is_refused(peer))
         return all_answer
 
     def suspect_falsely(self) -> bool:
-        """Lose heartbeats until the rank gives up on the live target. Returns False if it watches
-        none of its ranks.
+        """Lose heartbeats until the rank gives up on the live target.
+
+        Returns False if it watches none of the target's ranks.
         """
-        host, peers = self.host, self.rank.peers
+        host = self.host
+        peers = self.rank.peers
         live = [
-            each for each in peers.instances(self.target) if each.epoch == host.epochs[self.target]
+            instance
+            for instance in peers.instances(self.target)
+            if instance.epoch == host.epochs[self.target]
         ]
         if not live or self.rank.stopped or not host.alive[self.target]:
             return False
+        max_silent = host.profile.number("heartbeat_max_silent")
+        max_failures = host.profile.number("heartbeat_max_failure")
         for peer in live:
-            for _ in range(
-                int(
-                    max(map(host.profile.number, ("heartbeat_max_silent", "heartbeat_max_failure")))
-                )
-            ):
+            for _ in range(int(max(max_silent, max_failures))):
                 self.rank.missed(peer, is_refused=False)
         self.disturb()
         return True
 
 
 class ServerDetector(Detector):
-    """The health checks of one rank to the bootstrap server of a prefill engine. ``ServerWatch``
-    evaluates the results.
-    """
+    """Sends one rank's health checks to a bootstrap server, for ``ServerWatch`` to evaluate."""
 
     def __init__(self, host: Simulated, rank: Rank, engine: str, phase: float) -> None:
-        super().__init__(host, rank, f"B{engine[1:]}", phase)
+        super().__init__(host, rank, NodeName.parse(engine).bootstrap_server, phase)
         self.watch = ServerWatch(rank, engine, host.epochs.get(self.target, 0))
 
     def observe(self) -> bool:
         host = self.host
-        answers = host.alive.get(self.target, False) and not host.is_silent(
-            self.rank.node, self.target
-        )
+        is_up = host.alive.get(self.target, False)
+        answers = is_up and not host.is_silent(self.rank.node, self.target)
         self.watch.answered(200 if answers else "refused", host.epochs.get(self.target))
         return answers

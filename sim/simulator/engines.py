@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from random import Random
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.direct import DirectDecode, DirectPrefill
 from kvpoll.sim.schedulers.lockstep import Group, separate_stages
+from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
@@ -36,24 +37,21 @@ class Place(NamedTuple):
 
 
 def places_of(sizes: Sizes, engine: str = "P") -> list[Place]:
-    """The positions of an engine's groups. The ranks of one group run their scheduler steps
-    together.
-    """
+    """Return the position of each group of ranks that steps its schedulers together."""
     return [Place(dp, pp) for dp in range(sizes.dp) for pp in range(separate_stages(engine, sizes))]
 
 
 def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
-    """The common name of the ranks of one replica and stage: ``P0/pp1``, or ``P0`` if there is only
-    one group.
-    """
-    return rank_name(
-        engine, sizes._replace(pp=separate_stages(engine, sizes), tp=1, cp=1), dp, pp, 0
-    )
+    """Return the common name of a group's ranks: ``P0/pp1``, or ``P0`` for the only group."""
+    group_sizes = sizes._replace(pp=separate_stages(engine, sizes), tp=1, cp=1)
+    return rank_name(engine, group_sizes, dp, pp, 0)
 
 
 class Tempo(NamedTuple):
-    """The timing of one rank until it restarts. rng: its random generator. pace: its slowdown
-    factor, from 1.
+    """The timing of one rank until it restarts.
+
+    rng: its random generator.
+    pace: the factor, at least 1, by which it is slower than nominal.
     """
 
     rng: Random
@@ -63,8 +61,11 @@ class Tempo(NamedTuple):
 class Engine(ABC):
     """The base of prefill and decode engines.
 
-    part: the only group of ranks that this object holds, where the explorer keeps the others
-    elsewhere. groups: the names of the ranks, by replica and stage. workers: by rank name.
+    part: the only group of ranks in this object, if the explorer keeps the others elsewhere.
+    process: the name of that group, or else of the engine.
+    groups: the names of the ranks, by replica and stage.
+    workers: the worker of each rank, by node name.
+    slowdowns: the target and factor of each active ``slow_rank`` fault.
     """
 
     side = ""
@@ -85,8 +86,10 @@ class Engine(ABC):
         self.slowdowns: list[tuple[str, float]] = []
         self.detectors: list[Detector] = []
         topology = host.topology
-        self.dp_attention, self.follows_room = topology.dp_attention, topology.follows_room
-        self.prefill_first, self.counts_attempts = topology.prefill_first, topology.counts_attempts
+        self.dp_attention = topology.dp_attention
+        self.follows_room = topology.follows_room
+        self.prefill_first = topology.prefill_first
+        self.counts_attempts = topology.counts_attempts
         self.has_digest = topology.has_digest
         host.alive[self.name] = False
         host.epochs[self.name] = 0
@@ -113,27 +116,27 @@ class Engine(ABC):
         host.alive[self.name] = True
         host.epochs[self.name] = self.epoch
         self.workers = {}
-        for dp, pp in [self.part] if self.part else places_of(self.shape.sizes, self.name):
+        places = [self.part] if self.part else places_of(self.shape.sizes, self.name)
+        for dp, pp in places:
             group = Group(self, dp, pp)
             self.groups[dp, pp] = group.own
             self.tempos |= {node: self._draw_tempo(node) for node in group.own}
             for index, node in enumerate(group.own):
-                self.workers[node] = self.make_worker(
-                    group, node, *divmod(index, self.shape.sizes.tp)
-                )
+                cp, tp = divmod(index, self.shape.sizes.tp)
+                self.workers[node] = self.make_worker(group, node, cp, tp)
         for node in self.workers:
-            host.emit(NodeStarted(host.now, node, self.epoch))
+            host.emit(NodeStarted(t=host.now, node=node, epoch=self.epoch))
         self.ready()
 
     def crash(self) -> None:
-        """The process tree dies: a rank that dies takes its engine with it, as in SGLang."""
+        """Kill the process tree. A rank that dies takes its engine with it, as in SGLang."""
         if self.up:
             self._stop()
             self.host.crashed(self.name)
 
     @property
     def is_drained(self) -> bool:
-        """Has every rank finished a drain?"""
+        """Whether every rank has finished a drain."""
         return self.up and all(worker.is_drained for worker in self.workers.values())
 
     def exit(self) -> None:
@@ -143,11 +146,13 @@ class Engine(ABC):
         self._stop()
 
     def _stop(self) -> None:
-        host, self.up = self.host, False
+        host = self.host
+        self.up = False
         host.alive[self.name] = False
         for rank in self.ranks.values():
-            rank.stopped = rank.timers.stopped = True
-            host.emit(NodeStopped(host.now, rank.node, self.epoch))
+            rank.stopped = True
+            rank.timers.stopped = True
+            host.emit(NodeStopped(t=host.now, node=rank.node, epoch=self.epoch))
         self.detectors = []
 
     @abstractmethod
@@ -164,10 +169,11 @@ class Engine(ABC):
 
     # -- serving
 
-    def accept(self, request: Request, command: tuple[Any, ...]) -> None:
+    def accept(self, request: Request, command: Command) -> None:
         """Pass a command of the router to the first rank of the request's replica."""
         replica = request.prefill_dp if self.side == "P" else request.decode_dp
-        self.workers[self.groups[replica, 0][0]].accept(command)
+        leader = self.groups[replica, 0][0]
+        self.workers[leader].accept(command)
 
     def pace(self, node: str) -> float:
         """How much slower than nominal this rank runs now."""
@@ -180,38 +186,32 @@ class Engine(ABC):
     def report_health(self) -> None:
         """Trace what the health endpoint reports."""
         workers = self.workers.values()
-        is_ready = all(each.rank.can_serve() and not each.rank.is_draining for each in workers)
-        healthy = reports_healthy(
-            self.host.profile, self.up, is_ready, all(each.is_running for each in workers)
+        is_ready = all(
+            worker.rank.can_serve() and not worker.rank.is_draining for worker in workers
         )
-        self.host.emit(HealthReported(self.host.now, self.process, healthy))
+        is_running = all(worker.is_running for worker in workers)
+        healthy = reports_healthy(self.host.profile, self.up, is_ready, is_running)
+        self.host.emit(HealthReported(t=self.host.now, node=self.process, healthy=healthy))
 
     # -- heartbeats
 
-    def _phase(self, node: str) -> float:
+    def _draw_phase(self, node: str) -> float:
         return self.tempos[node].rng.random()
 
     def disturb(self, target: str) -> None:
-        """Start the heartbeats of the detectors that could notice a change to ``target`` or its
-        links.
-        """
+        """Start the heartbeats that could notice a change to ``target`` or its links."""
         for detector in self.detectors:
-            seen = (
-                covers(target, detector.target)
-                or target == "*"
-                or covers(target, detector.rank.node)
-            )
-            if seen or engine_of(target) in (detector.target, self.name):
+            covers_an_end = covers(target, detector.target) or covers(target, detector.rank.node)
+            is_in_either_engine = engine_of(target) in (detector.target, self.name)
+            if target == "*" or covers_an_end or is_in_either_engine:
                 detector.disturb()
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start probing a peer that a rank has just met, but only if it would fail to answer."""
-        host, engine = self.host, engine_of(peer.name)
-        if (
-            not host.alive[engine]
-            or host.epochs[engine] != peer.epoch
-            or host.is_silent(node, peer.name)
-        ):
+        host = self.host
+        engine = engine_of(peer.name)
+        is_gone = not host.alive[engine] or host.epochs[engine] != peer.epoch
+        if is_gone or host.is_silent(node, peer.name):
             for detector in self.detectors:
                 if (detector.rank.node, detector.target) == (node, engine):
                     detector.disturb()
@@ -240,11 +240,14 @@ class PrefillEngine(Engine):
         host = self.host
         for node, rank in self.ranks.items():
             assert isinstance(rank, Sender)
-            host.after(self._phase(node) * 0.01, rank.registrar.register, "Started")
+            host.after(self._draw_phase(node) * 0.01, rank.registrar.register, "Started")
             if watches_server(host.profile):
-                self.detectors.append(ServerDetector(host, rank, self.name, self._phase(node)))
-            for number in range(host.topology.decode.count) if probes_ranks(host.profile) else ():
-                self.detectors.append(Detector(host, rank, f"D{number}", self._phase(node)))
+                self.detectors.append(ServerDetector(host, rank, self.name, self._draw_phase(node)))
+            if probes_ranks(host.profile):
+                for number in range(host.topology.decode.count):
+                    self.detectors.append(
+                        Detector(host, rank, f"D{number}", self._draw_phase(node))
+                    )
 
 
 class DecodeEngine(Engine):
@@ -264,5 +267,7 @@ class DecodeEngine(Engine):
         host = self.host
         for node, rank in self.ranks.items():
             for number in range(host.topology.prefill.count):
-                kind = Detector if probes_ranks(host.profile) else ServerDetector
-                self.detectors.append(kind(host, rank, f"P{number}", self._phase(node)))
+                detector_class = Detector if probes_ranks(host.profile) else ServerDetector
+                self.detectors.append(
+                    detector_class(host, rank, f"P{number}", self._draw_phase(node))
+                )

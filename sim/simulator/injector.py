@@ -42,9 +42,7 @@ DRAIN_CHECK_S: Final = 0.05
 
 
 def _traced_kind(fault: Fault) -> str:
-    """The fault's kind in the trace. The invariants recognize a paused scheduler by a
-    single name.
-    """
+    """Return a fault's kind in the trace, where a paused scheduler has a single name."""
     return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
 
 
@@ -94,7 +92,7 @@ class Injector(Generic[Cluster_co]):
 
         stream = self.world.stream
         stream.subscribe(EVENTS[trigger["event"]], watch)
-        stream.recording = True  # a trigger must see the same events with and without a recorder
+        stream.recording = True  # A trigger must see the same events with and without a recorder.
 
     def begin(self, fault: Fault) -> None:
         """Start a fault and schedule its end. Does nothing after ``heal``."""
@@ -105,7 +103,14 @@ class Injector(Generic[Cluster_co]):
         severs = (affected,) if fault.kind.severs else ()
         world = self.world
         world.emit(
-            FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs, fault.peer)
+            FaultBegan(
+                t=world.now,
+                node=fault.target,
+                fault=fault.id,
+                kind=_traced_kind(fault),
+                severs=severs,
+                peer=fault.peer,
+            )
         )
         handler = _consulted if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect]
         effect = handler(self, fault)
@@ -118,12 +123,14 @@ class Injector(Generic[Cluster_co]):
         if fault.id in self.active:
             _, effect = self.active.pop(fault.id)
             next(effect, None)
-            self.world.emit(FaultEnded(self.world.now, fault.target, fault.id, _traced_kind(fault)))
+            self.world.emit(
+                FaultEnded(
+                    t=self.world.now, node=fault.target, fault=fault.id, kind=_traced_kind(fault)
+                )
+            )
 
     def heal(self) -> None:
-        """End all active faults, which restarts crashed processes, and cancel those that have not
-        begun.
-        """
+        """End all active faults, which restarts crashed processes, and cancel the others."""
         self.healed = True
         for fault, _ in list(self.active.values()):
             self.end(fault)
@@ -217,16 +224,14 @@ def _pause_activity(injector: Injector[Cluster], fault: Fault) -> Iterator[None]
     if fault.pauses_scheduler:
         yield from _pause_schedulers(injector, fault)
     else:
-        # The listener and the transfer thread defer their own work (``Stage.defers``).
+        # The listener and the transfer thread defer their own work (``Stage.defer_if_paused``).
         yield
     for call in injector.deferred.pop(fault.id, ()):
         call()
 
 
 def _pause_schedulers(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    """Pause all schedulers of an engine, since one that hangs blocks the others in their next
-    collective.
-    """
+    """Pause all schedulers of an engine: one that hangs blocks the others' next collective."""
     engine = injector.cluster.engine(engine_of(fault.target))
     workers = engine.workers.values() if engine is not None and engine.up else ()
     schedulers = [worker for worker in workers if isinstance(worker, Scheduler)]
@@ -257,11 +262,12 @@ def _server_errors(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[
         for other, _ in injector.active.values()
         if (other.kind.effect, other.target) == (fault.kind.effect, fault.target)
     ]
-    server.error_share = others[-1] if others else 0.0  # an overlapping fault stays in effect
+    server.error_share = others[-1] if others else 0.0  # An overlapping fault stays in effect.
 
 
 def _sever(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
-    network, link = injector.world.network, (fault.target, fault.parameters["peer"])
+    network = injector.world.network
+    link = (fault.target, fault.parameters["peer"])
     network.severed.append(link)
     injector.cluster.disturb(fault.target)
     injector.fired(fault)
@@ -271,10 +277,8 @@ def _sever(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
 
 
 def _refuse_connections(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    refusing, link = (
-        injector.cluster.world.network.refusing,
-        (fault.target, fault.parameters["peer"]),
-    )
+    refusing = injector.cluster.world.network.refusing
+    link = (fault.target, fault.parameters["peer"])
     refusing.append(link)
     severing = _sever(injector, fault)
     next(severing)
@@ -357,7 +361,8 @@ class _Strike:
         transport.end_struck(write, duration_s + late_s, end)
 
     def _fail(self, transport: Transport, write: Write) -> None:
-        world, parameters = self.injector.world, self.fault.parameters
+        world = self.injector.world
+        parameters = self.fault.parameters
         placed = int(len(write.pages) * parameters["places"])
         transport.fail(write, parameters["settle_s"], parameters.get("confirmed", True))
         if placed:
@@ -365,7 +370,9 @@ class _Strike:
 
 
 def _strike_writes(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
-    strike = _Strike(injector, fault, fault.target, fault.parameters["share"])
+    strike = _Strike(
+        injector=injector, fault=fault, target=fault.target, share=fault.parameters["share"]
+    )
     injector.cluster.transport.faults.append(strike)
     yield
     injector.cluster.transport.faults.remove(strike)
@@ -384,7 +391,8 @@ def _each_dispatch(
     injector: Injector[FaultCluster], fault: Fault, give_up: Callable[[Request], None]
 ) -> Iterator[None]:
     """Call ``give_up`` for a share of the requests, some time after their dispatch."""
-    parameters, rng = fault.parameters, injector.rng
+    parameters = fault.parameters
+    rng = injector.rng
 
     def hook(request: Request) -> None:
         if rng.random() < parameters["share"]:
@@ -398,7 +406,8 @@ def _each_dispatch(
 
 
 def _abort_requests(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
-    router, side = injector.cluster.router, fault.parameters["side"]
+    router = injector.cluster.router
+    side = fault.parameters["side"]
 
     def give_up(request: Request) -> None:
         if request.rid not in router.active:
@@ -413,7 +422,8 @@ def _abort_requests(injector: Injector[FaultCluster], fault: Fault) -> Iterator[
 
 
 def _reject_legs(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[None]:
-    router, world = injector.cluster.router, injector.world
+    router = injector.cluster.router
+    world = injector.world
 
     def hook(request: Request) -> None:
         if injector.rng.random() < fault.parameters["share"]:
@@ -433,9 +443,7 @@ def _reject_legs(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[No
 
 
 def _stage_abort(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[None]:
-    """One pipeline stage fails a request by itself, as a worker error or a rank-local
-    check does.
-    """
+    """Fail a request on one pipeline stage, as a worker error or a local check does."""
 
     def give_up(request: Request) -> None:
         engine = injector.cluster.prefill[request.prefill]
@@ -476,7 +484,8 @@ def _override_choice(
 
 
 def _override_dp(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
-    router, dp = injector.cluster.router, injector.cluster.topology.prefill.sizes.dp
+    router = injector.cluster.router
+    dp = injector.cluster.topology.prefill.sizes.dp
 
     def misroute(request: Request) -> int | None:
         if injector.rng.random() >= fault.parameters["share"]:
@@ -518,9 +527,7 @@ def _jump_clock(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
 
 
 def _suspect_falsely(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    """Every rank of the other side loses the heartbeats of a live engine, while its messages and
-    writes go on.
-    """
+    """Drop the heartbeats of a live engine, while its messages and writes go on."""
     for engine in injector.cluster.engines():
         for detector in engine.detectors:
             if detector.target == engine_of(fault.target) and detector.suspect_falsely():
@@ -529,8 +536,9 @@ def _suspect_falsely(injector: Injector[Cluster], fault: Fault) -> Iterator[None
 
 
 def _replace_process(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    """Pause a prefill engine and start its successor. At the end the old process finishes its
-    writes and exits.
+    """Pause a prefill engine and start its successor.
+
+    At the end the old process finishes its writes and exits.
     """
     cluster = injector.cluster
     engine = cluster.prefill[NodeName.parse(fault.target).engine_number]
@@ -543,21 +551,23 @@ def _replace_process(injector: Injector[Cluster], fault: Fault) -> Iterator[None
         for write in list(cluster.transport.orphans.values()):
             if covers(engine.name, write.source.node):
                 cluster.transport.resume(write)
-        cluster.bury(engine.name)
+        cluster.end_predecessor(engine.name)
 
 
 def _drain(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    """Drain an engine. It exits when it is done and its messages have arrived, and starts again at
-    the end.
+    """Drain an engine.
+
+    It exits when it is done and its messages have arrived, and starts again at the end.
     """
-    cluster, world = injector.cluster, injector.cluster.world
+    cluster = injector.cluster
+    world = injector.cluster.world
     engine = cluster.engine(engine_of(fault.target))
     assert engine is not None
     epoch = engine.epoch
 
     def check() -> None:
         if not engine.up or engine.epoch != epoch:
-            return  # it has crashed meanwhile
+            return  # It has crashed meanwhile.
         if not engine.is_drained or not world.network.has_sent_all(engine.name):
             world.after(DRAIN_CHECK_S, check)
             return
@@ -575,9 +585,7 @@ def _drain(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
 
 
 def _call_early(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    """A direct engine aborts, releases or declines a request at a moment when that is legal but not
-    due.
-    """
+    """Make a direct engine abort, release or decline a request before that is due."""
 
     def call(request: Request) -> None:
         workers = [

@@ -16,24 +16,30 @@ import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.inputs.order import Form
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.schedulers.direct import DirectWorker
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER
+from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.engines import Engine
+from kvpoll.sim.simulator.ordered_world import (
+    STEP_S,
+    HeldCall,
+    OrderedWorld,
+    is_of_dead_process,
+    name_of,
+)
 from kvpoll.sim.simulator.transport import Write
-from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import FaultBegan, FaultEnded, Healed, covers, engine_of
-from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.timers import Timers
+from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
+from kvpoll.statemachine.ranks.host import Request
 
 FIRST_ROOM: Final = 1001
 """The first room that is given to requests which name none. Rooms that other requests name are
@@ -42,9 +48,6 @@ skipped.
 
 PROBE: Final = (512, 2)
 """The input and output tokens of a probe request."""
-
-STEP_S: Final = 0.001
-"""The simulated time that a line takes, unless it waits for a deadline."""
 
 GAP: Final = "a gap"
 """What a line names in place of a lost message, when the receiver detects the loss."""
@@ -67,18 +70,8 @@ find none.
 """
 
 
-def partition_began(t: float) -> FaultBegan:
-    """The start of a partition that holds back all control messages between ranks."""
-    return FaultBegan(t, "R", "partition", "partition", ("*",))
-
-
-def partition_ended(t: float) -> FaultEnded:
-    """Its end."""
-    return FaultEnded(t, "R", "partition", "partition")
-
-
 class Ask(NamedTuple):
-    """One request and its room. probe: it is sent after the faults have ended."""
+    """One request and its room. A ``probe`` is sent after the faults have ended."""
 
     rid: str
     room: int
@@ -88,60 +81,38 @@ class Ask(NamedTuple):
 
 
 def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("inf")) -> list[Ask]:
-    """The listed requests, named r0, r1, ... in order, and one probe request if ``probes`` is not
-    0.
+    """Name the requests r0, r1, ..., give them rooms, and add one probe if there are any.
 
     A retry that is listed for a time after ``hostile_s`` waits for the end of the faults, as a
     probe does.
     """
-    named = {each.room for each in requests}
-    free = (room for room in itertools.count(FIRST_ROOM) if room not in named)
-    asks = [
-        Ask(
-            f"r{number}",
-            next(free) if each.room is None else each.room,
-            each.input_tokens,
-            each.output_tokens,
+    named_rooms = {request.room for request in requests}
+    free_rooms = (room for room in itertools.count(FIRST_ROOM) if room not in named_rooms)
+    asks: list[Ask] = []
+    for number, request in enumerate(requests):
+        room = next(free_rooms) if request.room is None else request.room
+        is_late_retry = request.t > hostile_s and any(ask.room == room for ask in asks)
+        asks.append(
+            Ask(
+                rid=f"r{number}",
+                room=room,
+                input_tokens=request.input_tokens,
+                output_tokens=request.output_tokens,
+                probe=is_late_retry,
+            )
         )
-        for number, each in enumerate(requests)
-    ]
-    for number, each in enumerate(requests):
-        if each.t > hostile_s and any(earlier.room == each.room for earlier in asks[:number]):
-            asks[number] = asks[number]._replace(probe=True)
-    return asks + ([Ask("probe0", next(free), *PROBE, probe=True)] if probes else [])
-
-
-def name_of(function: Callable[..., Any]) -> str:
-    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1
-    begin_turn".
-
-    A periodic call has the name of the function that it repeats.
-    """
-    while isinstance(function, partial):
-        function = (
-            function.args[1]
-            if getattr(function.func, "__name__", "") == "_repeat"
-            else function.func
-        )
-    owner = getattr(function, "__self__", None)
-    node = getattr(owner, "node", "") or getattr(getattr(owner, "rank", None), "node", "")
-    return f"{node} {function.__name__}".strip()
-
-
-def _is_over(function: Callable[..., Any]) -> bool:
-    """Whether a scheduled call belongs to a process that has died."""
-    owner = getattr(getattr(function, "func", function), "__self__", None)
-    rank = getattr(owner, "rank", owner)
-    timers = rank.timers if isinstance(rank, Rank) else owner
-    return isinstance(timers, Timers) and timers.stopped
+    if probes:
+        asks.append(Ask("probe0", next(free_rooms), *PROBE, probe=True))
+    return asks
 
 
 def call_name(node: str, route: str, detail: Any) -> str:
-    """The name of an HTTP request in an order. It includes the caller if its engine has several
-    ranks.
+    """The name of an HTTP request in an order.
+
+    It includes the caller if its engine has several ranks.
     """
     call = f"{route} {detail}" if isinstance(detail, str) else route
-    return f"{call} for {node}" if "/" in node else call
+    return f"{call} for {node}" if NodeName.parse(node).position else call
 
 
 def write_name(write: Any) -> str:
@@ -161,74 +132,13 @@ def without_memory(workers: Iterable[Worker]) -> Iterator[None]:
         pool.fail_next = []
 
 
-def submit(router: Any, ask: Ask, shift: int = 0) -> Any:
-    """Submit a client's request. shift: the router misroutes it by this many DP ranks."""
+def submit(router: Router, ask: Ask, shift: int = 0) -> Request:
+    """Submit a client's request, which the router misroutes by ``shift`` DP ranks."""
     dp = router.fleet.prefill.sizes.dp
     router.override = (lambda request: (request.prefill_dp + shift) % dp) if shift else None
     request = router.submit(ask.rid, ask.input_tokens, ask.output_tokens, ask.room)
     router.override = None
     return request
-
-
-class Waiting(NamedTuple):
-    """A scheduled call that is held until a line names it."""
-
-    due_s: float
-    function: Callable[..., object]
-    arguments: tuple[Any, ...]
-
-    @property
-    def name(self) -> str:
-        """Its name in an order."""
-        return name_of(partial(self.function, *self.arguments))
-
-
-class OrderedWorld(World):
-    """A world that holds back every delayed call between ``hold`` and ``release``."""
-
-    KEEPS_TIME = False  # an order is checked as the explorer, which finds it, checks it
-    is_held = is_cut = False
-    waiting: list[Waiting]
-
-    def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
-        """Schedule a call. While the world is held, a delayed call waits for its line instead."""
-        if not self.is_held or not delay_s:
-            super().after(delay_s, function, *arguments)
-        else:
-            self.waiting.append(Waiting(self.now + delay_s, function, arguments))
-
-    later = forget_after = after
-
-    def is_silent(self, node: str, other: str) -> bool:
-        """Whether heartbeats go unanswered. An order's partition is between the ranks only."""
-        return (self.is_cut and other[0] != "B") or super().is_silent(node, other)
-
-    def set_cut(self, is_cut: bool) -> None:
-        """Begin or end a partition."""
-        if is_cut != self.is_cut:
-            self.is_cut = is_cut
-            self.emit((partition_began if is_cut else partition_ended)(self.now))
-
-    def hold(self) -> None:
-        """Start holding back delayed calls."""
-        self.is_held, self.waiting = True, []
-
-    def release(self) -> None:
-        """Schedule the calls that are still held, and stop holding back new ones."""
-        self.is_held = False
-        self.set_cut(False)
-        for due_s, function, arguments in self.waiting:
-            self.after(max(0.0, due_s - self.now), function, *arguments)
-
-    def pass_time(self, until_s: float) -> None:
-        """Advance the clock to ``until_s``, and run the calls that have no delay."""
-        self.env.run(until=max(self.now + STEP_S / 10, until_s))
-
-
-class ClockedWorld(OrderedWorld):
-    """The world for an order of a scenario with ``tick_s``."""
-
-    KEEPS_TIME = True
 
 
 class Missing(BadInput):
@@ -243,7 +153,12 @@ class Named(dict[str, Any]):
 
 
 class Order:
-    """Carries out the lines of an order on a cluster."""
+    """Carries out the lines of an order on a cluster.
+
+    asks, requests: the planned and the dispatched requests, by request id.
+    failed: the writes that a line has failed, by name.
+    amnesia: for each stopped bootstrap server, whether it restarts with empty tables.
+    """
 
     def __init__(self, world: OrderedWorld, cluster: Cluster, asks: Sequence[Ask]) -> None:
         self.world = world
@@ -257,7 +172,13 @@ class Order:
         """Start the cluster without these bootstrap servers, which a later line starts."""
         for server in servers:
             self.world.emit(
-                FaultBegan(self.world.now, server, "bootstrap_late", "bootstrap_late", ())
+                FaultBegan(
+                    t=self.world.now,
+                    node=server,
+                    fault="bootstrap_late",
+                    kind="bootstrap_late",
+                    severs=(),
+                )
             )
             self.amnesia[server] = True
         self.cluster.start(servers)
@@ -266,36 +187,36 @@ class Order:
         """Execute one line. Raises Missing if its step is not pending."""
         for old, new in RENAMED.items():
             line = line.replace(old, new)
-        what, *then = line.split(" + ")
+        what, *following_calls = line.split(" + ")
         if re.search(FAULTS, what):
+            kind = HELD_BACK if " early" in what else "order"
             self.world.emit(
-                FaultBegan(
-                    self.world.now, "R", what, HELD_BACK if " early" in what else "order", ()
-                )
+                FaultBegan(t=self.world.now, node="R", fault=what, kind=kind, severs=())
             )
         for pattern, act in LINES.items():
             found = re.fullmatch(pattern, what)
             if found is not None:
                 act(self, *found.groups())
                 self.world.pass_time(0.0)
-                for name in then:
+                for name in following_calls:
                     self._take_named(name)
                 return
         raise Missing(f"the order names {what!r}, and nothing of that form can happen")
 
-    def _find(self, what: str, is_wanted: Callable[[Waiting], bool]) -> Waiting:
+    def _find(self, what: str, is_wanted: Callable[[HeldCall], bool]) -> HeldCall:
         found = next(filter(is_wanted, self.world.waiting), None)
         if found is None:
             raise Missing(f"the order names {what!r}, which does not wait to happen")
         return found
 
-    def _take(self, found: Waiting) -> None:
+    def _take(self, found: HeldCall) -> None:
+        """Run a held call one step from now, and then all that follows from it without delay."""
         self.world.waiting.remove(found)
         self.world.pass_time(self.world.now + STEP_S)
         found.function(*found.arguments)
         self.world.pass_time(0.0)
 
-    def _take_when_due(self, found: Waiting) -> None:
+    def _take_when_due(self, found: HeldCall) -> None:
         self.world.pass_time(found.due_s)
         self._take(found)
 
@@ -305,21 +226,20 @@ class Order:
         if not is_former or any(pending.name == name for pending in self.world.waiting):
             self._take(self._find_numbered(name, lambda pending, plain: pending.name == plain))
 
-    def _find_numbered(self, name: str, has_name: Callable[[Waiting, str], bool]) -> Waiting:
+    def _find_numbered(self, name: str, has_name: Callable[[HeldCall, str], bool]) -> HeldCall:
         """The pending call of that name. A suffix " #2" selects the second of several."""
         plain, _, number = name.partition(" #")
         named = [pending for pending in self.world.waiting if has_name(pending, plain)]
-        wanted = named[int(number) - 1 :][:1] if number.isdecimal() else named[:1]
+        index = int(number) - 1 if number.isdecimal() else 0
+        wanted = named[index:][:1]
         return self._find(name, lambda pending: pending in wanted)
 
     def _workers(self, process: str) -> list[Worker]:
         """The workers of an engine, or of a part of it."""
         engine = self.cluster.engine(engine_of(process))
-        return (
-            [worker for node, worker in engine.workers.items() if covers(process, node)]
-            if engine
-            else []
-        )
+        if engine is None:
+            return []
+        return [worker for node, worker in engine.workers.items() if covers(process, node)]
 
     def _ranks(self, process: str) -> list[Any]:
         return [worker.rank for worker in self._workers(process)]
@@ -335,7 +255,7 @@ class Order:
         self.asks[rid] = self.asks[rid]._replace(room=int(room))
         self.dispatch(rid)
 
-    def go_on(self, node: str, name: str) -> None:
+    def run_call(self, node: str, name: str) -> None:
         """Run a pending call, or start a stopped bootstrap server."""
         if node in self.amnesia and name == "start":
             self.start_server(node, self.amnesia.pop(node))
@@ -347,10 +267,10 @@ class Order:
         self._take_when_due(self._find(name, lambda pending: name_of(pending.function) == name))
 
     def wake(self, node: str, name: str) -> None:
-        """The earliest timer of that name fires, when it is due."""
+        """Fire the earliest timer of that name, when it is due."""
         named = [pending for pending in self.world.waiting if pending.name == name]
         earliest = min(named, key=lambda pending: pending.due_s, default=None)
-        # with ticks, only lines pass time
+        # With ticks, only lines pass time.
         take = self._take if self.world.KEEPS_TIME else self._take_when_due
         take(self._find(name, lambda pending: pending is earliest))
 
@@ -358,74 +278,72 @@ class Order:
         """Advance the clock, while all pending calls stay held."""
         self.world.pass_time(self.world.now + float(seconds))
 
-    def hear(self, to: str, node: str, again: str | None, what: str) -> None:
-        """Deliver a message. For the router's commands, also run the scheduler step that reads
-        them.
-        """
-        if what == GAP:  # the order itself names what follows from it
+    def receive(self, to: str, node: str, again: str | None, what: str) -> None:
+        """Deliver a message, and run the scheduler turn that reads it, if it needs one."""
+        if what == GAP:  # The order itself names what follows from it.
             channel = self.world.network.channels[node, to]
-            channel.serial, channel.has_gap = channel.serial - 1, False
+            channel.serial = channel.serial - 1
+            channel.has_gap = False
         if what in ("link restored", GAP):
             for rank in self._ranks(to):
                 rank.restored(engine_of(node))
             return
 
         self._drop_superseded(node, to)
-        names = [pending.arguments[0][2] for pending in self._messages(node, to)]
-        # repeats that the explorer has left out arrive first
+        names = [pending.parcel.message for pending in self._messages(node, to)]
+        # Repeats that the explorer has left out arrive first.
         skipped = names.index(what) if what in names else 0
-        for _ in range(len(what.split(", ")) if node == "R" else 1 + skipped):
+        count = len(what.split(", ")) if node == "R" else 1 + skipped
+        for _ in range(count):
             message = self._message(node, to)
             self._take(message)
             if again:
                 self.world.after(STEP_S, message.function, *message.arguments)
         if node == "R" or what == "Step":
-            for worker in [each for each in self._workers(to) if isinstance(each, Scheduler)]:
-                turn = next(
-                    (
-                        pending
-                        for pending in self.world.waiting
-                        if pending.function == worker.begin_turn
-                    ),
-                    None,
-                )
-                if turn is not None and (worker.commands if node == "R" else worker.node == to):
-                    self._take(turn)
+            self._take_reading_turns(to, is_command=node == "R")
+
+    def _take_reading_turns(self, process: str, is_command: bool) -> None:
+        """Run the held turn of each scheduler that has received a command or a pipeline step."""
+        for worker in self._workers(process):
+            if not isinstance(worker, Scheduler):
+                continue
+            has_input = bool(worker.commands) if is_command else worker.node == process
+            turns = [held for held in self.world.waiting if held.function == worker.begin_turn]
+            if has_input and turns:
+                self._take(turns[0])
 
     def _drop_superseded(self, node: str, to: str) -> None:
-        """Leave out a status that a later one on the same channel replaces, as the
-        explorer does.
-        """
-        latest: dict[Any, Waiting] = {}
+        """Drop each status that a later one on the channel replaces, as the explorer does."""
+        latest: dict[Any, HeldCall] = {}
         for pending in self._messages(node, to):
-            _, _, message, incarnation, *_, arguments = pending.arguments[0]
-            if message in REPLACED_BY_LATER:
-                subject = incarnation, arguments[-1][:-1]
+            parcel = pending.parcel
+            if parcel.message in REPLACED_BY_LATER:
+                status = parcel.arguments[-1]
+                subject = (parcel.incarnation, status.stage, status.rid)
                 if subject in latest:
                     self.world.waiting.remove(latest[subject])
                 latest[subject] = pending
 
-    def _message(self, node: str, to: str) -> Waiting:
+    def _message(self, node: str, to: str) -> HeldCall:
         """The first message on a channel."""
         first = self._messages(node, to)[:1]
         return self._find(f"{to} hears {node}", lambda pending: pending in first)
 
-    def _messages(self, node: str, to: str) -> list[Waiting]:
+    def _messages(self, node: str, to: str) -> list[HeldCall]:
         """The messages on a channel."""
-
-        def is_wanted(pending: Waiting) -> bool:
-            if pending.function.__name__ != "_arrive" or len(pending.arguments) != 1:
-                return False
-            sender, target = pending.arguments[0][:2]
-            return bool(covers(node, sender) and covers(to, target))
-
-        return list(filter(is_wanted, self.world.waiting))
+        return [
+            pending
+            for pending in self.world.waiting
+            if pending.is_message
+            and covers(node, pending.parcel.sender)
+            and covers(to, pending.parcel.receiver)
+        ]
 
     def lose(self, node: str, to: str) -> None:
-        """The first message on a channel is lost."""
+        """Drop the first message on a channel."""
         found = self._message(node, to)
         self.world.waiting.remove(found)
-        self.world.network.lose(*found.arguments)
+        self.world.network.lose(found.parcel)
 
     def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
         """Serve an HTTP request and deliver its response, error or timeout."""
@@ -433,33 +351,36 @@ class Order:
             call, lambda pending, plain: self._is_call(pending, server, engine, plain)
         )
         reply = asked.arguments[-1]
+
+        def is_response(pending: HeldCall) -> bool:
+            return pending.function.__name__ == "_answer" and pending.arguments[-1] is reply
+
         if how is None:
             self._take(asked)
             if asked.function.__name__ == "_handle":
-                self._take(
-                    self._find(
-                        call,
-                        lambda w: w.function.__name__ == "_answer" and w.arguments[-1] is reply,
-                    )
-                )
+                self._take(self._find(call, is_response))
             return
         self.world.waiting.remove(asked)
         _, route, detail, *_ = asked.arguments
         if how == " too late":
-            self.cluster.server_of("P" + server[1:]).serve(route, detail)
+            self.cluster.server_of(NodeName.parse(server).served_engine).serve(route, detail)
         reply(500 if how == " with an error" else "timeout", None)
 
-    def _is_call(self, pending: Waiting, server: str, engine: str, call: str) -> bool:
-        kind, arguments = pending.function.__name__, pending.arguments
-        if kind not in ("_handle", "_answer") or not covers(engine, arguments[0]):
+    def _is_call(self, pending: HeldCall, server: str, engine: str, call: str) -> bool:
+        """Whether a held call is this HTTP request of an engine, or the response to it."""
+        step = pending.function.__name__
+        if step not in ("_handle", "_answer"):
             return False
-        if pending.function.__self__.name != server:  # type: ignore[attr-defined]
+        client, route, detail, *_ = pending.arguments
+        owner = getattr(pending.function, "__self__", None)
+        if owner is None or owner.name != server or not covers(engine, client):
             return False
-        if kind == "_handle":
-            return call_name(*arguments[:3]) == call
-        return call.startswith(arguments[1]) and call.partition(" for ")[2] in ("", arguments[0])
+        if step == "_handle":
+            return call_name(client, route, detail) == call
+        _, _, named_client = call.partition(" for ")
+        return call.startswith(route) and named_client in ("", client)
 
-    def ring(self, engine: str, name: str, room: str, attempt: str) -> None:
+    def fire_timeout(self, engine: str, name: str, room: str, attempt: str) -> None:
         """Fire a timeout at its due time. Others that are also due wait for their own line."""
         pair = (int(room), int(attempt))
         for rank in self._ranks(engine):
@@ -474,8 +395,8 @@ class Order:
 
     # -- writes
 
-    def _write(self, engine: str, name: str) -> Waiting:
-        def is_wanted(pending: Waiting) -> bool:
+    def _write(self, engine: str, name: str) -> HeldCall:
+        def is_wanted(pending: HeldCall) -> bool:
             write = pending.arguments[0] if pending.function.__name__ == "finish" else None
             return (
                 isinstance(write, Write)
@@ -493,12 +414,13 @@ class Order:
         """Fail a write. It settles later, unless its end is unconfirmed."""
         found = self._write(engine, name)
         self.world.waiting.remove(found)
-        self.failed[name] = found.arguments[0]
-        self.cluster.transport.fail(found.arguments[0], 1.0, not unconfirmed)
+        write = found.arguments[0]
+        self.failed[name] = write
+        self.cluster.transport.fail(write, settle_s=1.0, is_confirmed=not unconfirmed)
 
     def land_write(self, engine: str, name: str) -> None:
         """Place the bytes of a failed write."""
-        # a read whose offer was withdrawn
+        # A read also fails without a line of its own, when its offer is withdrawn.
         if name not in self.failed and self.world.topology.mapped:
             self.end_write(engine, name)
             return
@@ -507,7 +429,7 @@ class Order:
     def settle_write(self, engine: str, name: str) -> None:
         """Settle a failed write, so that none of its bytes moves any more."""
 
-        def is_wanted(pending: Waiting) -> bool:
+        def is_wanted(pending: HeldCall) -> bool:
             is_settling = pending.function.__name__ in ("_settle_failed", "await_fence")
             return is_settling and write_name(pending.arguments[0]) == name
 
@@ -516,7 +438,7 @@ class Order:
     def drop_write(self, engine: str, name: str) -> None:
         """The writer destroys the agent of a failed write."""
 
-        def is_wanted(pending: Waiting) -> bool:
+        def is_wanted(pending: HeldCall) -> bool:
             return pending.function.__name__ == "drop" and write_name(pending.arguments[0]) == name
 
         self._take(self._find(name, is_wanted))
@@ -537,7 +459,7 @@ class Order:
 
     def call(self, process: str, name: str) -> None:
         """A direct engine makes a call that is legal but not due."""
-        workers = [each for each in self._workers(process) if isinstance(each, DirectWorker)]
+        workers = [worker for worker in self._workers(process) if isinstance(worker, DirectWorker)]
         if not workers or name not in workers[0].legal_calls():
             raise Missing(f"the order names the call {name!r}, which is not legal at this point")
         workers[0].call(name)
@@ -550,27 +472,33 @@ class Order:
 
     def replace(self, engine: str) -> None:
         """A prefill engine is paused, and its successor starts."""
-        self.world.emit(FaultBegan(self.world.now, engine, STALE_RESUME, STALE_RESUME, ()))
-        self.cluster.replace(self.cluster.prefill[int(engine[1:])])
+        self.world.emit(
+            FaultBegan(
+                t=self.world.now, node=engine, fault=STALE_RESUME, kind=STALE_RESUME, severs=()
+            )
+        )
+        self.cluster.replace(self.cluster.prefill[NodeName.parse(engine).engine_number])
         self._drop_pending(engine)
 
     def resume_write(self, process: str, name: str) -> None:
         """A write of the replaced process ends."""
         orphans = self.cluster.transport.orphans.values()
         named = Named(
-            {write_name(each): each for each in orphans if covers(process, each.source.node)}
+            {write_name(write): write for write in orphans if covers(process, write.source.node)}
         )
         self.cluster.transport.resume(named[name])
 
-    def bury(self, engine: str) -> None:
+    def end_predecessor(self, engine: str) -> None:
         """The replaced process exits."""
         if engine not in self.world.survivors:
             raise Missing(f"the order names the former {engine}, which has not been replaced")
-        self.cluster.bury(engine)
+        self.cluster.end_predecessor(engine)
 
     def drain(self, engine: str) -> None:
         """The router drains an engine."""
-        self.world.emit(FaultBegan(self.world.now, engine, DRAIN, DRAIN, ()))
+        self.world.emit(
+            FaultBegan(t=self.world.now, node=engine, fault=DRAIN, kind=DRAIN, severs=())
+        )
         self.cluster.router.drain(engine)
 
     def leave(self, engine: str) -> None:
@@ -583,10 +511,10 @@ class Order:
         assert engine is not None, "a scenario checks the nodes of its order"
         return engine
 
-    def starve(self, engine: str, name: str) -> None:
+    def run_without_memory(self, engine: str, name: str) -> None:
         """Run a pending call while every page allocation of the engine fails."""
         with without_memory(self._workers(engine)):
-            self.go_on(engine, name)
+            self.run_call(engine, name)
 
     def set_back(self, engine: str) -> None:
         """The wall clock of an engine jumps back."""
@@ -596,13 +524,12 @@ class Order:
     def cut(self, left: str, right: str) -> None:
         """Drop every message that is in flight between two nodes."""
 
-        def is_on_it(pending: Waiting) -> bool:
-            return pending.function.__name__ == "_arrive" and {*pending.arguments[0][:2]} == {
-                left,
-                right,
-            }
+        def is_on_link(pending: HeldCall) -> bool:
+            if not pending.is_message:
+                return False
+            return {pending.parcel.sender, pending.parcel.receiver} == {left, right}
 
-        self.world.waiting = [pending for pending in self.world.waiting if not is_on_it(pending)]
+        self.world.waiting = [pending for pending in self.world.waiting if not is_on_link(pending)]
 
     def begin_partition(self) -> None:
         """Begin a partition between prefill and decode, which their heartbeats notice."""
@@ -613,32 +540,33 @@ class Order:
     def end_partition(self, how: str) -> None:
         """End a partition. Its messages were held back like any others."""
         self.world.set_cut(False)
-        for left, right in (
-            itertools.combinations(self.world.topology.ranks, 2) if how == "are lost" else ()
-        ):
-            if left[0] != right[0]:
+        if how != "are lost":
+            return
+        for left, right in itertools.combinations(self.world.topology.ranks, 2):
+            if NodeName.parse(left).role != NodeName.parse(right).role:
                 self.cut(left, right)
 
     def die(self, engine: str) -> None:
         """An engine dies, and its bootstrap server with it."""
-        if engine[0] == "P":
+        if NodeName.parse(engine).is_prefill:
             self.cluster.server_of(engine).stop()
-            self.cluster.disturb("B" + engine[1:])
+            self.cluster.disturb(NodeName.parse(engine).bootstrap_server)
         self._engine(engine).crash()
         self._drop_pending(engine)
 
     def _drop_pending(self, engine: str) -> None:
-        def is_lost(pending: Waiting) -> bool:
-            is_message = pending.function.__name__ == "_arrive" and len(pending.arguments) == 1
-            return _is_over(pending.function) or (
-                is_message and engine_of(pending.arguments[0][1]) == engine
-            )
+        """Drop the held calls of an engine that has stopped, and the messages to it."""
+
+        def is_lost(pending: HeldCall) -> bool:
+            is_incoming = pending.is_message and engine_of(pending.parcel.receiver) == engine
+            return is_incoming or is_of_dead_process(pending.function)
 
         self.world.waiting = [pending for pending in self.world.waiting if not is_lost(pending)]
+        # Its channels start afresh, so that its successor sees no gap.
         channels = self.world.network.channels
-        # so that its successor sees no gap
-        for key in [key for key in channels if engine_of(key[1]) == engine]:
-            del channels[key]
+        for sender, receiver in list(channels):
+            if engine_of(receiver) == engine:
+                del channels[sender, receiver]
 
     def start(self, engine: str) -> None:
         """Start a new instance of an engine that is down."""
@@ -651,13 +579,13 @@ class Order:
 
     def stop_server(self, server: str, how: str) -> None:
         """A bootstrap server stops listening."""
-        self.cluster.server_of("P" + server[1:]).stop()
+        self.cluster.server_of(NodeName.parse(server).served_engine).stop()
         self.amnesia[server] = how == "and forgets"
         self.cluster.disturb(server)
 
     def start_server(self, server: str, amnesia: bool) -> None:
         """Start a bootstrap server again."""
-        self.cluster.server_of("P" + server[1:]).start(amnesia)
+        self.cluster.server_of(NodeName.parse(server).served_engine).start(amnesia)
         self.cluster.disturb(server)
 
 
@@ -665,12 +593,12 @@ LINES: Final[dict[Form, Callable[..., None]]] = {
     Form.DISPATCH: Order.dispatch,
     Form.DISPATCH_ASTRAY: Order.dispatch,
     Form.REUSE_ROOM: Order.dispatch_again,
-    Form.RECEIVE: Order.hear,
-    Form.CONTINUE: Order.go_on,
+    Form.RECEIVE: Order.receive,
+    Form.CONTINUE: Order.run_call,
     Form.FORGET: Order.forget,
     Form.ANSWER: Order.answer,
-    Form.DEADLINE: Order.ring,
-    Form.EXPIRY: Order.ring,
+    Form.DEADLINE: Order.fire_timeout,
+    Form.EXPIRY: Order.fire_timeout,
     Form.WAKE: Order.wake,
     Form.PASS_TIME: Order.pass_time,
     Form.END_WRITE: Order.end_write,
@@ -683,7 +611,7 @@ LINES: Final[dict[Form, Callable[..., None]]] = {
     Form.CLIENT_LEAVES: lambda order, rid: order.cluster.router.client_leaves(rid),
     Form.CANCEL: Order.cancel,
     Form.STAGE_ABORT: Order.give_up,
-    Form.NO_MEMORY: Order.starve,
+    Form.NO_MEMORY: Order.run_without_memory,
     Form.SET_CLOCK_BACK: Order.set_back,
     Form.PARTITION: Order.cut,
     Form.BEGIN_PARTITION: Order.begin_partition,
@@ -695,7 +623,7 @@ LINES: Final[dict[Form, Callable[..., None]]] = {
     Form.SUSPECT_FALSELY: Order.suspect_falsely,
     Form.REPLACE: Order.replace,
     Form.RESUME_WRITE: Order.resume_write,
-    Form.PREDECESSOR_EXITS: Order.bury,
+    Form.PREDECESSOR_EXITS: Order.end_predecessor,
     Form.DRAIN: Order.drain,
     Form.DRAINED: Order.leave,
     Form.ENGINE_CALL: Order.call,

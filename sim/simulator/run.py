@@ -11,9 +11,11 @@ import functools
 import hashlib
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import IO, Any
+
+import simpy
 
 from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.inputs.faults import Fault
@@ -25,7 +27,8 @@ from kvpoll.sim.simulator.fault_targets import FaultCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
-from kvpoll.sim.simulator.ordered import ClockedWorld, Missing, Order, OrderedWorld, asks_of
+from kvpoll.sim.simulator.ordered import Missing, Order, asks_of
+from kvpoll.sim.simulator.ordered_world import ClockedWorld, OrderedWorld
 from kvpoll.sim.simulator.sessions import send_later_turns
 from kvpoll.sim.simulator.world import Enough as Enough
 from kvpoll.sim.simulator.world import World
@@ -96,9 +99,7 @@ class Outcome:
 
 
 class Recorder:
-    """Writes a trace as JSON lines, and its digest, so that a repeat can be compared byte
-    by byte.
-    """
+    """Writes a trace as JSON lines, and hashes it so that two runs can be compared."""
 
     def __init__(self, stream: Stream, header: dict[str, Any], file: IO[str] | None) -> None:
         self._file = file
@@ -159,15 +160,7 @@ class Run:
         """
         began = time.perf_counter()
         stream = Stream()
-        seed = self.seed if not self.scenario.seed else self.scenario.seed + int(self.seed)
-        kind = (
-            World
-            if not self.scenario.order
-            else ClockedWorld
-            if self.scenario.timing.tick_s
-            else OrderedWorld
-        )
-        world = kind(self.protocol, self.profile, self.scenario.topology, seed, stream, self.check)
+        world = self._make_world(stream)
         arrivals = self.arrivals
         if arrivals is None:
             arrivals = self.scenario.workload(
@@ -208,6 +201,14 @@ class Run:
             names=world.watch.names,
         )
 
+    def _make_world(self, stream: Stream) -> World:
+        scenario = self.scenario
+        seed = scenario.seed + int(self.seed) if scenario.seed else self.seed
+        world_class: type[World] = World
+        if scenario.order:
+            world_class = ClockedWorld if scenario.timing.tick_s else OrderedWorld
+        return world_class(self.protocol, self.profile, scenario.topology, seed, stream, self.check)
+
     def _play_to_end(
         self,
         world: World,
@@ -231,12 +232,10 @@ class Run:
         return False
 
     def _blame_altered_field(self, error: Exception, injector: Injector[FaultCluster]) -> None:
-        """Raises BadInput if a fault has put a value into a message that the simulator has no
-        meaning for.
-        """
-        for index, fault in enumerate(
-            () if self.profile.hooks or isinstance(error, BadInput) else injector.faults
-        ):
+        """Raise BadInput if a fault has put a value into a message that may explain an error."""
+        if self.profile.hooks or isinstance(error, BadInput):
+            return
+        for index, fault in enumerate(injector.faults):
             if fault.kind.name == MESSAGE_FIELD and fault.id in injector.acted:
                 problem = (
                     f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
@@ -246,8 +245,9 @@ class Run:
                 ) from error
 
     def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector[FaultCluster]]:
-        """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot
-        have them.
+        """Build the cluster, with optional mechanisms only if the run uses them.
+
+        Raises BadInput if the scenario cannot have them.
         """
         scenario = self.scenario
         if not scenario.mechanisms(self.profile, self.schedule):
@@ -266,23 +266,26 @@ class Run:
 
     def header(self, arrivals: list[Arrival]) -> dict[str, Any]:
         """The header of this run's trace."""
-        workload = hashlib.sha256(
-            repr([tuple(arrival) for arrival in arrivals]).encode()
-        ).hexdigest()[:12]
+        arrivals_text = repr([tuple(arrival) for arrival in arrivals])
+        workload = hashlib.sha256(arrivals_text.encode()).hexdigest()[:12]
         topology = self.scenario.topology
         stall_s = topology.bounds(self.protocol.bounds).stall_s
-        more: dict[str, Any] = {
+        optional: dict[str, Any] = {
             "adapter": topology.adapter,
-            "stall_s": stall_s != self.protocol.bounds.stall_s and stall_s,
+            "stall_s": None if stall_s == self.protocol.bounds.stall_s else stall_s,
+            "hook_defects": [
+                defect.name for defect in self.profile.defects if defect.has_only_hooks
+            ],
         }
-        more["hook_defects"] = [each.name for each in self.profile.defects if each.has_only_hooks]
-        has_peers = any(fault.peer != "*" for fault in self.schedule)
-        return {key: value for key, value in more.items() if value} | {
-            "kvpoll_trace": WITH_PEERS
-            if has_peers
-            else 1
-            if topology.counts_attempts
-            else WITH_ASSIGNED,
+        # A trace declares the oldest format that can express it.
+        if any(fault.peer != "*" for fault in self.schedule):
+            version = WITH_PEERS
+        elif not topology.counts_attempts:
+            version = WITH_ASSIGNED
+        else:
+            version = 1
+        return {key: value for key, value in optional.items() if value} | {
+            "kvpoll_trace": version,
             "spec": self.profile.digest,
             "scenario": self.scenario.name,
             "scenario_digest": self.scenario.digest,
@@ -303,7 +306,7 @@ class Run:
         timing = self.scenario.timing
         injector.schedule()
         cluster.start(injector.down_from_the_start())
-        # only its leases have a reaper; the timers of ranks fire when they are due
+        # Only the pull protocol has a reaper. The timers of ranks fire when they are due.
         if world.bounds.pulls:
             cluster.look_for_overdue()
         world.env.process(_arrive(world, cluster, arrivals))
@@ -329,18 +332,16 @@ class Run:
         up before it.
         """
         scenario = self.scenario
-        late = (
-            [server.name for server in cluster.servers]
-            if "bootstrap_late" in scenario.budget
-            else []
-        )
-        if not late:
+        late_servers = []
+        if "bootstrap_late" in scenario.budget:
+            late_servers = [server.name for server in cluster.servers]
+        else:
             cluster.start()
             self._advance(world, UP_S)
         world.hold()
         order = Order(world, cluster, asks_of(arrivals, scenario.timing.probes))
-        if late:
-            order.begin_without(late)
+        if late_servers:
+            order.begin_without(late_servers)
         for index, line in enumerate(scenario.order):
             try:
                 order.play(line)
@@ -356,13 +357,14 @@ class Run:
     def _advance(self, world: World, until_s: float) -> None:
         """Run to a time; with progress, in slices of ten simulated seconds."""
         if self.progress is None:
+            # SimPy refuses to run until a time that is not in the future.
             world.env.run(until=max(until_s, world.now + 1e-9))
             return
         timing = self.scenario.timing
-        whole = timing.hostile_s + timing.grace_s + timing.probes * PROBE_GAP_S + timing.quiet_s
+        total_s = timing.hostile_s + timing.grace_s + timing.probes * PROBE_GAP_S + timing.quiet_s
         while world.now < until_s:
             world.env.run(until=min(until_s, world.now + 10.0))
-            self.progress(world.now, whole)
+            self.progress(world.now, total_s)
 
 
 def settle(
@@ -375,7 +377,7 @@ def settle(
     """End the faults, send probe requests, wait until the cluster is idle, and check for leaks."""
     injector.heal()
     give_up_at = world.now + world.bounds.limit_s + world.bounds.end_s
-    # a drain that has begun runs to its end
+    # A drain that has begun runs to its end.
     while cluster.router.draining and world.now < give_up_at:
         advance(world.now + 1.0)
     advance(world.now + timing.grace_s)
@@ -384,7 +386,7 @@ def settle(
         cluster.router.submit(f"probe{number}", *PROBE)
         advance(world.now + PROBE_GAP_S)
     _wait_until_quiet(world, timing, advance)
-    # a renewal may have moved L1's deadline past this time
+    # A renewal may have moved L1's deadline past this time.
     if cluster.router.active and not world.watch.violations:
         advance(world.now + world.bounds.end_s)
     cluster.survey()
@@ -407,19 +409,21 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
     """
     quiet_s = quiet_time_s(timing, world.protocol, world.profile)
     while True:
-        renewals, generates_until_s = (
-            world.marks.get("deadline_renewed"),
-            world.last_due_s(GENERATING),
-        )
+        renewals = world.marks.get("deadline_renewed")
+        generates_until_s = world.last_due_s(GENERATING)
         advance(world.now + quiet_s)
         is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
         if world.marks.get("deadline_renewed") == renewals and not is_busy:
             break
-    if world.last_due_s(["_repeat"]) > world.now and not world.topology.counts_attempts:
+    has_periodic_call = world.last_due_s(["_repeat"]) > world.now
+    if has_periodic_call and not world.topology.counts_attempts:
         advance(world.now + expiry_s(world.profile))
 
 
-def _arrive(world: World, cluster: Cluster, arrivals: list[Arrival]) -> Any:
+def _arrive(
+    world: World, cluster: Cluster, arrivals: list[Arrival]
+) -> Generator[simpy.Event, None, None]:
+    """Submit each request at its time. ``send_later_turns`` submits a session's later ones."""
     for number, arrival in enumerate(arrivals):
         if isinstance(arrival, Turn):
             continue

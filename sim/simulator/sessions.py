@@ -22,19 +22,19 @@ def send_later_turns(
     The router sees only the first token, so each further one counts as a step of decode. An error
     ends a turn at once.
     """
-    following = {
-        f"r{each.after}": (number, each)
-        for number, each in enumerate(arrivals)
-        if isinstance(each, Turn)
+    next_turns = {
+        f"r{arrival.after}": (number, arrival)
+        for number, arrival in enumerate(arrivals)
+        if isinstance(arrival, Turn)
     }
 
     def answered(result: Resulted) -> None:
-        if result.rid in following:
-            number, turn = following.pop(result.rid)
-            steps = arrivals[turn.after].output_tokens - 1 if result.ok else 0
-            wait_s = steps * router.fleet.decode.iteration_s + turn.pause_s
+        if result.rid in next_turns:
+            number, turn = next_turns.pop(result.rid)
+            decode_steps = arrivals[turn.after].output_tokens - 1 if result.ok else 0
+            wait_s = decode_steps * router.fleet.decode.iteration_s + turn.pause_s
             if result.t + wait_s < until_s:
                 router.host.after(wait_s, submit, f"r{number}", turn)
 
-    if following:
+    if next_turns:
         stream.subscribe(Resulted, answered)

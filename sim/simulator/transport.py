@@ -32,8 +32,15 @@ from kvpoll.statemachine.ranks.messages import Status
 
 
 class Write(NamedTuple):
-    """One posted write: pages ``first`` .. of the prompt, from ``source`` (a prefill rank) to a
-    destination.
+    """One posted write from a prefill rank to a decode rank.
+
+    serial: its number among all writes of the run.
+    own: the incarnation on the writer.
+    first: the index of its first page in the prompt.
+    pages: the pages that it fills on decode.
+    last: whether it ends the prompt, and so fills the aux row.
+    source_epoch: the writer's process instance.
+    request: the router's id of the prompt, if the run follows prompts.
     """
 
     serial: int
@@ -44,13 +51,17 @@ class Write(NamedTuple):
     first: int
     pages: tuple[int, ...]
     last: bool
-    epochs: tuple[int, int]
+    source_epoch: int
     request: Pair | None = None
 
     @property
     def read(self) -> Read:
         """What decode knows it as, if it is an offer."""
-        return Read(self.destination.incarnation, self.destination.generation, self.serial)
+        return Read(
+            room=self.destination.incarnation,
+            generation=self.destination.generation,
+            name=self.serial,
+        )
 
 
 class WriteFault(Protocol):
@@ -72,7 +83,8 @@ class _Offer:
 
     def __init__(self, write: Write, deliver: Callable[[Write], None]) -> None:
         self.node = offer_name(write.source.node, write.chunk, write.destination)
-        self._write, self._deliver = write, deliver
+        self._write = write
+        self._deliver = deliver
 
     def arrives(self) -> None:
         self._deliver(self._write)
@@ -81,7 +93,9 @@ class _Offer:
 class Transport:
     """Moves bytes in virtual time and applies the write faults.
 
-    orphans: unsettled writes of an engine that was replaced while paused.
+    orphans: the unsettled writes of an engine that was replaced while paused.
+    slow, faults: the active faults, as in ``fault_targets.FaultTransport``.
+    refused: the rooms and generations for which a decode rank accepts no more bytes.
     """
 
     def __init__(self, world: World, worker: Callable[[str], Worker | None]) -> None:
@@ -90,21 +104,20 @@ class Transport:
         self._worker = worker
         self._unsettled: dict[int, Write] = {}
         self._failed: dict[int, Write] = {}
-        self._offers: set[int] = set()  # that have not arrived
+        self._undelivered_offers: set[int] = set()
         self.slow: list[tuple[str, float]] = []
         self.faults: list[WriteFault] = []
         self.refused: set[tuple[str, Incarnation]] = set()
-        self._busy: dict[str, float] = {}
-        self._flying: dict[int, tuple[Write, float]] = {}
-        # with the end that it would have had, and the fault
+        self._busy_until_s: dict[str, float] = {}
+        self._in_flight: dict[int, tuple[Write, float]] = {}
+        # Each write that a fault has hit, the time at which it would have ended, and the fault.
         self._struck: dict[int, tuple[Write, float, WriteFault]] = {}
         self._serial = 0
-        self._draw = world.random("writes")
+        self._rng = world.random("writes")
         topology = world.topology
         self._page_bytes = topology.page_tokens * topology.kv_bytes_per_token
-        self._share = topology.prefill.sizes.pp * max(
-            topology.prefill.sizes.tp, topology.decode.sizes.tp
-        )
+        widest_tp = max(topology.prefill.sizes.tp, topology.decode.sizes.tp)
+        self._shards = topology.prefill.sizes.pp * widest_tp
 
     def post(
         self,
@@ -122,69 +135,80 @@ class Transport:
         target = destination.node
         pages = tuple(destination.pages[first : first + len(source_pages)])
         row = destination.row if last else None
-        theirs, number = destination.incarnation, self._serial
+        serial = self._serial
         if world.observers[WritePosted]:
-            posted = (number, theirs, target, chunk, last, source_pages, pages, row)
-            world.emit(WritePosted(world.now, source.node, *posted))
-        epochs = (source.epoch, theirs.epoch)
+            world.emit(
+                WritePosted(
+                    t=world.now,
+                    node=source.node,
+                    write=serial,
+                    incarnation=destination.incarnation,
+                    target=target,
+                    chunk=chunk,
+                    last=last,
+                    source_pages=source_pages,
+                    target_pages=pages,
+                    row=row,
+                )
+            )
         worker = self._worker(source.node)
         request = None if worker is None else worker.request_of(own)
-        if destination.spans and (owner := self._worker(source.node)) is not None:
-            first = owner.kv.part_of(own, source_pages, first)
+        if destination.spans and worker is not None:
+            first = worker.kv.part_of(own, source_pages, first)
+        # This runs for every chunk, and tuple.__new__ skips the NamedTuple's slow constructor.
         write = tuple.__new__(
-            Write, (number, source, own, destination, chunk, first, pages, last, epochs, request)
+            Write,
+            (serial, source, own, destination, chunk, first, pages, last, source.epoch, request),
         )
-        self._unsettled[number] = write
+        self._unsettled[serial] = write
         if destination.is_read:
-            self._offers.add(number)
+            self._undelivered_offers.add(serial)
             world.after(world.topology.latency_s, _Offer(write, self._deliver_offer).arrives)
-        fault = self._fault_for(source.node)
+        fault = self._draw_fault(source.node)
         if fault is None:
             self._begin(write)
         else:
             self._strike(write, fault)
 
     def _strike(self, write: Write, fault: WriteFault) -> None:
-        """Let a fault decide how a write ends, given its duration at the current speed of the
-        links.
-        """
-        end_s = self._end_s(write)
+        """Let a fault decide how a write ends, given the current speed of the links."""
+        end_s = self._reserve_links(write)
         self._struck[write.serial] = write, end_s, fault
         fault.strike(self, write, end_s - self.world.now)
 
     def end_struck(self, write: Write, delay_s: float, end: Callable[[Write], None]) -> None:
-        """For a fault: end a write in this way after a delay, unless it has been rescheduled by
-        then.
-        """
+        """Call a fault's ``end`` for a write after a delay, unless it is rescheduled by then."""
         self.world.after(delay_s, self._end_struck, self._struck[write.serial], end)
 
     def _end_struck(
         self, struck: tuple[Write, float, WriteFault], end: Callable[[Write], None]
     ) -> None:
-        write = struck[0]
+        write, _, _ = struck
         if self._struck.get(write.serial) is struck:
             del self._struck[write.serial]
             end(write)
 
     def _begin(self, write: Write) -> None:
         """Schedule the end of a write, at the current speed of the links."""
-        end_s = self._end_s(write)
-        self._flying[write.serial] = write, end_s
+        end_s = self._reserve_links(write)
+        self._in_flight[write.serial] = write, end_s
         self.world.after(end_s - self.world.now, self.finish, write, end_s)
 
-    def _end_s(self, write: Write) -> float:
+    def _reserve_links(self, write: Write) -> float:
         """Reserve both network cards for a write, and return the time at which it ends."""
-        source, target, busy = write.source.node, write.destination.node, self._busy
+        source = write.source.node
+        target = write.destination.node
+        busy = self._busy_until_s
         start_s = max(self.world.now, busy.get(source, 0.0), busy.get(target, 0.0))
-        end_s = busy[source] = busy[target] = start_s + self._duration_s(
-            source, target, len(write.pages)
-        )
+        end_s = start_s + self._duration_s(source, target, len(write.pages))
+        busy[source] = end_s
+        busy[target] = end_s
         return end_s
 
     def hurry(self) -> None:
         """Reschedule all writes in flight, after a slow link has recovered."""
-        self._busy.clear()
-        for write, _ in list(self._flying.values()):
+        self._busy_until_s.clear()
+        for write, _ in list(self._in_flight.values()):
             self._begin(write)
         for write, end_s, fault in list(self._struck.values()):
             if end_s > self.world.now:
@@ -192,16 +216,16 @@ class Transport:
 
     def _duration_s(self, source: str, target: str, pages: int) -> float:
         topology = self.world.topology
-        size = max(1, pages) * self._page_bytes / self._share
+        size = max(1, pages) * self._page_bytes / self._shards
         factor = 1.0
         for prefix, slowdown in self.slow:
             if covers(prefix, source) or covers(prefix, target):
                 factor *= slowdown
         return topology.latency_s + factor * size / topology.link_bytes_per_s
 
-    def _fault_for(self, node: str) -> WriteFault | None:
+    def _draw_fault(self, node: str) -> WriteFault | None:
         for fault in self.faults:
-            if covers(fault.target, node) and self._draw.random() < fault.share:
+            if covers(fault.target, node) and self._rng.random() < fault.share:
                 return fault
         return None
 
@@ -213,11 +237,14 @@ class Transport:
         rescheduled since.
         """
         network = self.world.network
-        if end_s is not None and self._flying.get(write.serial, (write, None))[1] != end_s:
+        _, scheduled_s = self._in_flight.get(write.serial, (write, None))
+        if end_s is not None and scheduled_s != end_s:
             return
-        if network.paused and network.keeps((write.source.node,), self.finish, write, end_s):
+        if network.paused and network.defer_if_paused(
+            (write.source.node,), self.finish, write, end_s
+        ):
             return
-        self._flying.pop(write.serial, None)
+        self._in_flight.pop(write.serial, None)
         if write.destination.is_read:
             self._answer(write, self._land_read(write, write.pages) or "failed")
             return
@@ -227,10 +254,11 @@ class Transport:
             self.fail(write, settle_s=1.0, is_confirmed=False)
             return
         self._place(write, write.pages)
-        self._settle(write, True)
+        self._settle(write, ok=True)
         write.source.write_ended(write.own, "completed")
 
     def _is_late_read(self, write: Write) -> bool:
+        """Whether prefill no longer holds the source pages for this read."""
         return write.serial not in self._unsettled
 
     def _reader(self, write: Write) -> Reader | None:
@@ -238,30 +266,32 @@ class Transport:
         return None if self._is_cut(write) else self.world.reader_of(write.destination.node)
 
     def _deliver_offer(self, write: Write) -> None:
-        if write.serial in self._offers and (reader := self._reader(write)):
-            self._offers.remove(write.serial)
+        if write.serial not in self._undelivered_offers:
+            return
+        reader = self._reader(write)
+        if reader is not None:
+            self._undelivered_offers.remove(write.serial)
             self._answer(write, reader.offered(write.read))
 
     def _land_read(self, write: Write, pages: tuple[int, ...]) -> Answer:
         """Place pages of a read, if decode runs it."""
         self._deliver_offer(write)
-        world, reader, target = (
-            self.world,
-            self._reader(write),
-            self._worker(write.destination.node),
-        )
-        if (
-            reader is None
-            or target is None
-            or write.read not in reader.running
-            or write.serial in self.orphans
-        ):
+        world = self.world
+        reader = self._reader(write)
+        target = self._worker(write.destination.node)
+        if reader is None or target is None:
+            return ""
+        if write.read not in reader.running or write.serial in self.orphans:
             return ""
         if self._is_late_read(write):
             world.mark(target.node, "late_read")
             world.emit(
                 WriteLanded(
-                    world.now, target.node, write.serial, write.destination.incarnation, pages
+                    t=world.now,
+                    node=target.node,
+                    write=write.serial,
+                    incarnation=write.destination.incarnation,
+                    pages=pages,
                 )
             )
             target.read_late(write.destination, write.source.node, pages, write.last)
@@ -276,54 +306,48 @@ class Transport:
         if answer == "failed":
             self._report_failure(write, 0.0, is_confirmed=False)
         else:
-            self._settle(write, True)
+            self._settle(write, ok=True)
             write.source.write_ended(write.own, "completed")
 
     def withdraw_offers(self, node: str, own: Incarnation) -> None:
         """Fail the offers of a room on prefill. Their reads go on."""
-        for write in [
-            each
-            for each in self._unsettled.values()
-            if each.own == own and each.destination.is_read
-        ]:
-            if write.source.node == node:
+        for write in list(self._unsettled.values()):
+            if write.own == own and write.destination.is_read and write.source.node == node:
                 self._answer(write, "failed")
 
     def _is_cut(self, write: Write) -> bool:
-        world, target = self.world, write.destination
+        """Whether a write's target has died, refuses it, or is behind a partition."""
+        world = self.world
+        target = write.destination
         engine = engine_of(target.node)
-        if not world.alive[engine] or world.epochs[engine] != write.epochs[1]:
+        if not world.alive[engine] or world.epochs[engine] != target.epoch:
             return True
-        if (
-            self.refused
-            and not target.is_read
-            and is_refused(target, self.refused)
-            and not self._is_reopened(target)
-        ):
+        may_be_refused = self.refused and not target.is_read
+        if may_be_refused and is_refused(target, self.refused) and not self._is_reopened(target):
             return True
         return world.network.is_severed(write.source.node, target.node)
 
     def _is_reopened(self, destination: Destination) -> bool:
-        """Has a later request got the same attempt number? To publish pages lifts a refusal, as in
-        ``tcp``.
+        """Whether a later request with the same attempt number has published its pages.
+
+        That lifts a refusal, as it does in the ``tcp`` transport.
         """
         worker = self._worker(destination.node)
-        entry = None if worker is None else worker.rank.entries.get(destination.incarnation.pair)
-        is_waiting = (
-            worker is not None
-            and entry is not None
-            and worker.rank.poll(entry) == "WaitingForInput"
-        )
+        if worker is None:
+            return False
+        entry = worker.rank.entries.get(destination.incarnation.pair)
+        is_waiting = entry is not None and worker.rank.poll(entry) == "WaitingForInput"
         return is_waiting and not is_fenced(destination, self.refused)
 
     def is_writer_gone(self, write: Write) -> bool:
-        """Did the writing process die meanwhile? Then nothing more is read, placed or reported."""
+        """Whether the writer has died, so that nothing more is read, placed or reported."""
         engine = engine_of(write.source.node)
-        return not self.world.alive[engine] or self.world.epochs[engine] != write.epochs[0]
+        return not self.world.alive[engine] or self.world.epochs[engine] != write.source_epoch
 
     def land(self, write: Write, count: int) -> None:
-        """Place the first ``count`` pages of a write, regardless of their current owner. A full
-        last write fills the aux row.
+        """Place the first ``count`` pages of a write, regardless of their current owner.
+
+        A full last write fills the aux row.
         """
         if write.destination.is_read:
             self._answer(write, self._land_read(write, write.pages[:count]))
@@ -334,27 +358,31 @@ class Transport:
         world = self.world
         target = self._worker(write.destination.node)
         assert target is not None
-        pair, source = (
-            target.tag_for(write.destination.incarnation, write.request),
-            write.source.node,
-        )
+        pair = target.tag_for(write.destination.incarnation, write.request)
+        source = write.source.node
         target.kv.place(source, pair, write.chunk, write.first, pages)
         if write.last and len(pages) == len(write.pages):
             target.kv.place_row(write.destination.row, pair, source)
         if world.observers[WriteLanded]:
             world.emit(
                 WriteLanded(
-                    world.now, target.node, write.serial, write.destination.incarnation, pages
+                    t=world.now,
+                    node=target.node,
+                    write=write.serial,
+                    incarnation=write.destination.incarnation,
+                    pages=pages,
                 )
             )
 
     def fail(self, write: Write, settle_s: float, is_confirmed: bool = True) -> None:
-        """Report a write as failed. It settles later; if its end is not confirmed, only where the
-        transport can.
+        """Report a write as failed.
+
+        It settles later; if its end is not confirmed, only where the transport can.
         """
         if write.destination.is_read:
             reader = self._reader(write)
-            self._answer(write, (reader.failed(write.read) if reader else "") or "failed")
+            answer = reader.failed(write.read) if reader else ""
+            self._answer(write, answer or "failed")
         elif not self.is_writer_gone(write):
             self._report_failure(write, settle_s, is_confirmed)
 
@@ -380,10 +408,9 @@ class Transport:
         self._settle_failed(write, "dropped")
 
     def await_fence(self, write: Write) -> None:
-        """Settle an unconfirmed write once a heartbeat response reports its generation
-        as closed.
-        """
-        world, target = self.world, write.destination
+        """Settle an unconfirmed write once a heartbeat reports its generation as closed."""
+        world = self.world
+        target = write.destination
         engine = engine_of(target.node)
         is_target_gone = not world.alive[engine] or world.epochs[engine] != target.epoch
         if write.serial not in self._failed or self.is_writer_gone(write) or is_target_gone:
@@ -394,27 +421,25 @@ class Transport:
             world.after(world.profile.number("heartbeat_interval_s"), self.await_fence, write)
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
-        """Report the failed writes of a rank to a peer as settled, whether their end is confirmed
-        or not.
-        """
+        """Report a rank's failed writes to a peer as settled, even if that is unconfirmed."""
         for write in list(self._failed.values()):
-            if (write.source.node, write.destination.node, write.epochs[1]) == (
-                node,
-                peer.name,
-                peer.epoch,
-            ):
+            is_to_peer = (
+                write.destination.node == peer.name and write.destination.epoch == peer.epoch
+            )
+            if write.source.node == node and is_to_peer:
                 self._settle_failed(write)
 
     def _settle_failed(self, write: Write, outcome: WriteOutcome = "settled") -> None:
-        if self._failed.pop(write.serial, None) is not None and not self.is_writer_gone(write):
-            self._settle(write, False)
+        failed = self._failed.pop(write.serial, None)
+        if failed is not None and not self.is_writer_gone(write):
+            self._settle(write, ok=False)
             write.source.write_ended(write.own, outcome)
 
     def _settle(self, write: Write, ok: bool) -> None:
         self._unsettled.pop(write.serial, None)
         world = self.world
         if world.observers[WriteSettled]:
-            world.emit(WriteSettled(world.now, write.source.node, write.serial, ok))
+            world.emit(WriteSettled(t=world.now, node=write.source.node, write=write.serial, ok=ok))
 
     def orphan(self, engine: str) -> None:
         """Suspend the writes of an engine that is being replaced, until ``resume``."""
@@ -430,22 +455,29 @@ class Transport:
         """
         del self.orphans[write.serial]
         if write.destination.is_read:
-            self._unsettled[write.serial] = write  # the replaced process still holds the pages
+            self._unsettled[write.serial] = write  # The replaced process still holds the pages.
             lands = self._land_read(write, write.pages) == "completed"
-        elif lands := not self._is_cut(write):
+        elif self._is_cut(write):
+            lands = False
+        else:
+            lands = True
             self._place(write, write.pages)
         self._settle(write, lands)
-        # of a longer prompt, another chunk may have been lost
+        # Only a prompt of one chunk succeeds. Of a longer one, another chunk may have been lost.
         if lands and write.last and not write.first:
-            status = Status(write.destination.incarnation, write.source.unique_index, "Success")
+            status = Status(
+                addressed=write.destination.incarnation,
+                bit=write.source.unique_index,
+                outcome="Success",
+            )
             self.world.send(write.source.node, write.destination.node, status)
 
     def forget(self, engine: str) -> None:
         """Drop the writes of an engine that has died, and free its network cards."""
-        for node in [node for node in self._busy if engine_of(node) == engine]:
-            del self._busy[node]
+        for node in [node for node in self._busy_until_s if engine_of(node) == engine]:
+            del self._busy_until_s[node]
         self._unsettled = {
-            n: write
-            for n, write in self._unsettled.items()
+            serial: write
+            for serial, write in self._unsettled.items()
             if not covers(engine, write.source.node)
         }

@@ -36,9 +36,7 @@ class Enough(Exception):
 
 
 class Nodes(Interface):
-    """The processes of a world, to which it delivers what ranks ask for
-    (``sim.simulator.cluster.Cluster``).
-    """
+    """The processes to which a world delivers what ranks ask for. ``Cluster`` implements it."""
 
     def hand(self, node: str, message: AnyMessage) -> None:
         """Deliver a control message."""
@@ -88,12 +86,15 @@ comparisons.
 """
 
 
-class Clock(simpy.Environment):
-    """SimPy's environment, with plain calls in its heap beside its events, because nearly nothing
-    is awaited.
+CALL_LENGTH: Final = 5
+"""The length of a call's entry in the heap. SimPy's own entries are shorter."""
 
-    ``World.after`` pushes a call as (time, priority, order, function, arguments). soon: a second
-    heap for calls with a short delay. The earlier of the two heads runs next.
+
+class Clock(simpy.Environment):
+    """Extends SimPy's environment with plain calls, because nearly nothing is awaited.
+
+    ``World.after`` pushes a call as (time, priority, order, function, arguments). Calls with a
+    short delay go into a second heap, ``soon``. The earlier of the two heads runs next.
     """
 
     _queue: list[Any]
@@ -104,19 +105,23 @@ class Clock(simpy.Environment):
         self.soon: list[Any] = []
 
     def step(self) -> None:
-        """Run all calls before SimPy's next event, and that event. Invariants' deadlines are
-        checked before each.
+        """Run all calls before SimPy's next event, and that event.
+
+        Invariants' deadlines are checked before each.
         """
-        world, queue, soon = self._world, self._queue, self.soon
+        world = self._world
+        queue = self._queue
+        soon = self.soon
         watch = world.watch
         while soon or queue:
-            # the times mostly decide
+            # Comparing the times first is faster than comparing whole entries, and mostly decides.
             if soon and (not queue or soon[0][0] < queue[0][0] or soon[0] < queue[0]):
                 now, _, _, function, arguments = heappop(soon)
-            elif len(queue[0]) == 5:
+            elif len(queue[0]) == CALL_LENGTH:
                 now, _, _, function, arguments = heappop(queue)
-            else:  # one of SimPy's own
-                now = world.now = queue[0][0]
+            else:  # SimPy runs its own events below.
+                now = queue[0][0]
+                world.now = now
                 watch.advance(now)
                 break
             world.now = now
@@ -127,7 +132,14 @@ class Clock(simpy.Environment):
 
 
 class World(Simulated):
-    """The host of all ranks in one run. ``now`` is in seconds since its start."""
+    """Hosts all ranks of one run.
+
+    now: the seconds since the start of the run.
+    watch: the monitors of the invariants.
+    observers: the subscribers of each event type. Hot paths build no event that has none.
+    marks: how often each mark has occurred.
+    cluster: the processes, which set this attribute when they are built.
+    """
 
     KEEPS_TIME: ClassVar = True
     wants: Callable[..., object]
@@ -143,7 +155,9 @@ class World(Simulated):
         check: bool = True,
     ) -> None:
         self.env = Clock(self)
-        self._calls, self._soon, self._order = self.env._queue, self.env.soon, self.env._eid
+        self._calls = self.env._queue
+        self._soon = self.env.soon
+        self._order = self.env._eid
         self.now: float = self.env.now
         self.protocol = protocol
         self.profile = profile
@@ -152,10 +166,9 @@ class World(Simulated):
         self.stream = stream
         self.observers = stream.observers
         self.wants = stream.wants
-        self.emit = stream.emit  # to invariants and recorder
-        self.bounds = topology.bounds(protocol.bounds_of(profile))._replace(
-            has_clock=self.KEEPS_TIME
-        )
+        self.emit = stream.emit
+        bounds = topology.bounds(protocol.bounds_of(profile))
+        self.bounds = bounds._replace(has_clock=self.KEEPS_TIME)
         self.watch = Watch(stream, self.bounds, None if check else (), protocol.invariants)
         self.machines = Machines(protocol, profile, self.watch.heeds)
         self.network = Network(self)
@@ -164,29 +177,27 @@ class World(Simulated):
         self.alive: dict[str, bool] = {}
         self.survivors: dict[str, int] = {}
         self.cluster: Nodes
-        self._tempos: dict[str, Random] = {}
+        self._rank_rngs: dict[str, Random] = {}
 
     def random(self, purpose: str) -> Random:
-        """A separate random generator for each purpose, so that extra draws for one do not change
-        the others.
-        """
+        """Return a generator for one purpose, whose draws do not change those of the others."""
         return Random(f"{self.seed}/{purpose}")
 
     def random_of(self, node: str, epoch: int) -> Random:
-        rng = self._tempos[node] = self.random(f"{node}/{epoch}")
+        rng = self.random(f"{node}/{epoch}")
+        self._rank_rngs[node] = rng
         return rng
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
-        """Schedule a call. Calls that are due at the same time run in the order in which they were
-        scheduled.
-        """
+        """Schedule a call. Calls that are due together run in the order of their scheduling."""
         call = (self.now + delay_s, NORMAL, next(self._order), function, arguments)
         heappush(self._soon if delay_s < SOON_S else self._calls, call)
 
-    later = forget_after = after
+    later = after
+    forget_after = after
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        rng = self._tempos[node]
+        rng = self._rank_rngs[node]
         return delay_s * (low + (high - low) * rng.random())
 
     def timers(
@@ -251,7 +262,7 @@ class World(Simulated):
         self.cluster.crashed(engine)
 
     def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
-        identity = tuple.__new__(Incarnation, (*request.pair, 0))
+        identity = Incarnation(*request.pair, epoch=0)
         message = "FirstToken" if cause is None else "Error"
         self.network.send(
             node, "R", message, identity, self.cluster.leg_answered, request, side, cause
@@ -260,25 +271,25 @@ class World(Simulated):
     # -- reporting
 
     def scheduled_events(self) -> int:
-        """How many calls and events this run has scheduled. SimPy's counter reveals its value only
-        in its repr.
-        """
+        """Count the calls and events that this run has scheduled."""
+        # SimPy's counter reveals its value only in its repr.
         return int(repr(self._order).removeprefix("count(").removesuffix(")"))
 
     def last_due_s(self, names: Container[str]) -> float:
-        """When the last pending call of a function with one of these names is due; -inf if there is
-        none.
-        """
-        pending = (*self._calls, *self._soon)
-        calls = [
-            each for each in pending if len(each) == 5 and getattr(each[3], "__name__", "") in names
-        ]
-        return max([float(each[0]) for each in calls], default=-math.inf)
+        """Return when the last pending call with one of these names is due, or -inf."""
+        latest_s = -math.inf
+        for entry in (*self._calls, *self._soon):
+            if len(entry) == CALL_LENGTH:
+                due_s, _, _, function, _ = entry
+                if getattr(function, "__name__", "") in names:
+                    latest_s = max(latest_s, float(due_s))
+        return latest_s
 
     def mark(self, node: str, mark: str) -> None:
-        """Count a mark that a scenario may expect. It is emitted the first time, and always if it
-        has a subscriber.
+        """Count a mark that a scenario may expect.
+
+        It is emitted the first time, and always if it has a subscriber.
         """
         self.marks[mark] = self.marks.get(mark, 0) + 1
         if self.marks[mark] == 1 or self.observers[Marked]:
-            self.emit(Marked(self.now, node, mark))
+            self.emit(Marked(t=self.now, node=node, mark=mark))

@@ -156,7 +156,11 @@ SPLIT: Final = {
     "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
     "kvpoll.testing.fuzzing.findings.causes": ("kvpoll.testing.fuzzing.findings.known",),
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
-    "kvpoll.sim.ordered": ("kvpoll.sim.simulator.ordered", "kvpoll.sim.inputs.order"),
+    "kvpoll.sim.ordered": (
+        "kvpoll.sim.simulator.ordered",
+        "kvpoll.sim.simulator.ordered_world",
+        "kvpoll.sim.inputs.order",
+    ),
     "kvpoll.sim.scenario_text": (
         "kvpoll.sim.inputs.scenario_text",
         "kvpoll.sim.outcomes.run_document",

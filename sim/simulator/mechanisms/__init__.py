@@ -6,7 +6,7 @@ of ``faults.engine_kinds``, a decision of ``spec/engine.toml`` or hooks. The ran
 know nothing of them. They behave as the reference does; bugs come in through their hooks
 (``sim/hooks``).
 
-``sim.inputs.model`` has the scenario's switches. cluster: puts the parts together. network,
-transport, router, scheduler, prefill, decode: the mechanisms of each. pull: vLLM's protocol, in
-which decode reads. docs/mechanisms.md is the manual.
+``sim.inputs.model`` has the scenario's switches. ``cluster`` puts the parts together, and ``stage``
+holds what they share. Most modules extend the plain part of the same name. ``pull`` models vLLM's
+protocol, in which decode reads. docs/mechanisms.md is the manual.
 """

@@ -28,21 +28,19 @@ class DetailedCluster(Cluster):
     router: RetryingRouter
 
     def __init__(self, world: World, model: Model, chains: Chains, faults: list[Fault]) -> None:
-        """Raises HookError for hooks that it cannot apply."""
-        stage = self.stage = Stage(world, model)
+        """Build the cluster. Raises HookError for hooks that it cannot apply."""
+        stage = Stage(world, model)
+        self.stage = stage
         self.pulls = stage.chooses("transfer", "pull")
         if self.pulls:
             chains.require_none(SchedulerHooks, "the schedulers of transfer=pull have no hooks")
-        stage.chains, chains.retry = (
-            chains,
-            lambda request, same_room: self.router.retry(request, same_room),
-        )
-        world.network = self.network = FallibleNetwork(
-            stage, lambda node: self.transport.hooks_of(node)
-        )
-        self.network.is_hooked = chains.has(TransportHooks) or any(
-            each.kind.name == MESSAGE_FIELD for each in faults
-        )
+        stage.chains = chains
+        # The router and the transport do not exist yet, so these functions look them up later.
+        chains.retry = lambda request, same_room: self.router.retry(request, same_room)
+        self.network = FallibleNetwork(stage, lambda node: self.transport.hooks_of(node))
+        world.network = self.network
+        alters_messages = any(fault.kind.name == MESSAGE_FIELD for fault in faults)
+        self.network.is_hooked = chains.has(TransportHooks) or alters_messages
         super().__init__(world)
         stage.injector = Injector(self, faults)
 
@@ -53,11 +51,9 @@ class DetailedCluster(Cluster):
         return HolderEngine(self.stage, number) if self.pulls else _Prefill(self, number)
 
     def make_decode(self, number: int) -> DecodeEngine:
-        return (
-            ReaderEngine(self.stage, self.transport, number)
-            if self.pulls
-            else _Decode(self, number)
-        )
+        if self.pulls:
+            return ReaderEngine(self.stage, self.transport, number)
+        return _Decode(self, number)
 
     def make_router(self) -> RetryingRouter:
         fleet = Fleet(self)
@@ -69,7 +65,7 @@ class _Prefill(PrefillEngine):
     def __init__(self, cluster: DetailedCluster, number: int) -> None:
         super().__init__(cluster.world, number)
         self.cluster = cluster
-        # it computes ahead, whatever the router does
+        # An optimistic prefill computes ahead of decode, whatever the router does
         self.prefill_first |= cluster.stage.model.optimistic_prefill
 
     def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:

@@ -1,6 +1,4 @@
-"""A decode scheduler with hooks, a prefix cache, a staging ring, asynchronous steps
-and preemption.
-"""
+"""A decode scheduler with hooks, a prefix cache, a staging ring, async steps and preemption."""
 
 from __future__ import annotations
 
@@ -18,6 +16,7 @@ from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Committed, GivenUp, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, Memory, Report
@@ -30,10 +29,10 @@ BAD_ROW: Final = "aux_row_mismatch"
 class DetailedDecode(HookedScheduler, DecodeScheduler):
     """The decode scheduler of a run with mechanisms.
 
-    prefixes: the pages of each request that are filled from the cache. ring: the staging slots in
-    use, oldest first, and whether each is done; only the oldest can be reused. bad_rows: requests
-    whose aux row has failed its check.
-    in_flight: requests whose pages were freed while their last step still runs.
+    prefixes: the pages of each request that are filled from the cache.
+    ring: the staging slots in use and whether each is done. Only the oldest can be reused.
+    bad_rows: the requests whose aux row has failed its check.
+    in_flight: the requests whose pages were freed while their last step still runs.
     """
 
     def __init__(
@@ -46,21 +45,24 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         node: str,
     ) -> None:
         super().__init__(engine, group, node, group.own.index(node))
-        self.router, self.transport = router, transport
+        self.router = router
+        self.transport = transport
         self.prefixes: dict[Pair, Pages] = {}
         self.ring: dict[Incarnation, bool] = {}
         self.bad_rows: set[Incarnation] = set()
         self.in_flight: set[Incarnation] = set()
         adapter = ADAPTERS.get(stage.world.topology.adapter)
         self._frees_during_step = adapter is not None and adapter.frees_during_step
-        queued, grant, publish = self.if_queued, super()._grant, super().publish
+        queued = self.if_queued
+        grant = super()._grant
+        publish = super().publish
         self.install(
             stage,
             DecodeHooks,
             {
                 "open": self._accept_request,
                 "finish": self._finish,
-                "preempt": lambda job: None,  # recomputing locally needs nothing from the protocol
+                "preempt": lambda job: None,  # Recomputing locally needs nothing from the protocol.
                 "admit": queued(
                     lambda job: grant(job, self.pages_of(job.request)), "Preallocation"
                 ),
@@ -85,14 +87,18 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         super().turn(commands, reports, memory)
         queued = [self.jobs[rid] for rid in self.queue("Preallocation")]
         if self._free_slots() == 0:
-            resource, holders = "a staging slot", tuple(own.pair for own in self.ring)
+            resource = "a staging slot"
+            holders = tuple(own.pair for own in self.ring)
         else:
-            resource, holders = "KV pages", tuple(self.kv.held)
+            resource = "KV pages"
+            holders = tuple(self.kv.held)
             queued = [job for job in queued if self.pages_of(job.request) > len(self.kv.free)]
         self.end_turn({job.own.pair: (resource, holders) for job in queued})
 
     def _upstream(self) -> list[Pair]:
-        engine, active = int(self.engine.name[1:]), self.router.active
+        """Return the requests that are routed to this engine and are not in its queues."""
+        engine = NodeName.parse(self.engine.name).engine_number
+        active = self.router.active
         return [
             request.pair
             for rid, (request, _) in active.items()
@@ -102,27 +108,26 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
     # -- admission
 
     def _accept_request(self, request: Request) -> None:
-        """A front end that rejects a request declines it, so that prefill frees its pages
-        at once.
-        """
-        if self.stage.strikes("rejection", self.node):
-            self.host.emit(GivenUp(self.host.now, self.node, request.pair, "declined"))
+        """Accept a request. One that a fault rejects is declined, so that prefill frees it."""
+        if self.stage.fire_fault("rejection", self.node):
+            self.host.emit(
+                GivenUp(t=self.host.now, node=self.node, pair=request.pair, cause="declined")
+            )
             self.rank.decline(self.pair_of(request), f"P{request.prefill}")
             self.report_failure(request, "declined")
         else:
             DecodeScheduler.accept(self, ("open", request))
 
     def _free_slots(self) -> int | None:
-        return (
-            self.stage.model.staging_slots - len(self.ring)
-            if self.stage.model.staging_slots
-            else None
-        )
+        """Count the free staging slots. Return None if the model has no staging ring."""
+        slots = self.stage.model.staging_slots
+        return slots - len(self.ring) if slots else None
 
     def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
         if 0 < len(self.jobs) < self.stage.model.min_batch:
             self.host.mark(self.node, "below_min_batch")
-        if (slots := self._free_slots()) is not None:
+        slots = self._free_slots()
+        if slots is not None:
             memory = memory._replace(slots=min(memory.slots, slots))
         super()._admit(reports, memory)
 
@@ -133,9 +138,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         self.hooks.clear_row(row)
 
     def publish(self, job: Job, pages: Pages) -> None:
-        """Ask prefill for the pages that the cache does not have. The last page is always
-        transferred.
-        """
+        """Ask prefill for the pages that the cache lacks, and always for the last one."""
         if self.stage.model.staging_slots:
             self.host.mark(self.node, "staged")
             self.ring[job.own] = False
@@ -144,19 +147,20 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         )
         if cached > 0 and self.hooks.load_prefix(job, pages[:cached]):
             self.host.mark(self.node, "prefix_hit")
-            self.prefixes[job.pair], pages = pages[:cached], pages[cached:]
+            self.prefixes[job.pair] = pages[:cached]
+            pages = pages[cached:]
         self.hooks.publish(job, pages)
 
     def _publish_after_step(self, job: Job, pages: Pages) -> None:
-        is_idle = (
-            partial(self.in_flight.isdisjoint, tuple(self.in_flight)) if self.in_flight else None
-        )
-        if is_idle is not None:
+        """Publish pages once the steps that are now in flight can no longer write to them."""
+        is_idle = None
+        if self.in_flight:
+            is_idle = partial(self.in_flight.isdisjoint, tuple(self.in_flight))
             self.host.mark(self.node, "publish_waited")
         self.rank.publish(job.pair, tuple(pages), is_idle)
 
     def _load_prefix(self, job: Job, pages: Pages) -> bool:
-        if self.stage.strikes("cache_eviction", self.node):
+        if self.stage.fire_fault("cache_eviction", self.node):
             return False
         for route in self.rank.routes.get(self.rank.key(job.own), ()):
             self.kv.place(route.node, job.pair, 0, 0, pages)
@@ -166,55 +170,63 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         job = self.by_pair.get(pair) if poll == "Success" else None
-        if job is not None and (row := self._row(job)) and not self.hooks.check_row(job, row):
+        row = None if job is None else self._row(job)
+        if job is not None and row and not self.hooks.check_row(job, row):
             self.give_up_here(job, BAD_ROW)
             self.bad_rows.add(job.own)
         super().polled(pair, poll, cause)
 
     def _row(self, job: Job) -> AuxRow | None:
-        pair, source = self.kv.read_row(job.entry.row, ()) if job.entry.pages else (None, None)
+        if not job.entry.pages:
+            return None
+        pair, source = self.kv.read_row(job.entry.row, ())
         return None if pair is None else AuxRow(*pair, source or "")
 
     def usual_report(self, job: Job) -> Report:
-        return (
-            Report(FAILED, BAD_ROW)
-            if job.own in self.bad_rows
-            else DecodeScheduler.report(self, job)
-        )
+        if job.own in self.bad_rows:
+            return Report(FAILED, BAD_ROW)
+        return DecodeScheduler.report(self, job)
 
     def _move(self, job: Job, fact: str) -> None:
         super()._move(job, fact)
         if fact == "DropAgreed":
             self.bad_rows.discard(job.own)
-        if fact in ("TransferAgreed", "DropAgreed") and self.ring.get(job.own) is False:
+        uses_slot = job.own in self.ring and not self.ring[job.own]
+        if uses_slot and fact in ("TransferAgreed", "DropAgreed"):
             self.hooks.free_slot(job, fact == "TransferAgreed")
 
     def _free_slot(self, job: Job, succeeded: bool) -> None:
         if job.own in self.ring:
             self.ring[job.own] = True
-        while self.ring and self.ring[oldest := next(iter(self.ring))]:
+        while self.ring:
+            oldest, is_done = next(iter(self.ring.items()))
+            if not is_done:
+                break
             del self.ring[oldest]
             self.turns.again(self.index)
 
     def committed(self, entry: Entry) -> None:
-        """S5 checks the cached pages together with those that were transferred."""
-        own, routes = entry.incarnation, self.rank.routes.get(self.rank.key(entry.incarnation), ())
-        writers = tuple(each.node for each in routes if not each.dummy)
+        """Trace the cached pages together with the transferred ones, for the data check (S5)."""
+        own = entry.incarnation
+        routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
+        writers = tuple(route.node for route in routes if not route.dummy)
         contents = self.kv.read(self.prefixes.get(own.pair, ()) + tuple(entry.pages), writers)
+        row_pair, row_source = self.kv.read_row(entry.row, routes)
         self.host.emit(
             Committed(
-                self.host.now,
-                self.node,
-                own,
-                writers,
-                contents,
-                *self.kv.read_row(entry.row, routes),
+                t=self.host.now,
+                node=self.node,
+                incarnation=own,
+                components=writers,
+                contents=contents,
+                row_pair=row_pair,
+                row_source=row_source,
             )
         )
 
     def _commit(self, job: Job) -> None:
         super()._commit(job)
-        if self.collectives.size == 1 and self.stage.strikes("preemption", self.node):
+        if self.collectives.size == 1 and self.stage.fire_fault("preemption", self.node):
             self.host.after(
                 2 * self.engine.shape.iteration_s,
                 self.if_queued(self.hooks.preempt, "Running"),
@@ -224,13 +236,12 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
     # -- the end of the request
 
     def _finish(self, job: Job) -> None:
-        """With asynchronous steps, one more step is in flight, and writes to the request's last
-        page.
-        """
+        """Finish a request. An asynchronous step is still in flight, and writes its last page."""
         if not self.stage.model.async_steps:
             self._finish_now(job)
             return
-        step_s, page = self.engine.shape.iteration_s, job.entry.pages[-1]
+        step_s = self.engine.shape.iteration_s
+        page = job.entry.pages[-1]
         self.host.mark(self.node, "step_in_flight")
         if self._frees_during_step:
             self.in_flight.add(job.own)
@@ -241,8 +252,9 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
             self.host.after(step_s, self._finish_now, job)
 
     def _end_step(self, own: Incarnation, page: int) -> None:
-        """The device orders this write before its later steps, so it conflicts only with a page
-        that is published.
+        """Trace the write of a step whose request has already been freed.
+
+        The device orders it before its later steps, so it conflicts only with a published page.
         """
         self.in_flight.discard(own)
         if not self.rank.stopped and any(page in pages for pages in self.rank.held.values()):

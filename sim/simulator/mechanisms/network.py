@@ -1,6 +1,4 @@
-"""Control messages that pass through hooks, change or arrive malformed; listener threads; ports
-that change.
-"""
+"""A network with hooks, altered and malformed messages, listener threads and changing ports."""
 
 from __future__ import annotations
 
@@ -9,7 +7,8 @@ from typing import Any
 
 from kvpoll.sim.hooks import Message
 from kvpoll.sim.simulator.mechanisms.stage import Stage
-from kvpoll.sim.simulator.network import SIDES, Network
+from kvpoll.sim.simulator.network import Network, Parcel, crosses_sides
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -17,13 +16,14 @@ from kvpoll.spec.vocabulary import Incarnation
 class FallibleNetwork(Network):
     """A network on which messages between prefill and decode can fail one at a time.
 
-    hooks_of: the transport hooks of a rank. is_hooked: hooks or faults look at messages, which are
-    then ``Message``.
+    hooks_of: returns the transport hooks of a rank.
+    is_hooked: hooks or faults inspect messages, so each is wrapped in a ``Message``.
     """
 
     def __init__(self, stage: Stage, hooks_of: Callable[[str], Any]) -> None:
         super().__init__(stage.world)
-        self.stage, self.hooks_of = stage, hooks_of
+        self.stage = stage
+        self.hooks_of = hooks_of
         self.is_hooked = False
         self._nodes = {"R", *stage.world.topology.ranks}
 
@@ -36,18 +36,27 @@ class FallibleNetwork(Network):
         deliver: Callable[..., None],
         *arguments: Any,
     ) -> None:
-        # the second is sent again after a partition
+        # A message that is resent after a partition has already passed the hooks.
         if not self.is_hooked or deliver == self._hand_over:
             super().send(node, to, message, incarnation, deliver, *arguments)
             return
         if to not in self._nodes:
-            self.world.mark(node, "sent_to_nobody")  # an altered field has named it
+            self.world.mark(node, "sent_to_nobody")  # An altered field has named it.
             return
         send = self.transmit if node == "R" else self.hooks_of(node).send
-        send(Message(message, node, to, incarnation, deliver, arguments))
+        send(
+            Message(
+                name=message,
+                sender=node,
+                receiver=to,
+                about=incarnation,
+                deliver=deliver,
+                arguments=arguments,
+            )
+        )
 
     def transmit(self, message: Message) -> None:
-        """The usual step ``send``."""
+        """Put a message on the wire. This is the default of the hook ``send``."""
         message.arguments = self.stage.altered(message.sender, message.name, message.arguments)
         super().send(
             message.sender, message.receiver, message.name, message.about, self._hand_over, message
@@ -60,45 +69,44 @@ class FallibleNetwork(Network):
             self.hooks_of(message.receiver).receive(message)
 
     def keeps_address(self, engine: str) -> bool:
-        return not (self.stage.model.ephemeral_ports and engine[0] == "P")
+        return not (self.stage.model.ephemeral_ports and NodeName.parse(engine).is_prefill)
 
-    def _is_deaf(self, node: str) -> bool:
+    def _has_dead_listener(self, node: str) -> bool:
         return ("listener", node, self.world.epochs[engine_of(node)]) in self.stage.stopped_threads
 
     def _ping(self, node: str, to: str) -> None:
-        if not self._is_deaf(to):
+        if not self._has_dead_listener(to):
             super()._ping(node, to)
 
-    def _arrive(self, parcel: tuple[Any, ...]) -> None:
-        node, to = parcel[:2]
-        if node[0] + to[0] not in SIDES or not self.stage.defers(
-            "listener", to, self._arrive, parcel
-        ):
-            super()._arrive(parcel)
+    def _arrive(self, parcel: Parcel) -> None:
+        if crosses_sides(parcel.sender, parcel.receiver):
+            is_deferred = self.stage.defer_if_paused(
+                "listener", parcel.receiver, self._arrive, parcel
+            )
+            if is_deferred:
+                return
+        super()._arrive(parcel)
 
-    def is_lost(self, parcel: tuple[Any, ...]) -> bool:
-        return super().is_lost(parcel) or not self._is_read(parcel)
+    def apply_loss_faults(self, parcel: Parcel) -> bool:
+        return super().apply_loss_faults(parcel) or not self._try_parse(parcel)
 
-    def _is_read(self, parcel: tuple[Any, ...]) -> bool:
-        node, to, name, incarnation = parcel[:4]
-        world, stage = self.world, self.stage
+    def _try_parse(self, parcel: Parcel) -> bool:
+        """Let the receiver's listener parse a message. Return False if it cannot."""
+        node, to, name, incarnation, *_ = parcel
+        world = self.world
+        stage = self.stage
         epoch = world.epochs[engine_of(to)]
-        if (
-            stage.model.ephemeral_ports
-            and to[0] == "P"
-            and incarnation.epoch != epoch
-            and incarnation.room
-        ):
+        is_for_predecessor = incarnation.room != 0 and incarnation.epoch != epoch
+        if is_for_predecessor and not self.keeps_address(engine_of(to)):
             world.mark(node, "sent_to_old_port")
             return False
-        if self._is_deaf(to):
+        if self._has_dead_listener(to):
             return False
         if name in ("Ping", "Missed"):
             return True
-        message: Message | None = parcel[-1][0] if self.is_hooked else None
-        if not (message and message.is_malformed) and not stage.strikes(
-            "message_malformed", node, name
-        ):
+        message: Message | None = parcel.arguments[0] if self.is_hooked else None
+        is_malformed = message is not None and message.is_malformed
+        if not is_malformed and not stage.fire_fault("message_malformed", node, name):
             return True
         world.mark(to, "malformed_message")
         if message:

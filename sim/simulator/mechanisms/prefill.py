@@ -18,8 +18,8 @@ from kvpoll.statemachine.ranks.rank import LIVE
 class DetailedPrefill(HookedScheduler, PrefillScheduler):
     """The prefill scheduler of a run with mechanisms.
 
-    yielded: requests that gave their pages back, and wait for decode. in_forward: those in the
-    running forward pass.
+    yielded: the requests that gave their pages back, and wait for decode.
+    in_forward: the requests in the running forward pass.
     """
 
     def __init__(
@@ -56,12 +56,10 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         self.rank.abort(job.own.pair, cause)
 
     def usual_report(self, job: Job) -> Report:
-        """A request that has yielded is not computed ahead of decode again."""
-        return (
-            self.rank.report(job.entry)
-            if job.request.rid in self.yielded
-            else PrefillScheduler.report(self, job)
-        )
+        """Return the report of a request. One that has yielded is not computed ahead again."""
+        if job.request.rid in self.yielded:
+            return self.rank.report(job.entry)
+        return PrefillScheduler.report(self, job)
 
     # -- memory
 
@@ -71,34 +69,32 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         queued = [
             job
             for job in self.jobs.values()
-            if job.state.state == "Waiting" and job.own not in self.in_forward
+            if job.queue == "Waiting" and job.own not in self.in_forward
         ]
         starved = [job.own.pair for job in queued if self._next_need(job) > len(self.kv.free)]
         waits = {
             pair: tuple(holder for holder in self.kv.held if holder != pair) for pair in starved
         }
         self.end_turn({pair: ("KV pages", holders) for pair, holders in waits.items()})
-        is_optimistic = self.stage.model.optimistic_prefill
-        if (
-            is_optimistic
-            and starved
-            and any(self.rank.poll(job.entry) == "WaitingForInput" for job in queued)
-        ):
-            self._yield()
+        if self.stage.model.optimistic_prefill and starved:
+            decode_is_waiting = any(
+                self.rank.poll(job.entry) == "WaitingForInput" for job in queued
+            )
+            if decode_is_waiting:
+                self._yield()
 
     def _next_need(self, job: Job) -> int:
         """How many more pages a queued request needs before it can go on."""
-        tokens, topology = job.request.input_tokens, self.host.topology
+        tokens = job.request.input_tokens
+        topology = self.host.topology
         if self.stage.model.chunked_reservation:
             tokens = min(tokens, job.computed + topology.chunk_tokens)
-        return -(-tokens // topology.page_tokens) - len(job.pages)
+        return self.pages_for(tokens) - len(job.pages)
 
     def _yield(self) -> None:
-        """Free the pages of requests that were computed ahead of decode, for one that decode has
-        memory for.
-        """
+        """Free the pages that were computed ahead of decode, for a request that decode awaits."""
         for job in list(self.jobs.values()):
-            is_idle = job.state.state != "Bootstrap" and job.own not in self.in_forward
+            is_idle = job.queue != "Bootstrap" and job.own not in self.in_forward
             if is_idle and self.rank.poll(job.entry) == "Bootstrapping":
                 self.hooks.give_way(job)
 
@@ -111,11 +107,19 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         """Take a request's pages away and put it back into an earlier queue."""
         if job.pages:
             self.kv.release(job.own)
-        job.pages, job.computed = (), 0
-        left, job.state = self.GAUGES[job.state.state], job.state._replace(state=queue)
+        job.pages = ()
+        job.computed = 0
+        left = self.GAUGES[job.queue]
+        job.state = job.state._replace(state=queue)
         if left != self.GAUGES[queue]:
             self.host.emit(
-                Queued(self.host.now, self.node, job.request.rid, left, self.GAUGES[queue])
+                Queued(
+                    t=self.host.now,
+                    node=self.node,
+                    rid=job.request.rid,
+                    left=left,
+                    entered=self.GAUGES[queue],
+                )
             )
         self.turns.wake()
 
@@ -126,28 +130,29 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
             super()._reserve(job)
 
     def _pick(self, free_pages: int) -> tuple[Work, ...]:
-        """Pick the next batch. With chunked reservation a started prompt goes first, so that two
-        cannot deadlock.
+        """Pick the next batch.
+
+        With chunked reservation a started prompt goes first, so that two cannot deadlock.
         """
         if not self.stage.model.chunked_reservation:
             return super()._pick(free_pages)
-        self.jobs = dict(sorted(self.jobs.items(), key=lambda item: not item[1].computed))
+        started = {rid: job for rid, job in self.jobs.items() if job.computed}
+        self.jobs = started | self.jobs
+        # The plain scheduler counts whole prompts, so it is offered enough pages for all of them.
+        all_pages = sum(self.pages_of(job.request) for job in self.jobs.values())
         batch = []
-        for work in super()._pick(sum(self.pages_of(job.request) for job in self.jobs.values())):
-            free_pages -= self._need(work)
+        for work in super()._pick(all_pages):
+            free_pages -= self.pages_for(work.tokens)
             if free_pages < 0:
                 break
             batch.append(work)
         return tuple(batch)
 
-    def _need(self, work: Work) -> int:
-        return -(-work.tokens // self.host.topology.page_tokens)
-
     def _reserve_chunk(self, job: Job, work: Work) -> None:
         if self.rank.poll(job.entry) not in LIVE:
             return
         self.host.mark(self.node, "chunk_reserved")
-        pages = self.kv.reserve(job.own, self._need(work))
+        pages = self.kv.reserve(job.own, self.pages_for(work.tokens))
         if pages is None:
             self.rank.abort(job.own.pair, "allocation_failed")
         else:
@@ -156,10 +161,14 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
     # -- computing and sending
 
     def _compute(self, batch: tuple[Work, ...]) -> None:
-        chunks = [Chunk(self.jobs[work.rid], *work[1:]) for work in batch]
+        chunks = [
+            Chunk(job=self.jobs[work.rid], first=work.first, tokens=work.tokens, last=work.last)
+            for work in batch
+        ]
         self.in_forward = {chunk.job.own for chunk in chunks}
-        for work in batch if self.stage.model.chunked_reservation else ():
-            self._reserve_chunk(self.jobs[work.rid], work)
+        if self.stage.model.chunked_reservation:
+            for work in batch:
+                self._reserve_chunk(self.jobs[work.rid], work)
         super()._compute(batch)
         for chunk in chunks:
             self.hooks.launched(chunk)
@@ -169,22 +178,16 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         super()._send_batch(batch)
 
     def _send_chunk(self, job: Job, work: Work) -> None:
-        """The forward pass has filled the pages of a chunk, whatever the hooks have
-        done meanwhile.
-        """
-        if (
-            work.last
-            and job.pages
-            and self.collectives.size == self.stages == 1
-            and self._is_preempted(job)
-        ):
+        """Fill the pages of a chunk after its forward pass, whatever the hooks did meanwhile."""
+        is_only_rank = self.collectives.size == 1 and self.stages == 1
+        may_be_preempted = work.last and bool(job.pages) and is_only_rank
+        if may_be_preempted and self._try_preempt(job):
             return
         page_tokens = self.host.topology.page_tokens
         first = work.first // page_tokens
-        super().compute(
-            job, first, job.pages[first : -(-(work.first + work.tokens) // page_tokens)]
-        )
-        self.hooks.computed(Chunk(job, *work[1:]))
+        end = self.pages_for(work.first + work.tokens)
+        super().compute(job, first, job.pages[first:end])
+        self.hooks.computed(Chunk(job=job, first=work.first, tokens=work.tokens, last=work.last))
 
     def compute(self, job: Job, first: int, pages: Pages) -> None:
         """No-op: ``_send_chunk`` fills the pages, so that hooks can report a chunk as computed
@@ -193,22 +196,28 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
 
     def _computed(self, chunk: Chunk) -> None:
         if self.has(chunk.job) and chunk.job.computed <= chunk.first:
-            super()._send_chunk(chunk.job, Work(chunk.job.request.rid, *chunk[1:]))
+            super()._send_chunk(
+                chunk.job,
+                Work(
+                    rid=chunk.job.request.rid,
+                    first=chunk.first,
+                    tokens=chunk.tokens,
+                    last=chunk.last,
+                ),
+            )
 
-    def _is_preempted(self, job: Job) -> bool:
-        """A request whose chunks are partly sent cannot be preempted. Returns True if it starts
-        over.
-        """
-        if (
-            job.own.pair in self.rank.held
-            or job.queue != "Waiting"
-            or not self.stage.strikes("preemption", self.node)
-        ):
+    def _try_preempt(self, job: Job) -> bool:
+        """Apply a preemption fault, if one is active. Return True if the request starts over."""
+        is_partly_sent = job.own.pair in self.rank.held
+        if is_partly_sent or job.queue != "Waiting":
+            return False
+        if not self.stage.fire_fault("preemption", self.node):
             return False
         self.hooks.preempt(job)
         return not job.pages
 
     def _cached(self, job: Job) -> int:
+        """Count the pages at the start of a prompt that decode has in its cache."""
         wanted = self.rank.wanted(job.own.pair) if self.stage.model.cached_tokens else 0
         return self.pages_of(job.request) - wanted if wanted else 0
 

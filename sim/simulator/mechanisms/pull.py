@@ -17,10 +17,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from kvpoll.sim.schedulers.lockstep import Group
-from kvpoll.sim.schedulers.messages import Heartbeat, HeartbeatAck, Release
+from kvpoll.sim.schedulers.messages import Command, Heartbeat, HeartbeatAck, Release
 from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
@@ -33,15 +33,18 @@ from kvpoll.statemachine.ranks.messages import AnyMessage
 
 HEARTBEATS_PER_LEASE: Final = 6
 EXTENSION: Final = 2 / 3
+"""The share of a lease's length that is left after a heartbeat, at least."""
+
 MARGIN: Final = 1 / 6
-"""Shares of a lease: how far a heartbeat extends it, and how much must be left for a read
-to start.
-"""
+"""The share of a lease's length that must be left for a read to start."""
 
 
 class Offer(NamedTuple):
-    """What prefill's answer carries to decode through the router. expires_s is by the holder's wall
-    clock.
+    """What prefill's answer carries to decode through the router.
+
+    holder, own, pages: the prefill rank, and the incarnation and pages of the request there.
+    made_s: the simulated time at which the lease began.
+    expires_s: the end of the lease, by the holder's wall clock.
     """
 
     holder: str
@@ -69,8 +72,10 @@ class Reads(Protocol):
 
 @dataclass
 class Lease:
-    """Finished KV that waits for its readers. It is registered one scheduler step after prefill has
-    answered.
+    """Finished KV that waits for its readers.
+
+    readers: the decode ranks that have released it.
+    is_registered: becomes true one scheduler step after prefill has answered.
     """
 
     job: Job
@@ -103,14 +108,12 @@ class PullWorker(Worker):
 
     def answer_error(self, request: Request, side: str, cause: str) -> None:
         """Answer the router's leg with an error."""
-        self.host.emit(GivenUp(self.host.now, self.node, request.pair, cause))
+        self.host.emit(GivenUp(t=self.host.now, node=self.node, pair=request.pair, cause=cause))
         self.host.leg_answered(self.node, request, side, cause)
 
 
 class Holder(PullWorker):
-    """A prefill rank: computes one prompt after another, and holds each until it is released or its
-    lease expires.
-    """
+    """A prefill rank that computes one prompt at a time, and holds each under a lease."""
 
     def __init__(self, stage: Stage, engine: Home, group: Group, node: str) -> None:
         super().__init__(stage, engine, node)
@@ -120,30 +123,35 @@ class Holder(PullWorker):
         self.leases: dict[Pair, Lease] = {}
         self._is_computing = False
 
-    def accept(self, command: tuple[Any, ...]) -> None:
-        if command[0] == "open":
-            request: Request = command[1]
-            if self.pages_of(request) > self.kv.size:
-                self.answer_error(request, "prefill", "prompt_too_long")
-                return
-            job = self.jobs[request.rid] = Job(request, Incarnation(*request.pair, self.rank.epoch))
-            self.queue.append(job)
-            self._reap()
-        elif command[0] == "drain":
-            self.rank.drain()
-        elif (known := self.jobs.get(command[1])) is not None and known.own.pair not in self.leases:
-            # once prefill has answered, only decode or the reaper ends the lease
-            known.aborted = command[2]
+    def accept(self, command: Command) -> None:
+        match command:
+            case ("open", request):
+                if self.pages_of(request) > self.kv.size:
+                    self.answer_error(request, "prefill", "prompt_too_long")
+                    return
+                job = Job(request, Incarnation(*request.pair, self.rank.epoch))
+                self.jobs[request.rid] = job
+                self.queue.append(job)
+                self._reap()
+            case ("drain",):
+                self.rank.drain()
+            case ("abort", rid, cause) if rid in self.jobs:
+                # Once prefill has answered, only decode or the reaper ends the lease.
+                if self.jobs[rid].pair not in self.leases:
+                    self.jobs[rid].aborted = cause
         self._start()
 
     def _start(self) -> None:
+        """Begin to compute the next prompt, if the rank is idle and has the pages."""
         while self.queue and self.queue[0].aborted:
-            del self.jobs[self.queue.popleft().request.rid]
+            aborted = self.queue.popleft()
+            del self.jobs[aborted.request.rid]
         if self._is_computing or not self.queue:
             return
         pages = self.kv.reserve(self.queue[0].own, self.pages_of(self.queue[0].request))
         if pages is not None:
-            job, self._is_computing = self.queue.popleft(), True
+            job = self.queue.popleft()
+            self._is_computing = True
             job.pages = pages
             duration_s = (
                 job.request.input_tokens
@@ -155,13 +163,21 @@ class Holder(PullWorker):
     def _finish(self, job: Job) -> None:
         if self.rank.stopped:
             return
-        self._is_computing, now = False, self.host.now
+        self._is_computing = False
+        now = self.host.now
         if job.aborted:
             self._free(job)
             return
         self.compute(job, 0, job.pages)
-        lease = self.leases[job.own.pair] = Lease(job, now + self.lease_s, set())
-        offer = Offer(self.node, job.own, job.pages, now, self.wall_s + self.lease_s)
+        lease = Lease(job=job, expires_s=now + self.lease_s, readers=set())
+        self.leases[job.own.pair] = lease
+        offer = Offer(
+            holder=self.node,
+            own=job.own,
+            pages=job.pages,
+            made_s=now,
+            expires_s=self.wall_s + self.lease_s,
+        )
         self.host.mark(self.node, "lease_granted")
         self.host.leg_answered(self.node, job.request._replace(handover=offer), "prefill", None)
         self.host.after(self.engine.shape.idle_s, self._register, lease)
@@ -194,7 +210,10 @@ class Holder(PullWorker):
             self.host.after(due_s - self.host.now + 1e-6, self._reap)
 
     def _reap(self) -> None:
-        for lease in [] if self.rank.stopped else list(self.leases.values()):
+        """Free the pages of expired leases."""
+        if self.rank.stopped:
+            return
+        for lease in list(self.leases.values()):
             if lease.expires_s <= self.host.now:
                 self.host.mark(self.node, "lease_expired")
                 self._free(lease.job)
@@ -208,24 +227,23 @@ class Holder(PullWorker):
         self._start()
 
     def survey(self) -> Surveyed:
-        return (
-            super()
-            .survey()
-            ._replace(overdue=sum(each.expires_s < self.host.now for each in self.leases.values()))
-        )
+        overdue = sum(lease.expires_s < self.host.now for lease in self.leases.values())
+        return super().survey()._replace(overdue=overdue)
 
 
 class Reading:
-    """A request on a decode replica. state: "Queued", "Reading", "Running" or "Done".
+    """A request on a decode replica.
 
-    valid_s: until when the lease is known to last, by the replica's own clock. running: reads that
-    have not ended.
+    valid_s: until when the lease is known to last, by the replica's own clock.
+    running: the number of its reads that have not ended.
     """
 
     def __init__(self, job: Job, offer: Offer, valid_s: float) -> None:
-        self.job, self.offer, self.valid_s = job, offer, valid_s
+        self.job = job
+        self.offer = offer
+        self.valid_s = valid_s
         self.running = 0
-        self.state = "Queued"
+        self.state: Literal["Queued", "Reading", "Running", "Done"] = "Queued"
 
 
 class Read:
@@ -234,16 +252,20 @@ class Read:
     unique_index = 0
 
     def __init__(self, leader: Reader, reader: Reader, reading: Reading) -> None:
-        self.node, self.epoch = reading.offer.holder, reading.offer.own.epoch
-        self._leader, self._reader, self._reading = leader, reader, reading
+        self.node = reading.offer.holder
+        self.epoch = reading.offer.own.epoch
+        self._leader = leader
+        self._reader = reader
+        self._reading = reading
 
     def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
         self._leader.read_ended(self._reader, self._reading, outcome)
 
 
 class Reader(PullWorker):
-    """A decode rank. The first of a replica schedules for all of ``replica``; each reads and
-    releases for itself.
+    """A decode rank.
+
+    The first of a replica schedules for all of ``replica``; each reads and releases for itself.
     """
 
     def __init__(
@@ -257,25 +279,29 @@ class Reader(PullWorker):
         self.replica: list[Reader] = [self]
         self.readings: dict[str, Reading] = {}
 
-    def accept(self, command: tuple[Any, ...]) -> None:
-        if command[0] == "open":
-            self._open(command[1])
-        elif command[0] == "drain":
-            for reader in self.replica:
-                reader.rank.drain()
-        elif command[1] in self.readings:
-            self._fail(self.readings[command[1]], command[2])
+    def accept(self, command: Command) -> None:
+        match command:
+            case ("open", request):
+                self._open(request)
+            case ("drain",):
+                for reader in self.replica:
+                    reader.rank.drain()
+            case ("abort", rid, cause) if rid in self.readings:
+                self._fail(self.readings[rid], cause)
         self._admit()
 
     def _open(self, request: Request) -> None:
-        offer, job = request.handover, Job(request, Incarnation(*request.pair, self.rank.epoch))
+        offer = request.handover
+        job = Job(request, Incarnation(*request.pair, self.rank.epoch))
         reading = Reading(job, offer, offer.made_s + self.lease_s)
-        if self.stage.strikes("rejection", self.node):
+        if self.stage.fire_fault("rejection", self.node):
             self.answer_error(request, "decode", "declined")
-            for reader in self.replica if self.stage.chooses("rejection_notice", "sent") else ():
-                self._release(reader, reading)
+            if self.stage.chooses("rejection_notice", "sent"):
+                for reader in self.replica:
+                    self._release(reader, reading)
             return
-        self.jobs[request.rid], self.readings[request.rid] = job, reading
+        self.jobs[request.rid] = job
+        self.readings[request.rid] = reading
         if self.pages_of(request) > self.kv.size:
             self._fail(reading, "prompt_too_long")
         self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
@@ -283,12 +309,14 @@ class Reader(PullWorker):
     # -- the lease
 
     def _is_holder_gone(self, reading: Reading) -> bool:
-        world, engine = self.stage.world, engine_of(reading.offer.holder)
+        world = self.stage.world
+        engine = engine_of(reading.offer.holder)
         return not world.alive[engine] or world.epochs[engine] != reading.offer.own.epoch
 
     def _beat(self, reading: Reading) -> None:
-        """Renew the lease until the reads are over. A read from a process that has died ends with
-        an error.
+        """Renew the lease until the reads are over.
+
+        A read from a process that has died ends with an error.
         """
         if self.rank.stopped or reading.state not in ("Queued", "Reading"):
             return
@@ -297,10 +325,14 @@ class Reader(PullWorker):
             self._fail(reading, "prefill_lost")
             return
         if not self.stage.chooses("lease_renewal", "none"):
-            own, is_known = reading.offer.own, self.stage.chooses("lease_renewal", "heartbeats")
-            addressed = own if is_known else own._replace(attempt=-1 - own.attempt)
+            addressed = reading.offer.own
+            if not self.stage.chooses("lease_renewal", "heartbeats"):
+                # Under this defect the heartbeat carries an id that the holder does not know.
+                addressed = addressed._replace(attempt=-1 - addressed.attempt)
             self.host.send(
-                self.node, reading.offer.holder, Heartbeat(addressed, self.node, self.host.now)
+                self.node,
+                reading.offer.holder,
+                Heartbeat(addressed=addressed, node=self.node, sent_s=self.host.now),
             )
         self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
 
@@ -311,9 +343,7 @@ class Reader(PullWorker):
                 reading.valid_s = max(reading.valid_s, message.sent_s + EXTENSION * self.lease_s)
 
     def _is_valid(self, reading: Reading, margin: float) -> bool:
-        """Does the lease last for this share of its length from now, as far as this
-        reader checks?
-        """
+        """Whether this reader believes that ``margin`` of the lease's length is left."""
         if self.stage.chooses("lease_check", "holder_clock"):
             return self.wall_s + margin * self.lease_s < reading.offer.expires_s
         return (
@@ -325,34 +355,47 @@ class Reader(PullWorker):
         self.host.send(
             reader.node,
             reading.offer.holder,
-            Release(reading.offer.own, reader.node, len(self.replica)),
+            Release(addressed=reading.offer.own, node=reader.node, readers=len(self.replica)),
         )
 
     # -- reading
 
+    def _first_queued(self) -> Reading | None:
+        queued = (reading for reading in self.readings.values() if reading.state == "Queued")
+        return next(queued, None)
+
     def _admit(self) -> None:
         """Start the reads of queued requests in order, as far as the memory reaches."""
-        while reading := next(
-            (each for each in self.readings.values() if each.state == "Queued"), None
-        ):
-            job, offer = reading.job, reading.offer
+        while reading := self._first_queued():
+            job = reading.job
+            offer = reading.offer
             if len(offer.pages) > len(self.kv.free):
                 self.host.mark(self.node, "decode_memory_full")
                 return
-            if self._is_holder_gone(reading) or not self._is_valid(reading, MARGIN):
-                self._fail(
-                    reading, "prefill_lost" if self._is_holder_gone(reading) else "lease_expired"
-                )
+            if self._is_holder_gone(reading):
+                self._fail(reading, "prefill_lost")
+                return
+            if not self._is_valid(reading, MARGIN):
+                self._fail(reading, "lease_expired")
                 return
             reading.state = "Reading"
             for reader in self.replica:
-                if (pages := reader.kv.reserve(job.own, len(offer.pages))) is None:
+                pages = reader.kv.reserve(job.own, len(offer.pages))
+                if pages is None:
                     self._fail(reading, "allocation_failed")
                     return
                 reading.running += 1
-                destination = Destination(reader.node, job.own, 0, pages, pages[0])
+                destination = Destination(
+                    node=reader.node, incarnation=job.own, bit=0, pages=pages, row=pages[0]
+                )
                 self.transport.post(
-                    Read(self, reader, reading), offer.own, destination, 0, 0, offer.pages, True
+                    Read(self, reader, reading),
+                    offer.own,
+                    destination,
+                    0,
+                    0,
+                    offer.pages,
+                    last=True,
                 )
 
     def read_ended(self, reader: Reader, reading: Reading, outcome: str) -> None:
@@ -370,16 +413,29 @@ class Reader(PullWorker):
             self._end(reading)
         elif self._is_valid(reading, 0.0):
             self._commit(reading)
-        else:  # the read has outlasted the lease, and may have copied another request's KV
+        else:  # The read has outlasted the lease, and may have copied another request's KV.
             self.answer_error(reading.job.request, "decode", "lease_expired")
             self._end(reading)
 
     def _commit(self, reading: Reading) -> None:
-        job, writers, reading.state = reading.job, (reading.offer.holder,), "Running"
+        job = reading.job
+        writers = (reading.offer.holder,)
+        reading.state = "Running"
         for reader in self.replica:
             pages = reader.kv.held[job.own.pair]
-            contents, row = reader.kv.read(pages, writers), reader.kv.read_row(pages[0], ())
-            self.host.emit(Committed(self.host.now, reader.node, job.own, writers, contents, *row))
+            contents = reader.kv.read(pages, writers)
+            row_pair, row_source = reader.kv.read_row(pages[0], ())
+            self.host.emit(
+                Committed(
+                    t=self.host.now,
+                    node=reader.node,
+                    incarnation=job.own,
+                    components=writers,
+                    contents=contents,
+                    row_pair=row_pair,
+                    row_source=row_source,
+                )
+            )
         self.host.leg_answered(self.node, job.request, "decode", None)
         self.host.after(
             self.engine.shape.iteration_s * job.request.output_tokens, self._end, reading
@@ -391,14 +447,17 @@ class Reader(PullWorker):
             reading.job.aborted = cause
             self.answer_error(reading.job.request, "decode", cause)
         if not reading.running:
-            for reader in self.replica if reading.state != "Running" else ():
-                self._release(reader, reading)
+            # A running request has released the lease when its reads ended.
+            if reading.state != "Running":
+                for reader in self.replica:
+                    self._release(reader, reading)
             self._end(reading)
 
     def _end(self, reading: Reading) -> None:
         if self.rank.stopped or reading.state == "Done":
             return
-        reading.state, job = "Done", reading.job
+        reading.state = "Done"
+        job = reading.job
         del self.jobs[job.request.rid], self.readings[job.request.rid]
         for reader in self.replica:
             if job.own.pair in reader.kv.held:

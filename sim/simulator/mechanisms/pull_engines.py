@@ -27,10 +27,13 @@ class ReaderEngine(DecodeEngine):
         self, stage: Stage, transport: Reads, number: int, part: Place | None = None
     ) -> None:
         super().__init__(stage.world, number, part)
-        self.stage, self.transport = stage, transport
+        self.stage = stage
+        self.transport = transport
 
     def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
         reader = Reader(self.stage, self.transport, self, group, node)
-        if isinstance(first := self.workers.get(group.own[0]), Reader):
-            first.replica.append(reader)
+        # The first rank of a replica schedules for the others.
+        leader = self.workers.get(group.own[0])
+        if isinstance(leader, Reader):
+            leader.replica.append(reader)
         return reader

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from kvpoll.sim.hooks import RouterHooks
+from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Fleet, Router
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.spec.trace import GivenUp
@@ -14,9 +15,7 @@ RESET: Final = "connection_reset"
 
 
 class RetryingRouter(Router):
-    """The router of a run with mechanisms. A retry counts as a request of its own, named
-    ``r0-retry``.
-    """
+    """The router of a run with mechanisms. A retry is a new request, such as ``r0-retry``."""
 
     def __init__(self, stage: Stage, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)
@@ -34,11 +33,12 @@ class RetryingRouter(Router):
             },
         )
 
-    def _send(self, side: str, request: Request, message: str, command: tuple[Any, ...]) -> None:
+    def _send(self, side: str, request: Request, message: str, command: Command) -> None:
         if message == "Request":
             self.hooks.dispatch(request, side)
         elif message == "Cancel":
-            self.hooks.cancel(request, side, command[2])
+            _, _, cause = command
+            self.hooks.cancel(request, side, cause)
         else:
             super()._send(side, request, message, command)
 
@@ -47,15 +47,17 @@ class RetryingRouter(Router):
 
     def _dispatch(self, request: Request, side: str) -> None:
         engine = self._engine(side, request)
-        if reset := self.stage.strikes(RESET, engine):
+        reset = self.stage.fire_fault(RESET, engine)
+        if reset is not None:
             self.host.after(reset.parameters["after_s"], self._reset, side, request)
-        if delay := self.stage.strikes("leg_delay", engine):
+        delay = self.stage.fire_fault("leg_delay", engine)
+        if delay is not None:
             self.host.after(delay.parameters["delay_s"], self._send_request, side, request)
         else:
             self._send_request(side, request)
 
     def _send_request(self, side: str, request: Request) -> None:
-        """A leg that was cancelled on its way never arrives."""
+        """Send a leg, unless its request has ended while it was delayed."""
         if request.rid in self.active:
             super()._send(side, request, "Request", ("open", request))
 
@@ -63,21 +65,20 @@ class RetryingRouter(Router):
         super()._send(side, request, "Cancel", ("abort", request.rid, cause))
 
     def _reset(self, side: str, request: Request) -> None:
-        """A leg's connection has broken, and the router cannot know whether the engine runs the
-        request.
-        """
+        """Break a leg's connection. The router cannot know whether the engine runs the request."""
         if request.rid in self.active:
-            self.host.emit(GivenUp(self.host.now, "R", request.pair, RESET))
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=RESET))
             self.hooks.connection_lost(request, side)
 
     def _start_over(self, request: Request, side: str) -> None:
         self._cancel(request, side, RESET)
         super().leg_answered(request, side, RESET)
-        self.retry(request, False)
+        self.retry(request, keeps_room=False)
 
     def _abandon(self, request: Request, cause: str) -> None:
         if request.rid in self.active:
-            self._answer(request, self.active[request.rid][1]._replace(cause=cause), False)
+            _, state = self.active[request.rid]
+            self._answer(request, state._replace(cause=cause), ok=False)
             self.computing.discard(request.rid)
 
     def retry(self, request: Request, keeps_room: bool) -> None:

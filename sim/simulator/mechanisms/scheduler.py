@@ -1,6 +1,4 @@
-"""What the prefill and decode schedulers of a run with mechanisms share: their memory, and their
-hooks.
-"""
+"""The memory and the hooks that both schedulers of a run with mechanisms share."""
 
 from __future__ import annotations
 
@@ -10,9 +8,10 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.hooks import Hooks, Pages
+from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Job
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import Stage, Waits
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
 from kvpoll.spec.trace import GivenUp, Pair, Released
 from kvpoll.spec.vocabulary import POLL_NUMBERS, Incarnation
@@ -21,13 +20,9 @@ from kvpoll.statemachine.ranks.host import Host
 
 POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 
-Waits = dict[Pair, tuple[str, tuple[Pair, ...]]]
-
 
 class HookedMemory(SourceMemory):
-    """Memory whose allocator is reached through the steps ``allocate`` and ``free``
-    of ``hooks``.
-    """
+    """Memory whose allocator is reached through the hooks ``allocate`` and ``free``."""
 
     hooks: Any
 
@@ -50,12 +45,21 @@ class HookedMemory(SourceMemory):
 
     def give_back(self, pair: Pair, pages: Pages) -> None:
         """The default of the step ``free``."""
-        if left := tuple(page for page in self.held.pop(pair, ()) if page not in pages):
-            self.held[pair] = left
+        held = self.held.pop(pair, ())
+        remaining = tuple(page for page in held if page not in pages)
+        if remaining:
+            self.held[pair] = remaining
         self.free.extend(pages)
         own = Incarnation(*pair, self.epoch)
         self.host.emit(
-            Released(self.host.now, self.node, self.kind, own, tuple(pages), len(self.free))
+            Released(
+                t=self.host.now,
+                node=self.node,
+                pool=self.kind,
+                incarnation=own,
+                pages=tuple(pages),
+                free=len(self.free),
+            )
         )
 
 
@@ -74,11 +78,13 @@ class HookedScheduler(Scheduler):
     def install(
         self, stage: Stage, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]
     ) -> None:
-        """Build the hooks, from the ``usual`` steps and actions of this side and those that both
-        sides have.
-        """
-        rank, memory = self.rank, HookedMemory(self.host, self.node, self.kv.size, self.rank.epoch)
-        self.stage, self.kv, self.waits = stage, memory, {}
+        """Build the hooks, from the ``usual`` steps of this side and those that both sides have."""
+        rank = self.rank
+        memory = HookedMemory(self.host, self.node, self.kv.size, self.rank.epoch)
+        self.stage = stage
+        self.kv = memory
+        self.waits = {}
+        # The next base class is the prefill or decode scheduler, which a type checker cannot see.
         plain: Any = super()
         common = {
             "open": lambda request: plain.accept(("open", request)),
@@ -102,15 +108,15 @@ class HookedScheduler(Scheduler):
             "wake": self.turns.wake,
             "stop": rank.stop_loop,
         }
-        self.hooks = memory.hooks = stage.chains.build(
-            part, self.node, rank.epoch, {**common, **usual}
-        )
+        self.hooks = stage.chains.build(part, self.node, rank.epoch, {**common, **usual})
+        memory.hooks = self.hooks
 
-    def accept(self, command: tuple[Any, ...]) -> None:
-        if command[0] == "open":
-            self.hooks.open(command[1])
-        else:
-            super().accept(command)
+    def accept(self, command: Command) -> None:
+        match command:
+            case ("open", request):
+                self.hooks.open(request)
+            case _:
+                super().accept(command)
 
     def begin_turn(self) -> None:
         if not self.rank.stopped:
@@ -127,8 +133,9 @@ class HookedScheduler(Scheduler):
         self.hooks.finish(job)
 
     def if_queued(self, step: Callable[..., None], *queues: str) -> Callable[..., None]:
-        """A step that does nothing once its job has left the scheduler, or these queues: hooks may
-        call it late.
+        """Wrap a step so that it does nothing once its job has left the scheduler or ``queues``.
+
+        Hooks may call a step late.
         """
 
         def call(job: Job, *arguments: Any) -> None:
@@ -138,7 +145,7 @@ class HookedScheduler(Scheduler):
         return call
 
     def has(self, job: Job) -> bool:
-        """Is this job in a queue of a scheduler that runs?"""
+        """Whether this job is still queued, and the scheduler still runs."""
         return self.jobs.get(job.request.rid) is job and not self.rank.stopped
 
     @abstractmethod
@@ -147,12 +154,15 @@ class HookedScheduler(Scheduler):
 
     def report(self, job: Job) -> Report:
         """The request's poll and cause on this rank, after hooks."""
-        poll, usual = POLL_NUMBERS[self.hooks.poll(job)], self.usual_report(job)
-        return usual if poll == usual.poll else Report(poll, "failed" if poll == FAILED else None)
+        poll = POLL_NUMBERS[self.hooks.poll(job)]
+        usual = self.usual_report(job)
+        if poll == usual.poll:
+            return usual
+        return Report(poll, "failed" if poll == FAILED else None)
 
     def give_up_here(self, job: Job, cause: str) -> None:
         """Trace that the engine itself aborts a request."""
-        self.host.emit(GivenUp(self.host.now, self.node, job.request.pair, cause))
+        self.host.emit(GivenUp(t=self.host.now, node=self.node, pair=job.request.pair, cause=cause))
 
     def _give_back(self, memory: HookedMemory, pair: Pair, pages: Pages) -> None:
         memory.give_back(pair, pages)
@@ -164,5 +174,9 @@ class HookedScheduler(Scheduler):
     def end_turn(self, usual: Waits) -> None:
         """Trace the waits that the scheduler knows of, and those that hooks have recorded."""
         self.hooks.end_turn()
-        waits, self.waits = usual | self.waits, {}
-        self.stage.report_waits(self.node, {pair: wait for pair, wait in waits.items() if wait[1]})
+        waits = usual | self.waits
+        self.waits = {}
+        blocked = {
+            pair: (resource, holders) for pair, (resource, holders) in waits.items() if holders
+        }
+        self.stage.report_waits(self.node, blocked)

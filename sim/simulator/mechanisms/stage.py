@@ -1,6 +1,4 @@
-"""What the optional mechanisms of one run share: its switches, its hooks, and the faults that are
-active.
-"""
+"""What the optional mechanisms of one run share: its switches, hooks and active faults."""
 
 from __future__ import annotations
 
@@ -23,11 +21,16 @@ if TYPE_CHECKING:
 MESSAGE_FIELD: Final = "message_field"
 
 
-class Stage:
-    """The surroundings of the mechanisms. ``chains`` and ``injector`` are set before the run
-    starts.
+Waits = dict[Pair, tuple[str, tuple[Pair, ...]]]
+"""For each waiting request, the resource that it needs and the requests that hold it."""
 
-    stopped_threads: (thread, node, epoch) of those that hooks have ended.
+
+class Stage:
+    """The context of the mechanisms. It is not a pipeline stage.
+
+    model: the scenario's switches.
+    chains, injector: the run's hooks and faults, which the cluster sets before the run starts.
+    stopped_threads: the (thread, node, epoch) of each thread that a hook has ended.
     """
 
     chains: Chains
@@ -37,11 +40,11 @@ class Stage:
         self.world = world
         self.model = model
         self.stopped_threads: set[tuple[str, str, int]] = set()
-        self._struck: Counter[str] = Counter()
-        self._waits: dict[str, dict[Pair, tuple[str, tuple[Pair, ...]]]] = {}
+        self._times_fired: Counter[str] = Counter()
+        self._waits: dict[str, Waits] = {}
 
     def chooses(self, decision: str, answer: str) -> bool:
-        """Does the profile give this answer to a decision of the pull protocol?"""
+        """Whether the profile gives this answer to a decision of the pull protocol."""
         assert answer in self.world.protocol.decisions[decision].answers, (decision, answer)
         return self.world.profile[decision] == answer
 
@@ -50,62 +53,55 @@ class Stage:
         faults = (fault for fault, _ in self.injector.active.values())
         return (fault for fault in faults if fault.kind.name == kind and covers(fault.target, node))
 
-    def strikes(self, kind: str, node: str, message: str = "") -> Fault | None:
-        """The active fault that applies to this occurrence, if any. It is counted and marked as
-        fired.
-        """
+    def fire_fault(self, kind: str, node: str, message: str = "") -> Fault | None:
+        """Fire the first active fault that applies here and has a count left, and return it."""
         for fault in self.active(kind, node):
-            is_meant = message.startswith(fault.parameters.get("message", ""))
-            if is_meant and self._takes_turn(fault):
+            matches = message.startswith(fault.parameters.get("message", ""))
+            if matches and self._try_fire(fault):
                 return fault
         return None
 
-    def _takes_turn(self, fault: Fault) -> bool:
+    def _try_fire(self, fault: Fault) -> bool:
         """Count one more occasion of a fault, if it has any left."""
-        if self._struck[fault.id] >= fault.parameters["count"]:
+        if self._times_fired[fault.id] >= fault.parameters["count"]:
             return False
-        self._struck[fault.id] += 1
+        self._times_fired[fault.id] += 1
         self.injector.fired(fault)
         return True
 
     def altered(self, node: str, message: str, parts: Any) -> Any:
-        """The parts of a message or aux row from a node, after the faults that change one of its
-        fields.
-        """
+        """Apply the faults that change a field of a message or aux row, and return its parts."""
         for fault in self.active(MESSAGE_FIELD, node):
             field = fault.parameters["field"]
-            path, value = (
-                message_fields.FIELDS[message].get(field),
-                message_fields.value_for(field, fault.parameters["value"]),
-            )
-            is_meant = message.startswith(fault.parameters["message"])
-            if (
-                path
-                and is_meant
-                and message_fields.read(parts, path) != value
-                and self._takes_turn(fault)
-            ):
+            path = message_fields.FIELDS[message].get(field)
+            value = message_fields.value_for(field, fault.parameters["value"])
+            matches = message.startswith(fault.parameters["message"])
+            if not path or not matches:
+                continue
+            would_change = message_fields.read(parts, path) != value
+            if would_change and self._try_fire(fault):
                 parts = message_fields.changed(parts, path, value)
         return parts
 
-    def defers(
+    def defer_if_paused(
         self, activity: str, node: str, function: Callable[..., None], *arguments: Any
     ) -> bool:
-        """Is this activity of a rank paused? Then the function is called when the pause ends."""
+        """Defer a call until this activity of a rank resumes. Return False if it is not paused."""
         for fault in self.active("activity_pause", node):
             if fault.parameters["activity"] == activity:
                 self.injector.defer(fault, partial(function, *arguments))
                 return True
         return False
 
-    def report_waits(self, node: str, waits: dict[Pair, tuple[str, tuple[Pair, ...]]]) -> None:
-        """Trace which requests wait on a node now, for what, and for whom (L3). Only changes are
-        traced.
-        """
-        world, before = self.world, self._waits.get(node, {})
+    def report_waits(self, node: str, waits: Waits) -> None:
+        """Trace the changes in what a node's requests wait for, for the deadlock check (L3)."""
+        world = self.world
+        before = self._waits.get(node, {})
         self._waits[node] = waits
-        for pair, (resource, holders) in (
-            {pair: (was[0], ()) for pair, was in before.items()} | waits
-        ).items():
+        # A wait that has ended is traced as one without holders.
+        ended: Waits = {pair: (resource, ()) for pair, (resource, _) in before.items()}
+        for pair, (resource, holders) in (ended | waits).items():
             if before.get(pair) != (resource, holders):
-                world.emit(Waited(world.now, node, pair, resource, holders))
+                world.emit(
+                    Waited(t=world.now, node=node, pair=pair, resource=resource, holders=holders)
+                )

@@ -23,8 +23,9 @@ Copied = tuple[tuple[Pair, int], ...]
 
 
 class SourceMemory(KVMemory):
-    """Prefill's memory. origin: for each page, the request and the page of its prompt that was last
-    computed there.
+    """Prefill's memory, which tracks what was computed into each page.
+
+    origin: for each page, the request and the index in its prompt that was last computed there.
     """
 
     def __init__(self, host: Host, node: str, size: int) -> None:
@@ -33,7 +34,8 @@ class SourceMemory(KVMemory):
 
     def reserve(self, incarnation: Incarnation, count: int) -> tuple[int, ...] | None:
         """Allocate more pages for a request, which keeps those that it has."""
-        before, pages = self.held.get(incarnation.pair, ()), super().reserve(incarnation, count)
+        before = self.held.get(incarnation.pair, ())
+        pages = super().reserve(incarnation, count)
         if pages is not None:
             self.held[incarnation.pair] = before + pages
         return pages
@@ -46,8 +48,9 @@ class SourceMemory(KVMemory):
         )
 
     def copy(self, pages: tuple[int, ...], own: Pair, theirs: Pair) -> Copied:
-        """What a transfer reads from these pages now. own, theirs: its request, as each side
-        numbers it.
+        """Return what a transfer reads from these pages now.
+
+        ``own`` and ``theirs`` are its request's (room, attempt) on prefill and on decode.
         """
         found = [self.origin.get(page, ((0, 0), 0)) for page in pages]
         return tuple([(theirs if pair == own else pair, part) for pair, part in found])
@@ -62,18 +65,23 @@ def paste(
 
 
 class Posted:
-    """A write as its rank has posted it. Reports its components as one: failed at the first
-    failure, over when all are.
+    """Joins the components of a posted write into one outcome for its rank.
 
-    The rank is notified of its end once, however often hooks repeat a step.
+    The write has failed at the first failure, and is over when all components are. The rank is
+    notified of its end once, however often hooks repeat a step.
     """
 
     def __init__(
         self, writer: Writer, own: Incarnation, destination: Destination, chunk: int
     ) -> None:
-        self.writer, self.own, self.destination, self.chunk = writer, own, destination, chunk
+        self.writer = writer
+        self.own = own
+        self.destination = destination
+        self.chunk = chunk
         self.running = 1
-        self.has_failed = self.is_dropped = self.is_over = False
+        self.has_failed = False
+        self.is_dropped = False
+        self.is_over = False
 
     def part_ended(self, outcome: WriteOutcome) -> None:
         if outcome not in ("completed", "failed", "settled", "dropped"):
@@ -99,15 +107,18 @@ class Submission:
         self, write: hooks.Write, ended: Callable[[hooks.Write, WriteOutcome], None]
     ) -> None:
         writer = write.posted.writer
-        self.node, self.epoch, self.unique_index = writer.node, writer.epoch, writer.unique_index
-        self._write, self._ended = write, ended
+        self.node = writer.node
+        self.epoch = writer.epoch
+        self.unique_index = writer.unique_index
+        self._write = write
+        self._ended = ended
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
         self._ended(self._write, outcome)
 
 
 class DetailedTransport(Transport):
-    """The transport of a run with mechanisms. transmit: the network's usual step ``send``."""
+    """The transport of a run with mechanisms. ``transmit`` is the default of the hook ``send``."""
 
     def __init__(
         self,
@@ -160,36 +171,41 @@ class DetailedTransport(Transport):
         posted = Posted(source, own, destination, chunk)
         self._take(
             hooks.Write(
-                own.pair, destination.node, destination.epoch, source_pages, last, first, posted
+                pair=own.pair,
+                target=destination.node,
+                target_epoch=destination.epoch,
+                pages=source_pages,
+                last=last,
+                first=first,
+                posted=posted,
             )
         )
 
     def _take(self, write: hooks.Write) -> None:
-        node, epoch = write.posted.writer.node, write.posted.writer.epoch
+        node = write.posted.writer.node
+        epoch = write.posted.writer.epoch
         is_stopped = ("transfer", node, epoch) in self.stage.stopped_threads
-        if not is_stopped and not self.stage.defers("transfer", node, self._resume, write):
+        if not is_stopped and not self.stage.defer_if_paused("transfer", node, self._resume, write):
             self._hooks_for(write).post(write)
 
     def _resume(self, write: hooks.Write) -> None:
         writer = write.posted.writer
-        if (
-            self._worker(writer.node) is not None
-            and self.world.epochs[engine_of(writer.node)] == writer.epoch
-        ):
+        is_current = self.world.epochs[engine_of(writer.node)] == writer.epoch
+        if is_current and self._worker(writer.node) is not None:
             self._take(write)
 
     def _post(self, write: hooks.Write) -> None:
-        """Submit one component for each cache group, each of which has its own share of
-        the pages.
-        """
-        node, steps = write.posted.writer.node, self._hooks_for(write)
-        if self.stage.strikes("write_error", node):
+        """Submit one component for each cache group, with that group's share of the pages."""
+        node = write.posted.writer.node
+        steps = self._hooks_for(write)
+        if self.stage.fire_fault("write_error", node):
             steps.raised(write)
             return
-        groups = write.posted.running = max(1, min(self.stage.model.cache_groups, len(write.pages)))
+        groups = max(1, min(self.stage.model.cache_groups, len(write.pages)))
+        write.posted.running = groups
         if groups > 1:
             self.world.mark(node, "write_in_components")
-        edges = [len(write.pages) * each // groups for each in range(groups + 1)]
+        edges = [len(write.pages) * index // groups for index in range(groups + 1)]
         for group, (begin, end) in enumerate(pairwise(edges)):
             last = write.last and end == edges[-1]
             steps.submit(
@@ -203,10 +219,9 @@ class DetailedTransport(Transport):
             )
 
     def _submit(self, write: hooks.Write) -> None:
-        posted, writer = (
-            write.posted,
-            Submission(replace(write, tries=write.tries + 1), self._hooks_for(write).ended),
-        )
+        posted = write.posted
+        writer = Submission(replace(write, tries=write.tries + 1), self._hooks_for(write).ended)
+        # ``post`` gives the write the next serial.
         self._sources[self._serial + 1] = write.pages
         super().post(
             writer,
@@ -226,14 +241,13 @@ class DetailedTransport(Transport):
         if thread not in ("listener", "transfer"):
             raise ValueError(f'the thread must be "listener" or "transfer", got {thread!r}')
         self.stage.stopped_threads.add((thread, node, epoch))
-        self.world.emit(LoopStopped(self.world.now, node, thread, cause))
+        self.world.emit(LoopStopped(t=self.world.now, node=node, loop=thread, cause=cause))
 
     def _place(self, write: Write, pages: tuple[int, ...]) -> None:
-        """What lands is what the source pages hold now, which may be another request's KV,
-        or none.
-        """
+        """Place what the source pages hold now, which may be another request's KV, or none."""
         super()._place(write, pages)
-        source, target = self._worker(write.source.node), self._worker(write.destination.node)
+        source = self._worker(write.source.node)
+        target = self._worker(write.destination.node)
         if source is None or target is None or self.is_writer_gone(write):
             return
         assert isinstance(source.kv, SourceMemory)
@@ -251,25 +265,38 @@ class DetailedTransport(Transport):
         """
         super().orphan(engine)
         while self.orphans and self.stage.chooses("transfer", "pull"):
-            self._settle(self.orphans.popitem()[1], False)
+            _, read = self.orphans.popitem()
+            self._settle(read, ok=False)
 
     def _settle(self, write: Write, ok: bool) -> None:
         self._sources.pop(write.serial, None)
         super()._settle(write, ok)
 
     def write_locally(self, node: str, own: Incarnation, page: int, duration_s: float) -> None:
-        """Trace a write of a rank's own device to one of its pages, so that S1 counts it among the
-        writers.
-        """
+        """Trace a device's write to its own rank's page, for the page lifetime check (S1)."""
         world = self.world
         self._serial += 1
         world.emit(
-            WritePosted(world.now, node, self._serial, own, node, 0, False, (), (page,), None)
+            WritePosted(
+                t=world.now,
+                node=node,
+                write=self._serial,
+                incarnation=own,
+                target=node,
+                chunk=0,
+                last=False,
+                source_pages=(),
+                target_pages=(page,),
+                row=None,
+            )
         )
         world.after(duration_s, self._land_locally, node, own, page, self._serial)
 
     def _land_locally(self, node: str, own: Incarnation, page: int, serial: int) -> None:
-        world, worker = self.world, self._worker(node)
+        world = self.world
+        worker = self._worker(node)
         if worker is not None and worker.rank.epoch == own.epoch:
-            world.emit(WriteLanded(world.now, node, serial, own, (page,)))
-            world.emit(WriteSettled(world.now, node, serial, True))
+            world.emit(
+                WriteLanded(t=world.now, node=node, write=serial, incarnation=own, pages=(page,))
+            )
+            world.emit(WriteSettled(t=world.now, node=node, write=serial, ok=True))
