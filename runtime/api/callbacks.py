@@ -31,14 +31,16 @@ _running: set[asyncio.Task[None]] = set()  # an event loop keeps only weak refer
 
 
 def is_async(function: object) -> bool:
-    """Whether calling this is known to return a coroutine."""
+    """Return whether calling this is known to give a coroutine."""
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def loop_for(*callbacks: object) -> asyncio.AbstractEventLoop | None:
-    """Return the caller's event loop, if any. Raises TransferError for a coroutine function without
-    one.
+    """Return the caller's event loop, or None if it has none.
+
+    Raises TransferError if one of the callbacks is a coroutine function and there is no loop.
     """
+    # Unlike get_running_loop, this raises no exception on every admit of an engine without asyncio.
     loop = asyncio._get_running_loop()
     for callback in callbacks:
         if loop is None and callback is not None and is_async(callback):
@@ -53,8 +55,10 @@ def start(
     loop: asyncio.AbstractEventLoop | None,
     failed: Callable[[], None],
 ) -> None:
-    """Run a callback's coroutine as a task. failed: handles its exception. Raises TransferError
-    without a loop.
+    """Run a callback's coroutine as a task of the engine's event loop.
+
+    ``failed`` is called while the coroutine's exception is being handled. Raises TransferError if
+    there is no loop, or it is closed.
     """
 
     async def run() -> None:
@@ -64,7 +68,8 @@ def start(
             failed()
 
     def create_task() -> None:
-        _running.add(task := asyncio.create_task(run()))
+        task = asyncio.create_task(run())
+        _running.add(task)
         task.add_done_callback(_running.discard)
 
     if loop is not None:
@@ -79,13 +84,17 @@ def start(
 
 @dataclass(slots=True)
 class DeviceWork:
-    """The ``after`` of one ``send`` or ``publish``."""
+    """The work on a device that one ``send`` or ``publish`` waits for.
+
+    query: returns whether the work has finished.
+    is_over: the query has returned true. It is not called again.
+    """
 
     query: Callable[[], object]
     is_over: bool = field(default=False, compare=False)
 
     @classmethod
-    def of(cls, call: str, after: Any) -> DeviceWork:
+    def of(cls, call: str, after: object) -> DeviceWork:
         """Wrap an event or a function. Raises TransferError for anything that cannot be polled."""
         query = getattr(after, "query", after)
         if not callable(query) or is_async(query):

@@ -64,29 +64,33 @@ class DecodeTransfer(Transfer):
             raise TransferError(
                 f"publish: page {twice} is given twice; every page of a prompt is another one"
             )
-        with self._giving:
+        with self._call_lock:
             if self._is_published:
                 raise TransferError(
                     f"publish: {self.rid} was published already; "
                     "prefill may be writing to its pages"
                 )
             expected = bytes(expect)
-            if not self._take("publish", given, () if given else NO_PAGES, work):
+            # To the rank, an empty list means that nothing is written, not even the aux row.
+            filler = () if given else NO_PAGES
+            if not self._take("publish", given, filler, work):
                 return False
-            self._is_published, self._expected = True, expected
+            self._is_published = True
+            self._expected = expected
         if not expected:
             self.endpoint.note_missing_digest(self)
-        self._order(self._rank.publish, given or NO_PAGES, work)
+        self._call_rank(self._rank.publish, given or NO_PAGES, work)
         return True
 
     def commit(self) -> None:
         """Declare that the engine decodes from the pages. Nothing can fail the transfer afterwards.
-        Idempotent.
+
+        A second call has no effect.
 
         Call ``release`` when the request has ended. Raises TransferError unless the state is
         Success, and after ``abort`` or ``release``.
         """
-        with self._giving:
+        with self._call_lock:
             if self._is_committed:
                 return
             if self._shown.poll != SUCCESS:
@@ -99,7 +103,7 @@ class DecodeTransfer(Transfer):
                     "its pages may belong to another transfer"
                 )
             self._is_committed = True
-        self._order(self._rank.commit)
+        self._call_rank(self._rank.commit)
 
     def abort(self, cause: str | BaseException = "aborted") -> None:
         """As ``Transfer.abort``, but a no-op after ``commit``."""
@@ -107,28 +111,32 @@ class DecodeTransfer(Transfer):
             super().abort(cause)
 
     def aux(self) -> aux_row.AuxRow | None:
-        """Return the aux data that prefill sent with its last pages. Valid from Success until
+        """Return the aux data that prefill sent with its last pages, from Success until
         ``release``.
 
         Returns None at other times, if the layout has no aux rows, or if the row belongs to another
         request (S5).
         """
         shown = self._shown
-        return self._read_row(shown.row) if shown.poll == SUCCESS and not shown.returned else None
+        # The aux row goes back together with the pages, and may then be another request's.
+        if shown.poll != SUCCESS or shown.returned:
+            return None
+        return self._read_row(shown.row)
 
     def stamp(self) -> bytes | None:
-        """Return the data of prefill's stamp, for as long as ``aux`` is valid. None if prefill's
-        layout has no ``stamped``; b"" if the stamp cannot be read.
+        """Return the data of prefill's stamp, for as long as ``aux`` is valid.
+
+        Returns None if prefill's layout has no ``stamped``, and b"" if the stamp cannot be read.
         """
         row = self.aux()
-        return (
-            b""
-            if row is None
-            else aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
-        )
+        if row is None:
+            return b""
+        return aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
 
     def _frees_unreleased(self) -> bool:
-        return self._given > 0 and (self._shown.poll is not SUCCESS or self.given_up_as is not None)
+        # After a Success, the engine keeps the pages until it releases or aborts the transfer.
+        engine_keeps_pages = self._shown.poll is SUCCESS and self.given_up_as is None
+        return self._given > 0 and not engine_keeps_pages
 
     def _awaited(self, poll: KVPoll) -> str:
         if poll is BOOTSTRAPPING:
@@ -143,17 +151,24 @@ class DecodeTransfer(Transfer):
         return f"the prefill engine at {self._bootstrap} to send the KV of room {self.room}"
 
     def has_expected_payload(self, index: int) -> bool:
-        """Whether the payload in aux row ``index``, which was just filled, starts as ``publish``
-        expected.
-        """
-        row = self._read_row(index) if self._expected else None
-        return (b"" if row is None else row.payload).startswith(self._expected)
+        """Return whether the payload in this aux row starts as ``publish`` has expected."""
+        if not self._expected:
+            return True
+        row = self._read_row(index)
+        return row is not None and row.payload.startswith(self._expected)
 
-    def _read_row(self, row: int) -> aux_row.AuxRow | None:
-        data, (known, found) = self.endpoint.pool.get_row(row) if row >= 0 else b"", self._unpacked
-        if data != known:  # the checksum of a long row releases the GIL
-            found = aux_row.unpack(data)
-            self._unpacked = data, found
-        if found is None or found.pair != self.pending.pair:
+    def _read_row(self, index: int) -> aux_row.AuxRow | None:
+        """Return the contents of an aux row, unless it is invalid or belongs to another request."""
+        data = self.endpoint.pool.get_row(index) if index >= 0 else b""
+        cached_data, row = self._unpacked
+        # The checksum of a long row releases the GIL, so the same bytes are unpacked only once.
+        if data != cached_data:
+            row = aux_row.unpack(data)
+            self._unpacked = (data, row)
+        if row is None or row.pair != self.pending.pair:
             return None
-        return found if self.pair == self.pending.pair else found._replace(attempt=self.pair[1])
+        if self.pair == self.pending.pair:
+            return row
+        # The rank has counted another attempt than the engine was shown; see ``Transfer.pair``.
+        _room, attempt = self.pair
+        return row._replace(attempt=attempt)

@@ -1,6 +1,4 @@
-"""Lets an endpoint notice that the engine has dropped a transfer, although the endpoint still
-refers to it.
-"""
+"""Lets an endpoint notice that the engine has dropped a transfer without releasing it."""
 
 from __future__ import annotations
 
@@ -24,24 +22,24 @@ class Handled:
     _is_released = False
 
     def _for_engine(self) -> Self:
-        """The handle that the engine has, or a new one if it has none."""
+        """Return the handle that the engine has, or a new one if it has none."""
         handle = None if self._handle is None else self._handle()
         if handle is None:
             handle = object.__new__(type(self))
-            handle._kept, handle.__dict__ = self._kept or self, self.__dict__
+            handle._kept = self._kept or self
+            handle.__dict__ = self.__dict__
             self._handle = weakref.ref(handle)
         return handle
 
     def _dropped(self) -> None:
-        """The engine has dropped its handle without release. Runs in any thread, also within the
-        garbage collector.
+        """React to a handle that was dropped without release.
+
+        This runs in any thread, also within the garbage collector.
         """
 
     def __del__(self) -> None:
-        if (
-            not self._is_released
-            and self._kept is not None
-            and self._handle
-            and self._handle() in (None, self)
-        ):
+        if self._is_released or self._kept is None or not self._handle:
+            return
+        # If the engine has been given a newer handle, it can still release the transfer.
+        if self._handle() in (None, self):
             self._dropped()

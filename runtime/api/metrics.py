@@ -11,7 +11,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, Final, Protocol
+from typing import Final, NamedTuple, Protocol
+from wsgiref.types import WSGIApplication
 
 from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
@@ -43,8 +44,8 @@ MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_
 """SGLang's buckets, and two more up to the longest deadline."""
 
 CAUSES_MAX: Final = 64
-"""Different causes that are counted by name; the rest is "other", since an engine may give any text
-as its cause.
+"""How many causes get a label of their own. An engine may give any text as a cause, so further
+ones are counted as "other".
 """
 
 OWN_CAUSES: Final = frozenset(
@@ -55,8 +56,11 @@ OWN_CAUSES: Final = frozenset(
         "internal_error",
         "not_computed",
         "recompute_failed",
+        "bad_params",
+        "blocks_quarantined",
+        "first_token_appended",
+        "inputs_missing",
     }
-    | {"bad_params", "blocks_quarantined", "first_token_appended", "inputs_missing"}
 )
 """Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as
 "aborted".
@@ -76,6 +80,21 @@ class Measured(Owner, Protocol):
         """The status of the rank, without waiting for its thread."""
 
 
+class OwnMetric(NamedTuple):
+    """One ``kvpoll_*`` metric as plain data.
+
+    kind: "counter" or "gauge".
+    label: the name of its label beside ``node``, or "" if it has none.
+    values: its values by that label.
+    """
+
+    kind: str
+    name: str
+    help_text: str
+    label: str
+    values: Mapping[str, float]
+
+
 class _Histogram:
     """Counts of milliseconds by bucket, and their sum."""
 
@@ -88,29 +107,31 @@ class _Histogram:
         self.total_ms += took_ms
 
     def family(self, name: str, help_text: str, node: str) -> Metric:
+        bounds = [*(str(float(bound)) for bound in MILLISECONDS), "+Inf"]
+        # The endpoint's thread may count while another thread reads, so this works on a copy.
+        cumulative = accumulate(self.counts[:])
         family = HistogramMetricFamily(name, help_text, labels=["node"])
-        bounds = [*(str(float(each)) for each in MILLISECONDS), "+Inf"]
-        family.add_metric(
-            [node], list(zip(bounds, accumulate(self.counts[:]), strict=True)), self.total_ms
-        )
+        family.add_metric([node], list(zip(bounds, cumulative, strict=True)), self.total_ms)
         return family
 
 
 class EndpointMetrics(Collector):
-    """Counters and histograms of one endpoint; gauges look when they are read.
+    """The counters and histograms of one endpoint. Its gauges are computed when they are read.
 
     The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its
     ``Counter`` and ``Histogram`` would write to the engine's files whatever their registry, and add
     to its series of the same name.
-    latencies_ms: of the latest successful transfers, until ``metrics_export`` takes them.
-    uncompared: by part of the weights, the transfers that the engine has accepted without comparing
-    it.
+
+    latencies_ms: those of the latest successful transfers, until ``metrics_export`` takes them.
+    uncompared: for each part of the weights, how many transfers were used without comparing it.
     """
 
     def __init__(self, endpoint: Measured) -> None:
         self._endpoint = endpoint
-        self._bootstrap_failed = self._transfer_failed = 0
-        self._bootstrap_ms, self._latency_ms = _Histogram(), _Histogram()
+        self._bootstrap_failed = 0
+        self._transfer_failed = 0
+        self._bootstrap_ms = _Histogram()
+        self._latency_ms = _Histogram()
         self._outcomes = Counter(ok=0)
         self.uncompared = Counter[str]()
         self._causes: set[str] = set()
@@ -118,13 +139,15 @@ class EndpointMetrics(Collector):
 
     @cached_property
     def registry(self) -> CollectorRegistry:
-        """A registry with just these metrics. Made on first use, since that reads them."""
+        """A registry with just these metrics. Registering reads them, so it is made on
+        first use.
+        """
         registry = CollectorRegistry(auto_describe=True)
         registry.register(self)
         return registry
 
     def collect(self) -> Iterator[Metric]:
-        """Every metric, as it is now. Any thread."""
+        """Yield every metric as it is now. Any thread may call this."""
         node = self._endpoint.node
         for name, when, count in (
             ("bootstrap", "before", self._bootstrap_failed),
@@ -144,54 +167,67 @@ class EndpointMetrics(Collector):
         )
         for kind, name, help_text, label, values in self.own():
             family = Metric(name, help_text, kind)
+            sample_name = f"{name}_total" if kind == "counter" else name
             for key, value in values.items():
-                family.add_sample(
-                    name + "_total" * (kind == "counter"), labels_of(node, label, key), value
-                )
+                family.add_sample(sample_name, labels_of(node, label, key), value)
             yield family
 
-    def own(
-        self, with_gauges: bool = True
-    ) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
-        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and values
-        by that label.
+    def own(self, with_gauges: bool = True) -> Iterator[OwnMetric]:
+        """Yield the ``kvpoll_*`` metrics.
 
-        The gauges cost most of the time, since they need the rank's health.
+        The gauges cost most of the time, because they need the rank's health.
         """
-        host, help_text = (
-            self._endpoint.host,
-            "Transfers that ended, by first cause ('ok' for Success).",
+        yield OwnMetric(
+            kind="counter",
+            name="kvpoll_transfers",
+            help_text="Transfers that ended, by first cause ('ok' for Success).",
+            label="cause",
+            values=dict(self._outcomes),
         )
-        yield "counter", "kvpoll_transfers", help_text, "cause", dict(self._outcomes)
-        help_text = (
-            "Transfers whose KV was used although this part of the weights could not be compared."
+        yield OwnMetric(
+            kind="counter",
+            name="kvpoll_uncompared_weights",
+            help_text=(
+                "Transfers whose KV was used although this part of the weights could not be "
+                "compared."
+            ),
+            label="part",
+            values=dict(self.uncompared),
         )
-        yield "counter", "kvpoll_uncompared_weights", help_text, "part", dict(self.uncompared)
         if not with_gauges:
             return
         for name, help_text, value in self._gauges(self._endpoint.last_status()):
-            yield "gauge", name, help_text, "", {"": value}
-        yield (
-            "gauge",
-            "kvpoll_messages_dropped",
-            "Control messages dropped.",
-            "reason",
-            host.plane.dropped.copy(),
+            yield OwnMetric(
+                kind="gauge", name=name, help_text=help_text, label="", values={"": value}
+            )
+        host = self._endpoint.host
+        yield OwnMetric(
+            kind="gauge",
+            name="kvpoll_messages_dropped",
+            help_text="Control messages dropped.",
+            label="reason",
+            values=host.plane.dropped.copy(),
         )
-        help_text = "Writes that this rank received and did not place."
-        yield (
-            "gauge",
-            "kvpoll_writes_discarded",
-            help_text,
-            "reason",
-            dict(host.capabilities.discards()),
+        yield OwnMetric(
+            kind="gauge",
+            name="kvpoll_writes_discarded",
+            help_text="Writes that this rank received and did not place.",
+            label="reason",
+            values=dict(host.capabilities.discards()),
         )
         ways = [path["way"] for path in host.capabilities.paths().values()]
-        help_text = "Prefill ranks by the way that their KV arrives over NIXL or Mooncake."
-        yield "gauge", "kvpoll_peer_paths", help_text, "way", {way: ways.count(way) for way in WAYS}
+        yield OwnMetric(
+            kind="gauge",
+            name="kvpoll_peer_paths",
+            help_text="Prefill ranks by the way that their KV arrives over NIXL or Mooncake.",
+            label="way",
+            values={way: ways.count(way) for way in WAYS},
+        )
 
     def _gauges(self, status: health.Status) -> Iterator[tuple[str, str, float]]:
-        endpoint, host = self._endpoint, self._endpoint.host
+        """Yield the name, help text and value of each gauge that has no label of its own."""
+        endpoint = self._endpoint
+        host = self._endpoint.host
         yield "kvpoll_transfers_live", "Transfers in progress.", status.transfers
         quarantined = status.quarantined_pages
         yield (
@@ -234,7 +270,7 @@ class EndpointMetrics(Collector):
         )
 
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
-        """Record a transfer's new poll state. Only for the endpoint's thread."""
+        """Record a transfer's new poll state. Only the endpoint's thread may call this."""
         if poll is WAITING:
             now = clock.now_s()
             self._bootstrap_ms.observe(1000 * (now - transfer.admitted_s))
@@ -249,26 +285,30 @@ class EndpointMetrics(Collector):
             self.latencies_ms.append(took_ms)
             self._outcomes["ok"] += 1
         elif poll is FAILED:
-            first = (cause or "failed").partition(":")[0]
-            is_engines = (
-                first == (transfer.given_up_as or "").partition(":")[0] and first not in OWN_CAUSES
-            )
-            self.count_failure("aborted" if is_engines else first, transfer.was_exposed)
+            label = (cause or "failed").partition(":")[0]
+            abort_label = (transfer.given_up_as or "").partition(":")[0]
+            # The engine's own text may differ for every request, which makes it a bad label.
+            if label == abort_label and label not in OWN_CAUSES:
+                label = "aborted"
+            self.count_failure(label, transfer.was_exposed)
 
     def count_failure(self, cause: str, was_exposed: bool) -> None:
-        """Count a failed request under its cause. was_exposed: it had pages. From the endpoint's
-        thread.
+        """Count a failed request under its cause. Only the endpoint's thread may call this.
+
+        was_exposed: the request had been given pages.
         """
         label = cause.partition(":")[0]
         if label != DECLINED:
-            self._transfer_failed += was_exposed
-            self._bootstrap_failed += not was_exposed
+            if was_exposed:
+                self._transfer_failed += 1
+            else:
+                self._bootstrap_failed += 1
         if len(self._causes) < CAUSES_MAX:
             self._causes.add(label)
         self._outcomes[label if label in self._causes else "other"] += 1
 
     def text(self) -> bytes:
-        """Everything, in Prometheus' text format."""
+        """Return all metrics in Prometheus' text format."""
         return generate_latest(self.registry)
 
 
@@ -281,14 +321,16 @@ def serve(
     registry: CollectorRegistry,
     port: int,
     host: str,
-    app: Any = None,
+    app: WSGIApplication | None = None,
     *,
     defects: Defects | None = None,
 ) -> tuple[int, Callable[[], None]]:
-    """Serve ``/metrics`` from a thread. Returns the port (0 picks a free one) and a function that
-    stops the server.
+    """Serve ``/metrics`` from a thread. Returns the port, and a function that stops the server.
 
-    app: a WSGI application to serve instead. defects: where the server's exceptions are recorded.
+    port: 0 picks a free one.
+    app: an application to serve in place of the registry's.
+    defects: where the server's exceptions are recorded.
+
     Raises BadInput if it cannot listen on the address.
     """
     if not 0 <= port <= PORT_MAX:

@@ -27,25 +27,27 @@ class PrefillTransfer(Transfer):
 
     @property
     def wanted(self) -> int | None:
-        """How many pages decode has asked for; 0 if it has the whole prompt cached, or needs none
-        from this rank (MLA).
+        """How many pages decode has asked for, or None before WaitingForInput.
 
-        None before WaitingForInput, so an engine that sees a number may ``send``.
+        It is 0 if decode has the whole prompt cached, or needs no pages from this rank (MLA). An
+        engine that sees a number may ``send``.
         """
         wanted = self._shown.wanted
         return None if wanted is None else sum(wanted)
 
     @property
     def wanted_by_group(self) -> dict[str, int] | None:
-        """``wanted`` by cache group name; 0 for a group that decode lacks. Unnamed groups are
-        summed under "".
+        """The same as ``wanted``, by the name of the cache group.
+
+        A group that decode lacks has 0. Groups without a name are summed under "".
         """
-        wanted, found = self._shown.wanted, dict[str, int]()
+        wanted = self._shown.wanted
         if wanted is None:
             return None
+        by_name: dict[str, int] = {}
         for group, count in zip(self.endpoint.settings.layout.outline, wanted, strict=True):
-            found[group.name] = found.get(group.name, 0) + count
-        return found
+            by_name[group.name] = by_name.get(group.name, 0) + count
+        return by_name
 
     def send(
         self,
@@ -60,8 +62,8 @@ class PrefillTransfer(Transfer):
         optional_payload: bytes = b"",
         stamp: aux_row.Stamp | None = None,
     ) -> bool:
-        """Send the next pages of the prompt. Returns False, and takes no pages, if the transfer has
-        failed.
+        """Send the next pages of the prompt. If the transfer has failed, take none and return
+        False.
 
         * pages: page numbers in this rank's pool (list or array), in prompt order, continuing
           earlier sends. Each decode rank gets the layers and heads that it needs. Their contents
@@ -87,78 +89,110 @@ class PrefillTransfer(Transfer):
         a layout without rows.
         """
         given = page_list(pages)
-        row, work = None, None if after is None else callbacks.DeviceWork.of("send", after)
-        if last and (stamp is None) == bool(self.endpoint.settings.layout.stamped):
+        work = None if after is None else callbacks.DeviceWork.of("send", after)
+        if last:
+            self._check_stamp(stamp)
+        aux = None
+        has_token_data = first_token is not None or prompt_tokens or cached_tokens
+        if has_token_data or payload or optional_payload or stamp:
+            self._check_aux_is_allowed(last)
+            row = self._make_row(first_token, prompt_tokens, cached_tokens, payload)
+            aux = self._checked_aux(row, optional_payload, stamp)
+        is_taken = self._send_pages(given, last, aux, work)
+        if is_taken and last and not payload:
+            self._note_missing_digest()
+        return is_taken
+
+    def _check_stamp(self, stamp: aux_row.Stamp | None) -> None:
+        needs_stamp = bool(self.endpoint.settings.layout.stamped)
+        has_stamp = stamp is not None
+        if has_stamp != needs_stamp:
             raise TransferError(
                 f"send: give the last pages of {self.rid} a stamp if and only if the layout is "
                 "stamped"
             )
-        if (
-            first_token is not None
-            or prompt_tokens
-            or cached_tokens
-            or payload
-            or optional_payload
-            or stamp
-        ):
-            if not last:
-                raise TransferError(
-                    f"send: what {self.rid} says beside its KV goes with the last pages; set last"
-                )
-            if not self.endpoint.settings.layout.rows:
-                raise TransferError(
-                    f"send: the layout has no aux rows for what {self.rid} says; give rows >= 1"
-                )
-            row = aux_row.AuxRow(
-                *self.pending.pair,
-                first_token,
-                prompt_tokens,
-                cached_tokens,
-                0,
-                payload=bytes(payload),
+
+    def _check_aux_is_allowed(self, last: bool) -> None:
+        if not last:
+            raise TransferError(
+                f"send: what {self.rid} says beside its KV goes with the last pages; set last"
             )
-            try:  # validate now, so that the caller gets the error
-                whole = (
-                    row._replace(payload=row.payload + optional_payload)
-                    if optional_payload
-                    else row
-                )
-                aux_row.pack(
-                    whole,
-                    self.endpoint.settings.layout.row_bytes - len(stamp.packed() if stamp else b""),
-                )
-            except BadInput as error:
-                raise TransferError(f"send: {error}") from None
-        if not last and not given:
+        if not self.endpoint.settings.layout.rows:
+            raise TransferError(
+                f"send: the layout has no aux rows for what {self.rid} says; give rows >= 1"
+            )
+
+    def _make_row(
+        self, first_token: int | None, prompt_tokens: int, cached_tokens: int, payload: bytes
+    ) -> aux_row.AuxRow:
+        room, attempt = self.pending.pair
+        return aux_row.AuxRow(
+            room=room,
+            attempt=attempt,
+            first_token=first_token,
+            prompt_tokens=prompt_tokens,
+            cached_tokens=cached_tokens,
+            pages=0,  # The host fills this in when it posts the write.
+            payload=bytes(payload),
+        )
+
+    def _checked_aux(
+        self, row: aux_row.AuxRow, optional_payload: bytes, stamp: aux_row.Stamp | None
+    ) -> aux_row.AuxRow | aux_row.Offer:
+        """Return the aux data for the last write. Raises TransferError if it does not fit
+        its row.
+        """
+        largest = row
+        if optional_payload:
+            largest = row._replace(payload=row.payload + optional_payload)
+        # The endpoint's thread packs the row later. Packing it here too gives the caller the error.
+        try:
+            stamp_bytes = len(stamp.packed()) if stamp else 0
+            aux_row.pack(largest, self.endpoint.settings.layout.row_bytes - stamp_bytes)
+        except BadInput as error:
+            raise TransferError(f"send: {error}") from None
+        if optional_payload or stamp:
+            return aux_row.Offer(row=row, optional=bytes(optional_payload), stamp=stamp)
+        return row
+
+    def _send_pages(
+        self,
+        pages: Sequence[int],
+        last: bool,
+        aux: aux_row.AuxRow | aux_row.Offer | None,
+        work: callbacks.DeviceWork | None,
+    ) -> bool:
+        """Take the pages, and pass them to the rank. Returns False if the transfer has failed."""
+        if not last and not pages:
             raise TransferError(
                 f"send: no pages of {self.rid}; give some, or say that they were the last"
             )
-        with self._giving:
+        with self._call_lock:
             if self._sent_last:
                 raise TransferError(
                     f"send: {self.rid} has sent its last pages already; it can only be released"
                 )
             filler = self.pending.filler if last else ()
-            if not self._take("send", given, filler, work):
+            if not self._take("send", pages, filler, work):
                 return False
             self._sent_last = last
-        settings = self.endpoint.settings
-        fills_aux_row = last and settings.pp == settings.sizes.pp - 1
-        if fills_aux_row and not payload:
-            self.endpoint.note_missing_digest(self)
-        aux = (
-            aux_row.Offer(row, bytes(optional_payload), stamp)
-            if row and (optional_payload or stamp)
-            else row
-        )
-        self._order(self._rank.send, (*given, *filler) if filler else given, last, aux, work)
+        if filler:
+            pages = (*pages, *filler)
+        self._call_rank(self._rank.send, pages, last, aux, work)
         return True
 
+    def _note_missing_digest(self) -> None:
+        # Only the last pipeline stage is asked to give aux data.
+        settings = self.endpoint.settings
+        if settings.pp == settings.sizes.pp - 1:
+            self.endpoint.note_missing_digest(self)
+
     def computed(self) -> None:
-        """Report that a request admitted with ``computing=True`` is computed. The wait for decode
-        starts now.
+        """Report that a request that was admitted with ``computing=True`` has been computed.
+
+        The wait for decode starts now.
         """
-        self._order(self._rank.computed)
+        self._call_rank(self._rank.computed)
 
     def _awaited(self, poll: KVPoll) -> str:
         if poll is BOOTSTRAPPING:

@@ -58,13 +58,17 @@ T = TypeVar("T", bound=Transfer)
 
 
 class RankClient:
-    """The base of ``Endpoint``: its transfers, and the ``Client`` of its rank.
+    """The base of ``Endpoint``. It keeps the transfers, and is the ``Client`` of the rank.
 
-    _admitted: the transfers that are not over, by the pair that the engine sees. _arriving: those
-    that the endpoint's thread has not opened yet. _transfers: those that it has, by the rank's
-    pair. _unpublished: transfers with a change that the engine cannot see yet. _upcoming: by room,
-    the attempt number that the rank would give next, unless that is 0; the endpoint's thread writes
-    it for ``admit`` to read. _waiting: one event for each thread in ``_catch_up``.
+    _admitted: the transfers that are not over, by the pair that the engine sees.
+    _arriving: the transfers that the endpoint's thread has not opened yet.
+    _transfers: the transfers that it has opened, by the rank's pair.
+    _unpublished: the transfers with a change that the engine cannot see yet.
+    _upcoming: by room, the attempt number that the rank would give next, unless that is 0. The
+        endpoint's thread writes it, and ``admit`` reads it.
+    _waiting: one event for each thread that waits in ``_catch_up``.
+    _overdue: the event of the last such thread that gave up.
+    _asked_s: since when a request for the status has been without an answer.
     _dropped: the rank's pairs of the transfers that the engine has dropped without release.
     """
 
@@ -78,10 +82,13 @@ class RankClient:
     _page_trace: PageTrace | None
 
     def __init__(self, node: str, epoch: int) -> None:
-        self.node, self.epoch = node, epoch
+        self.node = node
+        self.epoch = epoch
         self.log = Moments(node, epoch)
         self.callback_errors = 0
-        self.is_draining = self.is_closed = self._has_ended = False
+        self.is_draining = False
+        self.is_closed = False
+        self._has_ended = False
         self._process = os.getpid()
         self._admitted: dict[Pair, Transfer] = {}
         self._transfers: dict[Pair, Transfer] = {}
@@ -106,14 +113,14 @@ class RankClient:
         return not self._has_ended and os.getpid() == self._process
 
     def note_dropped(self, transfer: Transfer) -> None:
-        """Record that nobody will release a transfer, so that ``health`` can name the aux rows that
-        are lost.
-        """
+        """Record that nobody will release a transfer, so that ``health`` can report its aux row."""
         self.do(self._note_dropped, transfer.pending)
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Run a function in the endpoint's thread; a no-op once the endpoint is closed. Raises
-        TransferError in a process that was forked from the endpoint's, which has no such thread.
+        """Run a function in the endpoint's thread. Does nothing once the endpoint is closed.
+
+        Raises TransferError in a process that was forked from the endpoint's, because it has no
+        such thread.
         """
         if os.getpid() != self._process:
             raise TransferError(
@@ -127,8 +134,8 @@ class RankClient:
         self.do(self.host.loop.after, delay_s, function, *arguments)
 
     def refuse_own_thread(self, what: str) -> None:
-        """Raises TransferError in the endpoint's thread, which is where callbacks run: it would
-        wait for itself.
+        """Raise TransferError if a callback calls this, because its thread would wait
+        for itself.
         """
         if threading.current_thread() is self._thread:
             raise TransferError(
@@ -137,15 +144,14 @@ class RankClient:
             )
 
     def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:
-        """Log and count a request that has failed without a transfer, such as one that the engine
-        cannot admit.
-        """
+        """Log and count a request that has failed before it had a transfer."""
         self.log("failed", pair, rid=rid, cause=cause)
         self.do(self.metrics.count_failure, cause, False)
 
     def note_missing_digest(self, transfer: Transfer) -> None:
-        """Warn, once for each endpoint, if a transfer without a digest reuses a room and has no
-        attempt number.
+        """Record that a transfer has no digest of its prompt.
+
+        If it also reuses a room without an attempt number, warn once for each endpoint.
         """
         _room, attempt = transfer.pending.pair
         if attempt == 0 or transfer.is_counted or self._has_warned_of_reuse:
@@ -181,9 +187,8 @@ class RankClient:
         Returns at once if the thread has ended, or has still not answered an earlier caller that
         gave up on it.
         """
-        if not self._thread.is_alive() or (
-            self._overdue is not None and not self._overdue.is_set()
-        ):
+        owes_answer = self._overdue is not None and not self._overdue.is_set()
+        if not self._thread.is_alive() or owes_answer:
             return
         done = threading.Event()
         self._waiting.add(done)
@@ -193,45 +198,58 @@ class RankClient:
         self._waiting.discard(done)
 
     def _is_stuck(self) -> bool:
-        """Has the endpoint's thread left a caller without an answer for ``STUCK_S``?"""
+        """Return whether the endpoint's thread has left a caller without an answer for too long."""
         asked_s = self._asked_s
         return asked_s is not None and clock.now_s() - asked_s > STUCK_S and self._thread.is_alive()
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
-        """Have the endpoint's thread begin a transfer. One that cannot begin has failed. Returns
-        its handle.
+        """Have the endpoint's thread call ``begin(pair, *arguments)`` for a new transfer.
+
+        Returns the engine's handle. A transfer that cannot begin has already failed.
         """
         handle = transfer._for_engine()
-        room, attempt = pair = transfer.pair
+        room, attempt = transfer.pair
         if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
             transfer.refuse(
-                f"bad_room: {pair}; rooms are whole numbers from 1 to 2^64 - 1, "
+                f"bad_room: {transfer.pair}; rooms are whole numbers from 1 to 2^64 - 1, "
                 "attempts from 0 to 2^31 - 1"
             )
         elif self.is_closed:
             transfer.refuse("endpoint_closed")
         elif self.is_draining:
-            # the engine sees the failure at once; the rank notifies the other side
+            # The engine sees the failure at once, and the rank then notifies the other side.
             transfer.refuse(DRAINING)
             self.do(self._begin_refused, transfer, begin, arguments)
-        elif transfer.is_counted and self._admitted.setdefault(pair, transfer) is not transfer:
+        elif not self._claim_pair(transfer):
             transfer.refuse("room_in_use")
         else:
-            if not transfer.is_counted:
-                transfer.pair = room, self._upcoming.get(room, 0)
-                while self._admitted.setdefault(transfer.pair, transfer) is not transfer:
-                    transfer.pair = room, transfer.pair[1] + 1
             self._arriving[transfer] = True
             self.do(self._begin, transfer, begin, arguments)
-            if self._has_ended:  # meanwhile; the thread may not have seen this transfer
-                self._turn_away(transfer)
+            if self._has_ended:  # The thread has just ended, and may not have seen this transfer.
+                self._refuse_unopened(transfer)
         return handle
 
-    def _turn_away(self, transfer: Transfer) -> None:
-        """Fail a transfer that the endpoint's thread will never open. Of two threads that try, one
-        does it.
+    def _claim_pair(self, transfer: Transfer) -> bool:
+        """Enter a transfer in ``_admitted``. Returns False if its room and attempt are taken.
+
+        A transfer without an attempt number gets the first free one. Several threads may admit at
+        once, and ``setdefault`` lets exactly one of them have a pair.
         """
-        if self._arriving.pop(transfer, False):
+        if transfer.is_counted:
+            return self._admitted.setdefault(transfer.pair, transfer) is transfer
+        attempt = self._upcoming.get(transfer.room, 0)
+        while True:
+            transfer.pair = (transfer.room, attempt)
+            holder = self._admitted.setdefault(transfer.pair, transfer)
+            if holder is transfer:
+                return True
+            attempt += 1
+
+    def _refuse_unopened(self, transfer: Transfer) -> None:
+        """Fail a transfer that the endpoint's thread will never open."""
+        # ``_fail_all`` may be trying the same, and only one of the two gets the entry.
+        is_first = self._arriving.pop(transfer, False)
+        if is_first:
             del self._admitted[transfer.pair]
             transfer.refuse("endpoint_closed")
 
@@ -250,33 +268,37 @@ class RankClient:
         """Choose the attempt and open the room in one step, as the simulator and the
         explorer do.
         """
-        pair = transfer.pending.pair = self._choose_pair(transfer)
-        is_free = self._transfers.setdefault(pair, transfer) is transfer
+        pair = self._choose_pair(transfer)
+        transfer.pending.pair = pair
+        holder = self._transfers.setdefault(pair, transfer)
         del self._arriving[transfer]
-        if is_free:
-            if self.log.shows("admitted"):
-                self.log("admitted", pair, rid=transfer.rid)
-            had_room = pair[0] in self.rank.rooms
-            self.contained(transfer, begin, arguments)
-            if had_room:
-                self._adopt_poll(transfer)
-        else:
+        if holder is not transfer:
             transfer.pending.is_refused = True
             del self._admitted[transfer.pair]
             self._move(transfer, KVPoll.Failed, "room_in_use")
             self.note_failure("room_in_use", pair, transfer.rid)
+            return
+        if self.log.shows("admitted"):
+            self.log("admitted", pair, rid=transfer.rid)
+        had_room = transfer.room in self.rank.rooms
+        self.contained(transfer, begin, arguments)
+        if had_room:
+            self._adopt_poll(transfer)
 
     def _begin_refused(
         self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]
     ) -> None:
+        """Pass a request that a drain has rejected to the rank, which notifies the other side."""
         pair = self._choose_pair(transfer)
         if pair not in self._transfers:
             begin(pair, *arguments)
             self.rank.release(pair)
 
     def _adopt_poll(self, transfer: Transfer) -> None:
-        """Under a defect, a request joins a room that is already open, and the rank has no change
-        of poll to report.
+        """Give a transfer the state of the room that it has joined.
+
+        Under a defect, a request can join a room that is already open. The room's poll does not
+        change then, so the rank reports nothing.
         """
         pair = transfer.pending.pair
         entry = self.rank.entries.get(pair)
@@ -295,9 +317,7 @@ class RankClient:
     def contained(
         self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]
     ) -> None:
-        """Call ``function(pair, *arguments)`` for an engine. An exception fails this transfer and
-        no other.
-        """
+        """Call ``function(pair, *arguments)``. An exception fails this transfer and no other."""
         pending = transfer.pending
         pair = pending.pair
         if pending.is_refused:  # its pair may be another transfer's
@@ -328,16 +348,17 @@ class RankClient:
             self._change(transfer).pending.is_finished = True
 
     def _fail_all(self) -> None:
-        """Fail all unfinished transfers and wake all waiters, just before the endpoint's thread
-        ends.
-        """
+        """Fail all unfinished transfers and wake all waiters, as the endpoint's thread ends."""
         self._has_ended = True
-        unopened = [
-            transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)
-        ]
+        unopened = []
+        for transfer in self._arriving.copy():
+            is_first = self._arriving.pop(transfer, False)  # See ``_refuse_unopened``.
+            if is_first:
+                unopened.append(transfer)
         for transfer in (*unopened, *self._transfers.copy().values()):
-            # one that has ended may have a release in the queue
-            if self._change(transfer).pending.poll not in ENDED:
+            # One that has ended is published too, because its release may still be in the queue.
+            self._change(transfer)
+            if transfer.pending.poll not in ENDED:
                 transfer.move(KVPoll.Failed, "endpoint_closed")
         self._publish()
         for done in self._waiting.copy():
@@ -346,7 +367,7 @@ class RankClient:
     # -- publishing changes to the engine
 
     def _change(self, transfer: Transfer) -> Transfer:
-        """Note that a transfer's ``pending`` is about to change."""
+        """Have a transfer published after this step, and return it. Call this before a change."""
         if not self._unpublished:
             self.host.loop.soon(self._publish)
         self._unpublished[transfer] = None
@@ -362,19 +383,17 @@ class RankClient:
             del self._upcoming[room]
 
     def _publish(self) -> None:
-        """Show the engine all changes, and only then call back: a callback may look at another
-        transfer.
-        """
-        changed, self._unpublished = self._unpublished, {}
+        """Show the engine all changes of the last step, and run its callbacks."""
+        changed = self._unpublished
+        self._unpublished = {}
         for transfer in changed:
             pending = transfer.pending
-            if (
-                pending.is_finished
-                and not transfer.pages_out
-                and self._transfers.get(pending.pair) is transfer
-            ):
-                del self._transfers[pending.pair], self._admitted[transfer.pair]
+            is_over = pending.is_finished and not transfer.pages_out
+            if is_over and self._transfers.get(pending.pair) is transfer:
+                del self._transfers[pending.pair]
+                del self._admitted[transfer.pair]
             transfer.show()
+        # A callback may look at another transfer, so all of them are shown first.
         for transfer in changed:
             transfer.call_back()
 
@@ -382,40 +401,42 @@ class RankClient:
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         """Pass a new poll state on to its transfer."""
-        if poll not in POLLS or pair not in self._transfers:  # nobody polls Announced or Retired
+        # The engine sees neither Announced nor Retired.
+        if poll not in POLLS or pair not in self._transfers:
             return
-        found, transfer = POLLS[poll], self._transfers[pair]
-        if found is transfer.pending.poll:  # a transfer starts at Bootstrapping
+        state = POLLS[poll]
+        transfer = self._transfers[pair]
+        if state is transfer.pending.poll:  # A transfer already starts at Bootstrapping.
             return
-        # it was admitted just as ``close`` began
-        if cause == "endpoint_draining" and self.is_closed:
+        if cause == DRAINING and self.is_closed:  # It was admitted just as ``close`` began.
             cause = "endpoint_closed"
-        found, cause = self._prepare(transfer, found, cause)
-        self.metrics.moved(transfer, found, cause)
-        self._change(transfer).move(found, cause)
-        if found is FAILED:
+        state, cause = self._prepare(transfer, state, cause)
+        self.metrics.moved(transfer, state, cause)
+        self._change(transfer).move(state, cause)
+        if state is FAILED:
             self.log("failed", pair, rid=transfer.rid, cause=cause)
             if transfer.pages_out:
                 self.log(
                     "quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_out
                 )
-        elif found is SUCCESS and self.log.shows("succeeded"):
+        elif state is SUCCESS and self.log.shows("succeeded"):
             self.log("succeeded", pair, rid=transfer.rid)
 
     def _prepare(
         self, transfer: Transfer, poll: KVPoll, cause: str | None
     ) -> tuple[KVPoll, str | None]:
-        """Make ready what the engine reads once it sees a poll. Returns the poll to show, and the
-        failure text.
+        """Fill in what the engine reads once it sees this poll.
+
+        Returns the poll to show, and the text of ``Transfer.failure``.
         """
-        is_explained = poll is FAILED and cause is not None
-        if (
-            cause is not None
-            and cause.endswith("_timeout")
-            and (problem := self.last_problem(transfer._bootstrap))
-        ):
-            self.host.explain(Incarnation(*transfer.pending.pair, self.epoch), problem)
-        return poll, self.host.why(transfer.pending.pair, str(cause)) if is_explained else None
+        if poll is not FAILED or cause is None:
+            return poll, None
+        pair = transfer.pending.pair
+        if cause.endswith("_timeout"):
+            problem = self.last_problem(transfer._bootstrap)
+            if problem is not None:
+                self.host.explain(Incarnation(*pair, self.epoch), problem)
+        return poll, self.host.why(pair, cause)
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
         """Trace the pages."""
@@ -440,19 +461,24 @@ class RankClient:
         self.pool.put_row(row, bytes(self.pool.layout.row_bytes))
 
     def committed(self, entry: Entry) -> None:
-        """Trace the commit, with the request that the aux row names. Without aux rows, that is this
-        request.
-        """
-        rank, own = self.rank, entry.incarnation
-        if self.host.wants(Committed) and isinstance(rank, Receiver):
-            routes = rank.routes.get(rank.key(own), ())
-            owner = read_row(self.pool, entry.row, routes) if entry.row >= 0 else (own.pair, None)
-            self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
+        """Trace the commit, with the request that the aux row names."""
+        rank = self.rank
+        if not self.host.wants(Committed) or not isinstance(rank, Receiver):
+            return
+        own = entry.incarnation
+        if entry.row >= 0:
+            owner = read_row(self.pool, entry.row, rank.routes.get(rank.key(own), ()))
+        else:
+            owner = (own.pair, None)  # A layout without aux rows has nothing to compare.
+        # An endpoint does not know what the pages should hold, so it names no writers or contents.
+        self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
 
     def has_own_prompt(self, entry: Entry) -> bool:
         """Compare the payload in the aux row with what ``publish`` expected."""
         transfer = self._transfers.get(entry.incarnation.pair)
-        return not isinstance(transfer, DecodeTransfer) or transfer.has_expected_payload(entry.row)
+        if not isinstance(transfer, DecodeTransfer):
+            return True
+        return transfer.has_expected_payload(entry.row)
 
     def setup_finished(self, entry: Entry) -> None:
         """No-op: the transfer sees the poll."""

@@ -1,6 +1,4 @@
-"""Agreement between the TP and CP ranks of an engine. The decisions are those of
-``statemachine.agreement``.
-"""
+"""Makes the TP and CP ranks of an engine agree. The decisions are in ``statemachine.agreement``."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ the pages.
 
 
 class _Admits(Protocol[T_co]):
-    """Either endpoint."""
+    """A prefill or decode endpoint. Its ``admit`` gives the type of the transfers."""
 
     profile: Profile
 
@@ -44,8 +42,9 @@ class _Admits(Protocol[T_co]):
 
 @dataclass(frozen=True)
 class GroupEvent(Generic[T]):
-    """What all ranks have agreed on for one request. Every rank gets the same events in the same
-    step and order.
+    """What all ranks have agreed on for one request.
+
+    Every rank gets the same events, in the same step and order.
 
     * rid, transfer: as given to ``RankGroup.add``.
     * kind: see the table.
@@ -71,14 +70,15 @@ class GroupEvent(Generic[T]):
 
 @dataclass
 class _Request(Generic[T]):
+    """A request of the group. ``agreed`` is the kind of its last event, if it has had one."""
+
     transfer: T
     agreed: Kind | None = None
     aux: AuxRow | None = None
 
 
 class RankGroup(Generic[T]):
-    """Makes the ranks of one engine act alike on their transfers, on prefill or on decode. Each
-    rank creates one.
+    """Makes the ranks of one engine act alike on their transfers. Each rank creates one.
 
     * endpoint: this rank's.
     * all_gather: the engine's collective. It takes this rank's message, and returns those of all
@@ -88,7 +88,7 @@ class RankGroup(Generic[T]):
 
     To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that
     comes too late for the step in which the request succeeds has no effect, as after ``commit``.
-    Free pages only on the event "free": a transfer's own ``pages_free`` covers one rank.
+    Free pages only on the event "free": a transfer's own ``pages_reusable`` covers one rank.
     """
 
     def __init__(
@@ -112,11 +112,10 @@ class RankGroup(Generic[T]):
         return len(self._requests)
 
     def add(self, rid: str, transfer: T) -> T:
-        """Follow a transfer that was just admitted, and return it. Raises TransferError if ``rid``
-        is in use.
+        """Follow a transfer that was just admitted, and return it.
 
         Every rank must add the request under the same id, in any order and step. It gets no event
-        until all have.
+        until all have. Raises TransferError if ``rid`` is in use.
         """
         request = _Request(transfer)
         if self._requests.setdefault(rid, request) is not request:
@@ -131,36 +130,50 @@ class RankGroup(Generic[T]):
         Call it on every rank in every iteration of the scheduler, also without requests. It blocks
         as ``all_gather`` does. If that raises, nothing has changed.
         """
-        everyone = self._all_gather(
-            {
-                rid: _report(request, self._waits_for_device)
-                for rid, request in self._requests.copy().items()
-            }
-        )
-        known = [rid for rid in everyone[0] if all(rid in rank for rank in everyone)]
-        merged = merge_by_request(
-            [{rid: Report(*rank[rid][:2]) for rid in known} for rank in everyone]
-        )
-        events = (
-            self._advance(rid, merged[rid], [rank[rid][2] for rank in everyone]) for rid in known
-        )
-        return [event for event in events if event is not None]
+        # The copy lets another thread add a request meanwhile.
+        requests = self._requests.copy()
+        own = {rid: _report(request, self._waits_for_device) for rid, request in requests.items()}
+        gathered = self._all_gather(own)
+
+        # The ranks may have added requests in different orders, so all follow that of rank 0.
+        known_to_all = [rid for rid in gathered[0] if all(rid in reports for reports in gathered)]
+        polls_by_rank = []
+        are_free: dict[str, list[bool]] = {rid: [] for rid in known_to_all}
+        for reports in gathered:
+            polls = {}
+            for rid in known_to_all:
+                poll, cause, is_free = reports[rid]
+                polls[rid] = Report(poll=poll, cause=cause)
+                are_free[rid].append(is_free)
+            polls_by_rank.append(polls)
+        merged = merge_by_request(polls_by_rank)
+
+        events = []
+        for rid in known_to_all:
+            event = self._advance(rid, merged[rid], are_free[rid])
+            if event is not None:
+                events.append(event)
+        return events
 
     def _advance(self, rid: str, merged: Report, are_free: list[bool]) -> GroupEvent[T] | None:
+        """Carry out what the group has agreed on for a request. Returns its event, if any."""
         request = self._requests[rid]
         transfer = request.transfer
         if request.agreed in ("succeeded", "failed"):
             if not free_in_group(self._profile, are_free):
                 return None
             del self._requests[rid]
-            return GroupEvent(rid, "free", transfer)
-        decision = (decide_transfer if request.agreed else decide_bootstrap)(rid, merged)
+            return GroupEvent(rid=rid, kind="free", transfer=transfer)
+
+        decide = decide_transfer if request.agreed == "ready" else decide_bootstrap
+        decision = decide(rid, merged)
         if decision is None:
             return None
         if decision.outcome == "admit":
             request.agreed = "ready"
         elif decision.outcome == "drop":
-            request.agreed, request.aux = "failed", None
+            request.agreed = "failed"
+            request.aux = None
             transfer.abort(decision.cause or "aborted")
             transfer.release()
         else:
@@ -168,20 +181,32 @@ class RankGroup(Generic[T]):
             # An abort during the collective makes commit raise. All writes have ended by then, so
             # the pages are whole.
             with suppress(TransferError):
-                transfer.commit() if isinstance(transfer, DecodeTransfer) else transfer.release()
-        return GroupEvent(rid, request.agreed, transfer, decision.cause, request.aux)
+                if isinstance(transfer, DecodeTransfer):
+                    transfer.commit()
+                else:
+                    transfer.release()
+        return GroupEvent(
+            rid=rid, kind=request.agreed, transfer=transfer, cause=decision.cause, aux=request.aux
+        )
+
+
+def _is_done_with_pages(transfer: Transfer, waits_for_device: bool) -> bool:
+    if not transfer.is_released:
+        return False
+    return transfer.pages_reusable if waits_for_device else transfer.pages_free
 
 
 def _report(request: _Request[T], waits_for_device: bool) -> tuple[int, str | None, bool]:
+    """Return this rank's entry of ``Reports``. After a Success, also keep the aux data."""
     transfer = request.transfer
     poll = transfer.poll()
-    report = Report(int(poll), transfer.failure)
+    report = Report(poll=int(poll), cause=transfer.failure)
     if request.agreed in ("succeeded", "failed"):
-        return *report, transfer.is_released and (
-            transfer.pages_reusable if waits_for_device else transfer.pages_free
-        )
+        return report.poll, report.cause, _is_done_with_pages(transfer, waits_for_device)
     if poll is SUCCESS and request.aux is None and isinstance(transfer, DecodeTransfer):
-        request.aux = transfer.aux()  # before the check below, since an abort gives the row back
-    if transfer.given_up_as is not None or transfer.is_released:  # its poll may stay Success
+        # An abort gives the aux row back, so it must be read before the check below.
+        request.aux = transfer.aux()
+    # The poll stays Success after an abort, so the other ranks would not learn of it.
+    if transfer.given_up_as is not None or transfer.is_released:
         report = given_up(transfer.given_up_as or "released", report)
-    return *report, False
+    return report.poll, report.cause, False

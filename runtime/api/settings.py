@@ -25,9 +25,7 @@ from kvpoll.statemachine.mapping import Sizes
 
 
 class _Default(str):
-    """A default that equals its text, but is distinguishable from the same text
-    passed explicitly.
-    """
+    """A default value, which ``is`` can tell from the same text given by the user."""
 
 
 DEFAULT_TRANSPORT: Final = _Default("shm")
@@ -38,8 +36,9 @@ PAGES_FREE_VARIABLE: Final = "KVPOLL_ON_PAGES_FREE"
 
 @dataclass(frozen=True)
 class Settings:
-    """The configuration of one rank's endpoint. Immutable. The endpoint validates it, and raises
-    BadInput.
+    """The configuration of one rank's endpoint.
+
+    It is immutable. The endpoint validates it, and raises BadInput.
 
     The rank and its memory:
     * layout: the layout of this rank's KV cache.
@@ -125,8 +124,7 @@ class Settings:
 
 
 def resolved(settings: Settings) -> Settings:
-    """Normalize the addresses, pick a host that can be bound, and choose the default transport.
-    Raises BadInput.
+    """Normalize the addresses, and choose the default transport. Raises BadInput.
 
     Names are resolved once, here: ZeroMQ cannot bind to a name, and would look one up for every
     connection.
@@ -139,10 +137,10 @@ def resolved(settings: Settings) -> Settings:
             f"secrets.token_bytes(32) and give the same to every rank of both sides"
         )
     own = advertised(host, settings.advertise, server and server.host)
-    # a listening address, so the server is on this machine
+    # A wildcard is an address to listen on, so the server runs on this machine.
     if server is not None and server.host in WILDCARDS:
         server = server._replace(host=own)
-    is_far = settings.transport is DEFAULT_TRANSPORT and not is_loopback(host)
+    needs_network = settings.transport is DEFAULT_TRANSPORT and not is_loopback(host)
     bootstrap = str(server or "")
     return replace(
         settings,
@@ -151,12 +149,13 @@ def resolved(settings: Settings) -> Settings:
         advertise=None if own == host else own,
         bootstrap=bootstrap,
         name=bootstrap if server and settings.name == settings.bootstrap else settings.name,
-        transport="tcp" if is_far else settings.transport,
+        transport="tcp" if needs_network else settings.transport,
         on_pages_free=_callback_release(settings),
     )
 
 
 def _callback_release(settings: Settings) -> str:
+    """Return the release whose ``on_pages_free`` the program expects, or "" if it has not said."""
     given = settings.on_pages_free or os.environ.get(PAGES_FREE_VARIABLE, "")
     if given not in ("", "0.3", "0.3.0", "0.4", "0.4.0"):
         name = "on_pages_free" if settings.on_pages_free else PAGES_FREE_VARIABLE
@@ -168,15 +167,13 @@ def _callback_release(settings: Settings) -> str:
 
 
 def check(settings: Settings, side: str) -> None:
-    """Raise BadInput for the first inconsistency, such as a rank index outside the sizes, or a
-    layout that belongs to another rank or pool. ``side`` is "prefill" or "decode".
-    """
-    problem = _place(settings) or _memory(settings) or _name(settings, side)
+    """Raise BadInput for the first inconsistency in the settings of "prefill" or "decode"."""
+    problem = _rank_problem(settings) or _memory_problem(settings) or _name_problem(settings, side)
     if problem is not None:
         raise BadInput(f"{side} endpoint: {problem}")
 
 
-def _place(settings: Settings) -> str | None:
+def _rank_problem(settings: Settings) -> str | None:
     for label, size in settings.sizes._asdict().items():
         index = getattr(settings, label)
         if size < 1:
@@ -195,8 +192,11 @@ def _place(settings: Settings) -> str | None:
     return None
 
 
-def _memory(settings: Settings) -> str | None:
-    layout, tp, size, pool = settings.layout, settings.tp, settings.sizes.tp, settings.pool
+def _memory_problem(settings: Settings) -> str | None:
+    layout = settings.layout
+    tp = settings.tp
+    size = settings.sizes.tp
+    pool = settings.pool
     if (layout.tp_rank, layout.tp_size) != (tp, size):
         return (
             f"the layout is of TP rank {layout.tp_rank} of {layout.tp_size}, "
@@ -209,7 +209,7 @@ def _memory(settings: Settings) -> str | None:
     return None
 
 
-def _name(settings: Settings, side: str) -> str | None:
+def _name_problem(settings: Settings, side: str) -> str | None:
     if side == "prefill" and not settings.bootstrap:
         return "its engine's bootstrap server is not given; give bootstrap = 'HOST:PORT'"
     if side == "prefill" and settings.name not in ("", settings.bootstrap):

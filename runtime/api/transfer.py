@@ -1,5 +1,4 @@
-"""The engine's handle for one request's transfer on one rank: poll state, pages, failure cause and
-callbacks.
+"""The engine's handle for one request on one rank: its state, pages, failure cause and callbacks.
 
 The engine reads one immutable ``Shown``, which the endpoint's thread replaces between two steps of
 the rank. Every call except ``wait*`` returns at once, and the endpoint's thread carries it out.
@@ -24,7 +23,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from operator import index
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from kvpoll.moved import forward
 from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.handle import Handled
 from kvpoll.runtime.api.settings import Settings
@@ -96,8 +94,9 @@ class Owner(Protocol):
 
 
 class Transfer(Handled):
-    """One request's transfer on this rank. ``admit`` creates it, and the engine must ``release`` it
-    in every case.
+    """One request's transfer on this rank.
+
+    ``admit`` creates it, and the engine must ``release`` it in every case.
 
     A ``with`` or ``async with`` block releases it at its end, and first aborts it after an
     exception or a cancellation. Neither waits for the pages. A transfer that is dropped without
@@ -105,8 +104,8 @@ class Transfer(Handled):
     ``endpoint.transfers`` still has it.
 
     Any thread may call any method. Only those named ``wait*`` block. ``poll()``, ``failure``,
-    ``wanted`` and ``pages_free`` change together. In a process forked from the endpoint's, calls
-    that need the endpoint's thread raise TransferError.
+    ``wanted`` and the state of the pages change together. In a process forked from the endpoint's,
+    calls that need the endpoint's thread raise TransferError.
 
     * room: the bootstrap room.
     * is_counted: the engine gave an attempt number.
@@ -133,8 +132,8 @@ class Transfer(Handled):
     _has_filler = False  # ``_given`` counts a page that is not the engine's
     # the engine has checked the poll, or is about to, and has not counted its pages yet
     _is_giving = False
-    _is_let_go = False  # the engine itself has called ``release``
-    _is_end_told = False  # ``on_poll`` has got Success or Failed
+    _engine_has_released = False  # the engine itself has called ``release``
+    _has_reported_end = False  # ``on_poll`` has got Success or Failed
     _was_dropped = False
     _bootstrap = ""  # on decode, the address of prefill's bootstrap server
     _device: tuple[callbacks.DeviceWork, ...] = ()
@@ -155,9 +154,9 @@ class Transfer(Handled):
         self.endpoint = endpoint
         self._rank = rank  # only to name the methods that the endpoint's thread will call
         self._rid = rid
-        self.room = _whole(room)
+        self.room = _as_int(room)
         self.is_counted = attempt is not None
-        self.pair = self.room, 0 if attempt is None else _whole(attempt)
+        self.pair = self.room, 0 if attempt is None else _as_int(attempt)
         self.pending = Pending(self.pair)
         self.on_poll: Callable[[Self, KVPoll], object] | None = on_poll
         self.on_pages_free: Callable[[Self], object] | None = on_pages_free
@@ -169,12 +168,13 @@ class Transfer(Handled):
         self._shown = ADMITTED
         # the engine counts these, and the endpoint's thread those that are returned
         self._given = 0
-        self._is_released = self._was_refused = False
+        self._is_released = False
+        self._was_refused = False
         # a signal handler may abort what its thread is about to send
-        self._giving = threading.RLock()
+        self._call_lock = threading.RLock()
         self._waiters: list[Callable[[], None]] = []
-        self._free_told = threading.Lock()  # taken once, and never waited for
-        self._reusable_told = threading.Lock()  # likewise
+        self._on_free_once = threading.Lock()  # taken once, and never waited for
+        self._on_reusable_once = threading.Lock()  # likewise
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
@@ -216,8 +216,7 @@ class Transfer(Handled):
         return self._shown.cause
 
     def describe(self) -> str:
-        """Return one line for a log or an error: the state, what the transfer waits for, and what
-        last went wrong.
+        """Return the state, what the transfer waits for, and what last went wrong, as one line.
 
         Use it when ``wait`` has timed out. It never blocks, and its wording may change.
         """
@@ -235,15 +234,18 @@ class Transfer(Handled):
 
     def pages_held(self) -> int:
         """Return how many pages the transfer was given and has not returned."""
-        returned = self._shown.returned  # first: both only grow
-        return max(0, self._given - returned - self._has_filler)
+        # Both counts only grow, and no lock is held. Read in this order, the result is never too
+        # low.
+        returned = self._shown.returned
+        filler_pages = 1 if self._has_filler else 0
+        return max(0, self._given - returned - filler_pages)
 
     @property
     def pages_free(self) -> bool:
-        """Whether the transport and the peer are done with the pages given so far. True if there
-        are none.
+        """Whether the transport and the peer are done with the pages given so far.
 
-        The engine or its device may still use them: see ``pages_reusable``.
+        It is true if none were given. The engine or its device may still use them: see
+        ``pages_reusable``.
         """
         return self._shown.returned == self._given
 
@@ -257,7 +259,8 @@ class Transfer(Handled):
         return self._is_left_to_device() and all(work.has_ended() for work in self._device)
 
     def _is_left_to_device(self) -> bool:
-        return self._is_let_go and self.pages_free
+        """Return whether only the device could still be using the pages."""
+        return self._engine_has_released and self.pages_free
 
     @property
     def is_finished(self) -> bool:
@@ -271,14 +274,12 @@ class Transfer(Handled):
 
     @property
     def is_over(self) -> bool:
-        """Whether the transfer is finished and holds no pages, so that the endpoint has forgotten
-        it.
-        """
+        """Whether the transfer is finished and holds no pages. The endpoint then forgets it."""
         return self.is_finished and self.pages_free
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
-        """Block until the state is one of ``polls``, Failed or Success, for at most ``timeout_s``
-        seconds.
+        """Block until the state is one of ``polls``, Failed or Success, or ``timeout_s`` has
+        passed.
 
         Returns the current state, also on a timeout, so check the result; ``describe`` says what is
         missing.
@@ -326,8 +327,9 @@ class Transfer(Handled):
             self._waiters.remove(changed.set)
 
     async def reached(self, *polls: KVPoll) -> KVPoll:
-        """Await one of ``polls``, Failed or Success, and return the state. Use ``asyncio.timeout``
-        for a limit.
+        """Await one of ``polls``, Failed or Success, and return the state.
+
+        Use ``asyncio.timeout`` for a limit.
         """
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
         await self._until(lambda: self._shown.poll in wanted)
@@ -347,7 +349,8 @@ class Transfer(Handled):
             await asyncio.sleep(DEVICE_CHECK_S)
 
     async def _until(self, holds: Callable[[], bool]) -> None:
-        loop, changed = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        changed = asyncio.Event()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # the client's loop was closed
@@ -364,8 +367,9 @@ class Transfer(Handled):
     # -- the engine's calls
 
     def abort(self, cause: str | BaseException = "aborted") -> None:
-        """Fail the transfer with ``cause``, and notify the peer at once. The engine must still call
-        ``release``.
+        """Fail the transfer with ``cause``, and notify the peer at once.
+
+        The engine must still call ``release``.
 
         A transfer that has already failed or succeeded keeps its state, but can no longer be
         committed.
@@ -373,37 +377,46 @@ class Transfer(Handled):
         """
         if not isinstance(cause, str):
             cause = f"aborted: {type(cause).__name__}: {cause}".removesuffix(": ")
-        with self._ending():
+        with self._lock_unless_closing():
             if self._is_released:
                 return
             if self.given_up_as is None:
                 self.given_up_as = cause
-        self._order(self._rank.abort, cause)
+        self._call_rank(self._rank.abort, cause)
 
     def release(self) -> None:
         """Declare that the engine is done with this transfer, and starts no more work on its pages.
-        Idempotent.
+
+        A second call has no effect.
 
         An unfinished transfer is aborted. Keep its pages allocated until ``pages_reusable``.
         """
-        with self._ending():
-            was_released, self._is_released, self._is_let_go = self._is_released, True, True
+        with self._lock_unless_closing():
+            was_released = self._is_released
+            self._is_released = True
+            self._engine_has_released = True
         if not was_released:
-            self._order(self.endpoint.finish)
+            self._call_rank(self.endpoint.finish)
         elif self._was_refused:
-            self.endpoint.do(self._tell_if_free)
+            # The rank has never had this request, so only the callbacks are left to do.
+            self.endpoint.do(self._call_back_if_free)
         if self.endpoint.is_closed and (self._was_refused or not self.endpoint.is_running()):
-            self._tell_if_free()
+            # The endpoint's thread may never run those calls, so this thread calls back.
+            self._call_back_if_free()
         if self._waiters:
             self._wake()
 
-    def _ending(self) -> contextlib.AbstractContextManager[Any]:
-        """The lock, unless the endpoint is closing: a signal handler that closes it may have
-        interrupted the holder.
-        """
-        return contextlib.nullcontext() if self.endpoint.is_closed else self._giving
+    def _lock_unless_closing(self) -> contextlib.AbstractContextManager[Any]:
+        """Return the lock for ``abort`` and ``release``.
 
-    def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
+        A closing endpoint needs none. It may have been closed by a signal handler that interrupted
+        the holder of the lock, so waiting for it could deadlock.
+        """
+        return contextlib.nullcontext() if self.endpoint.is_closed else self._call_lock
+
+    def _call_rank(self, function: Callable[..., Any], *arguments: Any) -> None:
+        """Have the endpoint's thread call ``function(pair, *arguments)``."""
+        # The queue must not keep the engine's handle alive, so it gets the endpoint's instance.
         self.endpoint.do(self.endpoint.contained, self._kept or self, function, arguments)
 
     def _take(
@@ -413,18 +426,21 @@ class Transfer(Handled):
         filler: tuple[int, ...],
         work: callbacks.DeviceWork | None,
     ) -> bool:
-        """Count pages as the transfer's, under the lock. Returns False if it has failed; raises
-        TransferError.
+        """Count pages as the transfer's. Returns False if it has failed. Raises TransferError.
 
-        The endpoint's thread never waits for that lock. It sees ``_is_giving``, and leaves
-        ``on_pages_free`` for later.
+        The caller holds the lock. The endpoint's thread never waits for that lock: it sees
+        ``_is_giving``, and leaves ``on_pages_free`` for later.
+
+        what: the name of the engine's call, for errors.
+        filler: a page that the rank needs in place of an empty list, if any.
         """
         self._is_giving = True
         try:
             may_give = self._may_give(what, pages)
             # the device uses the pages even if the transfer does not take them
             if work is not None:
-                self._device = (*(each for each in self._device if not each.is_over), work)
+                unfinished = [earlier for earlier in self._device if not earlier.is_over]
+                self._device = (*unfinished, work)
             if not may_give:
                 return False
             self._has_filler = bool(filler)
@@ -433,9 +449,11 @@ class Transfer(Handled):
         finally:
             self._is_giving = False
             if self._shown.poll in ENDED:
-                self.endpoint.do(self._tell_if_free)
+                # The endpoint's thread may have skipped the callbacks meanwhile.
+                self.endpoint.do(self._call_back_if_free)
 
     def _may_give(self, what: str, pages: Sequence[int]) -> bool:
+        """Return whether the transfer can still take pages. Raises TransferError for a misuse."""
         if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
         if self._shown.poll == BOOTSTRAPPING:
@@ -454,11 +472,11 @@ class Transfer(Handled):
         """Warn, unless a callback is still due: the engine may release the transfer there."""
         if self._was_dropped or sys.is_finalizing():
             return
-        is_poll_due = self.on_poll is not None and not self._is_end_told
+        is_poll_due = self.on_poll is not None and not self._has_reported_end
         is_free_due = (
             self.on_pages_free is not None
             and self._frees_unreleased()
-            and not self._free_told.locked()
+            and not self._on_free_once.locked()
         )
         if is_poll_due or is_free_due or self.endpoint.is_closed or not self.endpoint.is_running():
             return
@@ -472,23 +490,30 @@ class Transfer(Handled):
         warnings.warn(text, ResourceWarning, stacklevel=3)
 
     def _frees_unreleased(self) -> bool:
-        """Can ``on_pages_free`` come before ``release``?"""
+        """Return whether ``on_pages_free`` can come before ``release``."""
         return self._given > 0
 
     # -- from the endpoint
 
     def refuse(self, cause: str) -> None:
-        """Fail a transfer that never reached the rank. ``on_poll`` is called if the endpoint's
-        thread still runs.
+        """Fail a transfer that has never reached the rank.
+
+        ``on_poll`` is called if the endpoint's thread still runs.
         """
-        self._is_released = self._was_refused = self.pending.is_refused = True
-        self.pending.poll, self.pending.cause, self.pending.is_finished = KVPoll.Failed, cause, True
+        self._is_released = True
+        self._was_refused = True
+        self.pending.is_refused = True
+        self.pending.poll = KVPoll.Failed
+        self.pending.cause = cause
+        self.pending.is_finished = True
         self.show()
         with contextlib.suppress(TransferError):
             if self.given_up_as is None:  # else it was declined, which is no failure
                 self.endpoint.note_failure(cause, self.pair, self.rid)
             if self.on_poll is not None:
-                self.endpoint.do(self._tell, self.on_poll, self._for_engine(), KVPoll.Failed)
+                self.endpoint.do(
+                    self._run_callback, self.on_poll, self._for_engine(), KVPoll.Failed
+                )
 
     @property
     def pages_out(self) -> int:
@@ -502,78 +527,91 @@ class Transfer(Handled):
     def move(self, poll: KVPoll, cause: str | None) -> None:
         """Record a new poll state, which the engine sees after ``show``."""
         pending = self.pending
-        pending.poll, pending.cause = poll, cause if poll is FAILED else None
-        pending.news.append(poll)
+        pending.poll = poll
+        pending.cause = cause if poll is FAILED else None
+        pending.new_polls.append(poll)
 
     def show(self) -> None:
         """Make all pending changes visible to the engine, in one atomic assignment."""
-        now = self.pending
-        self._shown = tuple.__new__(
-            Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished)
+        pending = self.pending
+        # This runs for every change of every request, and is faster than ``Shown(...)``.
+        fields = (
+            pending.poll,
+            pending.cause,
+            pending.wanted,
+            pending.row,
+            pending.returned,
+            pending.is_finished,
         )
+        self._shown = tuple.__new__(Shown, fields)
 
     def call_back(self) -> None:
         """Wake the waiters, and run the engine's callbacks for the changes that were shown."""
         if self._waiters:
             self._wake()
-        news, self.pending.news = self.pending.news, []
+        new_polls = self.pending.new_polls
+        self.pending.new_polls = []
         has_ended = self._shown.poll in ENDED
-        if self.on_poll is not None and news:
-            # kept until ``_is_end_told`` is set, which ``_dropped`` reads
+        if self.on_poll is not None and new_polls:
+            # kept until ``_has_reported_end`` is set, which ``_dropped`` reads
             handle = self._for_engine()
-            for poll in news:
-                self._tell(self.on_poll, handle, poll)
-        self._is_end_told = has_ended
+            for poll in new_polls:
+                self._run_callback(self.on_poll, handle, poll)
+        self._has_reported_end = has_ended
         if has_ended or self._shown.is_finished:
-            self._tell_if_free()
+            self._call_back_if_free()
 
     def _wake(self) -> None:
         for wake in list(self._waiters):
             wake()
 
-    def _tell_if_free(self) -> None:
-        """Call back once no page is out and none can follow. A ``_take`` that starts now is
-        refused.
+    def _call_back_if_free(self) -> None:
+        """Run the callbacks for the pages, once none is held and none can follow.
+
+        A ``_take`` that starts after this check is refused, because the transfer has ended.
         """
         shown = self._shown
-        if (
-            not (shown.poll in ENDED or shown.is_finished)
-            or self._is_giving
-            or shown.returned != self._given
-        ):
+        has_ended = shown.poll in ENDED or shown.is_finished
+        if not has_ended or self._is_giving or shown.returned != self._given:
             return
+        if self.on_pages_free is not None:
+            self._call_on_pages_free(had_pages=shown.returned > 0)
+        if self.on_pages_reusable is None or not self._engine_has_released:
+            return
+        if not shown.is_finished and self.endpoint.is_running():
+            return  # This is called again when the rank has carried out the release.
+        is_first = self._on_reusable_once.acquire(blocking=False)
+        if is_first:
+            self._call_back_when_reusable(0.0)
+
+    def _call_on_pages_free(self, had_pages: bool) -> None:
         # Before the engine gives pages, it may be allocating or computing them. Only ``release``
         # shows that it is done.
-        if (
-            self.on_pages_free is not None
-            and (shown.returned or self._is_let_go)
-            and self._free_told.acquire(False)
-        ):
-            release = self.endpoint.settings.on_pages_free
-            if not shown.returned and not release:
-                callbacks.warn_of_changed_callback()
-            if shown.returned or release != "0.3":
-                self._tell(self.on_pages_free, self._for_engine())
-        is_due = self.on_pages_reusable is not None and self._is_let_go
-        if (
-            is_due
-            and (shown.is_finished or not self.endpoint.is_running())
-            and self._reusable_told.acquire(False)
-        ):
-            self._tell_when_reusable(0.0)
+        if not had_pages and not self._engine_has_released:
+            return
+        is_first = self._on_free_once.acquire(blocking=False)
+        if not is_first:
+            return
+        expected_release = self.endpoint.settings.on_pages_free
+        if not had_pages and not expected_release:
+            callbacks.warn_of_changed_callback()
+        if had_pages or expected_release != "0.3":
+            self._run_callback(self.on_pages_free, self._for_engine())
 
-    def _tell_when_reusable(self, waited_s: float) -> None:
+    def _call_back_when_reusable(self, waited_s: float) -> None:
         if self.pages_reusable:
-            self._tell(self.on_pages_reusable, self._for_engine())
+            self._run_callback(self.on_pages_reusable, self._for_engine())
         else:
+            # A device that has been busy for long is asked less and less often.
             pause_s = min(DEVICE_CHECK_S + waited_s / 8, 1.0)
-            self.endpoint.do_later(pause_s, self._tell_when_reusable, waited_s + pause_s)
+            self.endpoint.do_later(pause_s, self._call_back_when_reusable, waited_s + pause_s)
 
-    def _tell(self, callback: Callable[..., object] | None, *arguments: Any) -> None:
+    def _run_callback(self, callback: Callable[..., object] | None, *arguments: Any) -> None:
         if callback is None:
             return
         try:
-            if (result := callback(*arguments)) is not None and isinstance(result, Coroutine):
+            result = callback(*arguments)
+            if result is not None and isinstance(result, Coroutine):
                 callbacks.start(result, self._loop, self._note_callback_error)
         except BaseException:  # the engine's bug must affect neither this request nor another
             self._note_callback_error()
@@ -583,10 +621,8 @@ class Transfer(Handled):
         _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
 
 
-def _whole(number: Any) -> int:
-    """Convert any integer type to int. Anything else becomes -1, which is invalid as a room and as
-    an attempt.
-    """
+def _as_int(number: Any) -> int:
+    """Convert any integer type to int. Anything else gives -1, an invalid room or attempt."""
     try:
         return index(number)
     except TypeError:
@@ -594,4 +630,11 @@ def _whole(number: Any) -> int:
 
 
 if not TYPE_CHECKING:  # A type checker would accept every misspelled name.
-    __getattr__ = forward(__name__)
+
+    def __getattr__(name: str) -> object:
+        """Find the subclasses, which releases up to 0.5.0 defined in this module."""
+        if name == "__path__":  # Every `from ... import` asks for it.
+            raise AttributeError(name)
+        from kvpoll.moved import forward
+
+        return forward(__name__)(name)

@@ -1,6 +1,4 @@
-"""The state of a transfer, as the engine and the endpoint's thread see it, and the error for its
-misuse.
-"""
+"""The state of a transfer, as the engine sees it and as the endpoint's thread changes it."""
 
 from __future__ import annotations
 
@@ -10,8 +8,9 @@ from typing import Final, NamedTuple
 
 
 class KVPoll(IntEnum):
-    """The state of a transfer on this rank, with SGLang's values. A group's state is the minimum
-    over its ranks.
+    """The state of a transfer on this rank, with SGLang's values.
+
+    The state of a group is the minimum over its ranks.
 
     * Bootstrapping: the two sides are finding each other.
     * WaitingForInput: decode may ``publish``, and prefill may ``send``.
@@ -27,22 +26,20 @@ class KVPoll(IntEnum):
     Success = 4
 
 
-BOOTSTRAPPING, WAITING, TRANSFERRING = (
-    KVPoll.Bootstrapping,
-    KVPoll.WaitingForInput,
-    KVPoll.Transferring,
-)
-SUCCESS, FAILED = KVPoll.Success, KVPoll.Failed
-"""For comparisons that every request makes: Python 3.11 reads a member of an enum nine times slower
-than a global.
-"""
+# Every request makes many comparisons with these, and Python 3.11 reads a member of an enum nine
+# times slower than a global.
+BOOTSTRAPPING = KVPoll.Bootstrapping
+WAITING = KVPoll.WaitingForInput
+TRANSFERRING = KVPoll.Transferring
+SUCCESS = KVPoll.Success
+FAILED = KVPoll.Failed
+
 
 ENDED: Final = (FAILED, SUCCESS)
 
 
 class TransferError(Exception):
-    """The engine has misused the API, for example by sending after the last pages or by blocking in
-    a callback.
+    """The engine has misused the API, for example by sending after the last pages.
 
     The call has changed nothing. The message is one line with the cause and the fix. Network and
     peer failures never raise: they make ``Transfer.poll`` return Failed.
@@ -67,12 +64,14 @@ ADMITTED: Final = Shown()
 class Pending:
     """The state of a transfer in the endpoint's thread, which may be in the middle of a step.
 
+    * pair: the room and the attempt by which the rank knows the request.
+    * poll, cause: the state, and the failure cause if that is Failed.
     * wanted: on prefill, how many pages decode has published for each group.
     * row: on decode, the index of the aux row.
     * returned: how many pages the rank has given back.
     * is_finished: the rank has carried out the release.
     * is_refused: the request never reached the rank.
-    * news: the poll states for which ``on_poll`` is due.
+    * new_polls: the poll states for which ``on_poll`` is due.
     * filler: on prefill, what the rank sends in place of ``NO_PAGES``, if decode has published
       that.
     """
@@ -85,5 +84,5 @@ class Pending:
     returned: int = 0
     is_finished: bool = False
     is_refused: bool = False
-    news: list[KVPoll] = field(default_factory=list)
+    new_polls: list[KVPoll] = field(default_factory=list)
     filler: tuple[int, ...] = ()

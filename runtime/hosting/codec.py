@@ -38,6 +38,10 @@ if TYPE_CHECKING:
 
 REASONS_MAX: Final = 4096
 
+PACKED_PAGE_BYTES: Final = 4
+TUPLE_PAGE_BYTES: Final = 40
+"""The memory that one page number takes in a packed list, and in a tuple."""
+
 OfRank = (
     wire.Metadata
     | wire.Status
@@ -54,14 +58,19 @@ OfRank = (
 
 
 def wire_types(kinds: Iterable[type[Message]]) -> frozenset[type[OfRank]]:
-    """The wire messages for these types: each has one of the same name, which may have variants."""
-    plain = [getattr(wire, each.__name__) for each in kinds]
-    return frozenset(variant for each in plain for variant in (each, *each.__subclasses__()))
+    """Return the wire types of these messages: those of the same names, and their variants."""
+    types = set()
+    for kind in kinds:
+        plain = getattr(wire, kind.__name__)
+        types.add(plain)
+        types.update(plain.__subclasses__())
+    return frozenset(types)
 
 
 class FailureReasons:
-    """The explanation of each room's failure. The rank knows only the cause; people and peers get
-    "cause: reason".
+    """The explanation of each room's failure.
+
+    The rank knows only the cause. People and peers get "cause: reason".
     """
 
     def __init__(self) -> None:
@@ -75,9 +84,7 @@ class FailureReasons:
         return shortened(escaped(text))
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason given for a room's failure. "" forgets it, and a full table evicts
-        the oldest.
-        """
+        """Keep the first reason that is given for a room's failure. An empty one forgets it."""
         if not reason:
             self._reasons.pop(own.pair, None)
         elif own.pair not in self._reasons:
@@ -92,10 +99,10 @@ class FailureReasons:
 
 
 class Codec:
-    """Encodes what one rank sends, and decodes what it receives. Only for the loop's thread.
+    """Encodes what one rank sends, and decodes what it receives, in the loop's thread.
 
-    features: what each prefill instance has registered, by (name, epoch). presumed: in monitored
-    mode on decode, the writes that prefill may have in flight.
+    features: what each prefill instance has registered, by name and epoch.
+    presumed: on a monitored decode rank, the writes that prefill may have in flight.
     """
 
     def __init__(
@@ -109,17 +116,20 @@ class Codec:
     ) -> None:
         self._rank = rank
         self._writes = writes
-        self._transport, self._can = writes.transport, writes.can
+        self._transport = writes.transport
+        self._can = writes.can
         self._layout = writes.pool.layout
         self._encoded_layout = self._layout.to_bytes()
         self._has_generations = write_guard == "generations"
         self._reasons = reasons
         self._features = features
         self._presumed = presumed
-        self._descriptors, self._layouts = Repeats(), Repeats()
-        self._sends_digests = sends_again(rank.host.profile) and believes_in_attempts(
-            rank.host.profile
-        )
+        self._descriptors = Repeats()
+        self._layouts = Repeats()
+        # An unknown digest counts as a lost message, so the profile must be able to repair one.
+        profile = rank.host.profile
+        self._sends_digests = sends_again(profile) and believes_in_attempts(profile)
+        # The decode instances that have been told of an unknown digest, and owe the full value.
         self._reported: dict[tuple[str, int], None] = {}
 
     def encode(self, peer: PeerInstance, message: Message) -> wire.Message:
@@ -128,17 +138,23 @@ class Codec:
             return self._encode_metadata(peer, message.addressed, message.destination)
         if isinstance(message, Status):
             cause = message.cause and shortened(message.cause)
-            return wire.Status(message.addressed, message.bit, message.outcome, cause)
+            return wire.Status(
+                incarnation=message.addressed,
+                index=message.bit,
+                outcome=message.outcome,
+                cause=cause,
+            )
         if isinstance(message, Abort):
             cause = message.cause and self._reasons.why(message.sender.pair, message.cause)
-            return wire.Abort(message.addressed, message.bit, message.sender, cause)
+            return wire.Abort(
+                incarnation=message.addressed, index=message.bit, owner=message.sender, cause=cause
+            )
         if isinstance(message, AbortAck):
             return wire.AbortAck(message.addressed, message.bit)
-        return (
-            wire.Goodbye("closed")
-            if isinstance(message, Goodbye)
-            else wire.as_command(self._hint(peer, message))
-        )
+        if isinstance(message, Goodbye):
+            return wire.Goodbye("closed")
+        # The other messages are newer than the wire version. Older peers ignore such a command.
+        return wire.as_command(self._hint(peer, message))
 
     def _hint(
         self,
@@ -148,12 +164,9 @@ class Codec:
         match message:
             case KeepAlive():
                 sees_stalls = wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ())
-                form = (
-                    wire.PublishedKeepAlive
-                    if message.has_published and sees_stalls
-                    else wire.KeepAlive
-                )
-                return form(message.addressed, message.sender)
+                if message.has_published and sees_stalls:
+                    return wire.PublishedKeepAlive(message.addressed, message.sender)
+                return wire.KeepAlive(message.addressed, message.sender)
             case KeepAliveAck():
                 return wire.KeepAliveAck(message.addressed)
             case WriteRequest():
@@ -166,43 +179,53 @@ class Codec:
     def _encode_metadata(
         self, peer: PeerInstance, addressed: Incarnation, destination: Destination
     ) -> wire.Metadata:
-        """Also let the transport accept that peer's writes."""
+        """Encode decode's pages, and give the peer access to them."""
         pages = pack_pages(destination.pages)
-        invited = peer.own_name, destination.incarnation
-        descriptor = b""  # a rank that gets no pages needs no access
-        if destination.pages and destination.is_read and self._can.reads is not None:
-            descriptor = self._can.reads.invite_offers(*invited, destination.generation)
-        elif destination.pages and self._can.fence is not None:
-            descriptor = self._can.fence.invite(*invited, destination.generation)
-        elif destination.pages:
-            descriptor = self._transport.invite(*invited)
-        if destination.row is not None and (
-            self._has_generations or not self._transport.caps.one_sided
-        ):
-            # The first rank that gets the page list fills the row; the others write to the same
-            # pages.
-            allows = Published(self._layout, destination.pages, destination.row)
-            self._transport.accept(destination.incarnation, allows)
-        row = -1 if destination.row is None else destination.row
-        position, own = (destination.bit, destination.siblings), destination.incarnation
-        form = wire.AskingMetadata if destination.asks_first else wire.Metadata
-        layout, instance = self._encoded_layout, (peer.own_name, peer.epoch)
-        if self._sends_digests and wire.TAKES_DIGESTS in self._features.get(
-            (peer.name, peer.epoch), ()
-        ):
+        descriptor = self._invite(peer, destination)
+        checks_writes = self._has_generations or not self._transport.caps.one_sided
+        # All prefill ranks write to the same pages. So this is done once, for the one with the aux
+        # row.
+        if destination.row is not None and checks_writes:
+            published = Published(self._layout, destination.pages, destination.row)
+            self._transport.accept(destination.incarnation, published)
+
+        layout = self._encoded_layout
+        features = self._features.get((peer.name, peer.epoch), ())
+        if self._sends_digests and wire.TAKES_DIGESTS in features:
+            instance = (peer.own_name, peer.epoch)
             descriptor = self._descriptors.shorten(instance, descriptor)
             layout = self._layouts.shorten(instance, layout)
-        return form(addressed, *position, own, pages, row, descriptor, layout)
+        wire_type = wire.AskingMetadata if destination.asks_first else wire.Metadata
+        return wire_type(
+            incarnation=addressed,
+            index=destination.bit,
+            required=destination.siblings,
+            owner=destination.incarnation,
+            pages=pages,
+            row=-1 if destination.row is None else destination.row,
+            descriptor=descriptor,
+            layout=layout,
+        )
+
+    def _invite(self, peer: PeerInstance, destination: Destination) -> bytes:
+        """Let a prefill rank reach this one's transport. Returns the descriptor that it needs."""
+        if not destination.pages:  # A rank that writes nothing needs no access.
+            return b""
+        own = destination.incarnation
+        if destination.is_read and self._can.reads is not None:
+            return self._can.reads.invite_offers(peer.own_name, own, destination.generation)
+        if self._can.fence is not None:
+            return self._can.fence.invite(peer.own_name, own, destination.generation)
+        return self._transport.invite(peer.own_name, own)
 
     def send_in_full(self, node: str, epoch: int) -> None:
-        """Messages to or from a peer were lost, so it may not know this rank's descriptor and
-        layout.
-        """
+        """Send a peer the whole descriptor and layout again, because messages have been lost."""
         if self._rank.role == "receiver":
             self._drop((node, epoch))
 
     def forget(self, peer: PeerInstance) -> None:
-        """A peer is no longer watched. A decode rank that is only idle may still send digests."""
+        """Drop what is kept for a peer that is no longer watched."""
+        # Prefill keeps the values of a decode rank that is only idle, which may still send digests.
         if peer.has_ended or self._rank.role == "receiver":
             self._drop((peer.own_name, peer.epoch))
 
@@ -213,10 +236,11 @@ class Codec:
     def restore(
         self, envelope: Envelope, message: wire.Metadata, report_loss: Callable[[Envelope], None]
     ) -> wire.Metadata | None:
-        """Replace the digests in a message. None if one is unknown; the first of a series of those
-        is reported.
+        """Return the message with its digests replaced by their values, or None if one is unknown.
+
+        Only the first of a series of such messages is reported as lost.
         """
-        # the rank answers that its predecessor is gone
+        # A message for a predecessor needs no values: the rank only answers that it is gone.
         if message.incarnation.epoch != self._rank.epoch:
             return message
         instance = envelope.node, envelope.epoch
@@ -236,7 +260,11 @@ class Codec:
 
     def _decode(self, node: str, epoch: int, message: OfRank) -> Message:
         if isinstance(message, wire.Goodbye):
-            return Goodbye(Incarnation(0, 0, self._rank.epoch), node, epoch)
+            return Goodbye(
+                addressed=Incarnation(room=0, attempt=0, epoch=self._rank.epoch),
+                node=node,
+                sender_epoch=epoch,
+            )
         addressed = message.incarnation
         match message:
             case wire.Metadata():
@@ -245,53 +273,64 @@ class Codec:
                 if self._presumed is not None and message.outcome == "Success":
                     self._presumed.quiet(addressed, message.index)
                 cause = message.cause and self._reasons.cause_in(addressed, message.cause)
-                return Status(addressed, message.index, message.outcome, cause)
-            case wire.Abort():
-                cause, _, reason = (
-                    message.cause.partition(": ") if message.cause else (None, "", "")
+                return Status(
+                    addressed=addressed, bit=message.index, outcome=message.outcome, cause=cause
                 )
+            case wire.Abort():
+                head, _, reason = (message.cause or "").partition(": ")
+                cause = head if message.cause else None
                 return Abort(
-                    addressed, message.index, node, _sender(message.owner, epoch), cause, reason
+                    addressed=addressed,
+                    bit=message.index,
+                    node=node,
+                    sender=_sender(message.owner, epoch),
+                    cause=cause,
+                    reason=reason,
                 )
             case wire.AbortAck():
                 if self._presumed is not None:
                     self._presumed.quiet(addressed, message.index, epoch)
-                return AbortAck(addressed, message.index, epoch)
+                return AbortAck(addressed=addressed, bit=message.index, sender_epoch=epoch)
             case wire.KeepAlive():
                 return KeepAlive(
-                    addressed,
-                    node,
-                    _sender(message.owner, epoch),
-                    type(message) is not wire.KeepAlive,
+                    addressed=addressed,
+                    node=node,
+                    sender=_sender(message.owner, epoch),
+                    has_published=type(message) is not wire.KeepAlive,
                 )
             case wire.KeepAliveAck():
                 return KeepAliveAck(addressed)
             case wire.WriteRequest():
-                return WriteRequest(addressed, node, _sender(message.owner, epoch))
+                return WriteRequest(
+                    addressed=addressed, node=node, sender=_sender(message.owner, epoch)
+                )
             case wire.WriteGrant():
-                return WriteGrant(addressed, node, _sender(message.owner, epoch))
+                return WriteGrant(
+                    addressed=addressed, node=node, sender=_sender(message.owner, epoch)
+                )
             case wire.Leaving():
-                return Leaving(addressed, node, epoch)
+                return Leaving(addressed=addressed, node=node, sender_epoch=epoch)
 
     def _destination(self, node: str, epoch: int, message: wire.Metadata) -> Destination:
-        # More pages than this rank has cannot be sent; one more is enough to see that.
         groups = self._writes.groups_in(message.layout)
-        pages = unpack_pages(message.pages[: 4 * (self._writes.most_pages(groups) + 1)])
-        memory = Reach(message.descriptor, message.layout, epoch)
-        nbytes = (
-            (40 if type(pages) is tuple else 4) * len(pages)
-            + len(message.descriptor)
-            + len(message.layout)
-        )
-        place = (message.index, pages, None if message.row < 0 else message.row, message.required)
-        asks = type(message) is wire.AskingMetadata
+        # A list that is too long is refused later, and one page beyond the limit shows that.
+        pages_max = self._writes.most_pages(groups) + 1
+        pages = unpack_pages(message.pages[: PACKED_PAGE_BYTES * pages_max])
+        page_bytes = TUPLE_PAGE_BYTES if type(pages) is tuple else PACKED_PAGE_BYTES
         return Destination(
-            node, _sender(message.owner, epoch), *place, memory, nbytes, 0, asks, groups
+            node=node,
+            incarnation=_sender(message.owner, epoch),
+            bit=message.index,
+            pages=pages,
+            row=None if message.row < 0 else message.row,
+            siblings=message.required,
+            memory=Reach(descriptor=message.descriptor, layout=message.layout, epoch=epoch),
+            nbytes=page_bytes * len(pages) + len(message.descriptor) + len(message.layout),
+            asks_first=type(message) is wire.AskingMetadata,
+            groups=groups,
         )
 
 
 def _sender(owner: Incarnation, epoch: int) -> Incarnation:
-    """The sender's own incarnation in a message. Its epoch is the envelope's, by which the sender
-    is known.
-    """
+    """Return the sender's incarnation with the envelope's epoch, by which the sender is known."""
     return owner if owner.epoch == epoch else owner._replace(epoch=epoch)

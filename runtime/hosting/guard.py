@@ -1,5 +1,6 @@
-"""The runtime's side of ``statemachine/ranks/fence.py``: the path from each peer, reads, and
-replacing agents.
+"""Carries out the fences that ``statemachine/ranks/fence.py`` decides on.
+
+It describes the path from each peer, stops reads, and replaces the transport's agents.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class DataPath(NamedTuple):
-    """How pages are protected from one prefill rank, the reason in one line, and the facts that
-    decide it.
+    """The path from one prefill rank.
+
+    protection: how pages are protected from that rank's late writes.
+    reason: why, in one line.
+    path: the facts that have decided it.
     """
 
     protection: Protection
@@ -41,42 +45,48 @@ class DataPath(NamedTuple):
 class Guard:
     """Opens and closes the generations of a transport in a background thread.
 
-    kind: the value of ``Host.write_guard``. closed_below: all generations below this one are
-    closed.
+    kind: the value of ``Host.write_guard``.
+    closed_below: all generations below this one are closed.
     """
 
     def __init__(self, loop: Loop, transport: Transport) -> None:
         self._loop = loop
-        self._transport, self._can = transport, capabilities_of(transport)
+        self._transport = transport
+        self._can = capabilities_of(transport)
         caps = transport.caps
         self.kind = write_guard(not caps.one_sided, caps.proves_death, self._can.fence is not None)
         self.closed_below = 0
         self._reader = self._can.reads if self._can.reads and self._can.reads.can_read else None
-        self._leftovers = -1  # the newest generation that has any
+        # The newest generation that still maps the memory of a process that is gone.
+        self._leftovers = -1
         self._thread: Thread | None = None
 
     def serve(self, rank: Rank) -> None:
-        """Let prefill replace its own agent, and let decode replace an agent that lacks a restored
-        link.
+        """Arrange for the transport's agents to be replaced when that is needed.
+
+        Prefill replaces its own to get the pages of interrupted writes back. Decode replaces one
+        that lacks a restored link, or that maps the memory of a dead peer.
         """
-        transport, number = self._can.agents, rank.host.profile.number
-        if transport is None:
+        agents = self._can.agents
+        if agents is None:
             return
-        if not isinstance(rank, Receiver):  # a living decode has time to report its fence first
-            transport.write_only(
-                (number("drain_timeout_s") + 2 * number("heartbeat_interval_s")) / self._loop.speed
-            )
+        profile = rank.host.profile
+        drain_s = profile.number("drain_timeout_s")
+        if not isinstance(rank, Receiver):
+            # A decode that is alive gets the time to fence, and to report that with a heartbeat.
+            wait_s = drain_s + 2 * profile.number("heartbeat_interval_s")
+            agents.write_only(wait_s / self._loop.speed)
         elif rank.generations is not None:
-            transport.on_link_restored = partial(self._loop.post, rank.generations.replace)
+            agents.on_link_restored = partial(self._loop.post, rank.generations.replace)
             if self._reader is not None:
-                renew = partial(self._renew_later, rank.generations, number("drain_timeout_s"))
+                renew = partial(self._renew_later, rank.generations, drain_s)
                 self._reader.on_leftovers = partial(self._loop.post, renew)
 
     def _renew_later(self, generations: Generations, delay_s: float, generation: int) -> None:
-        """Replace an agent that has read from a process that is gone: its mapping keeps that GPU
-        memory allocated.
+        """Replace an agent that has read from a process that is gone.
 
-        The delay lets one replacement serve all ranks of the engine.
+        Its mapping keeps that process's GPU memory allocated. The delay lets one replacement serve
+        all ranks of the engine.
         """
 
         def renew() -> None:
@@ -89,51 +99,53 @@ class Guard:
             self._loop.after(delay_s, renew)
 
     def registration(self, info: RankInfo) -> RankInfo:
-        """A prefill rank's registration with what decode needs to know of its transport."""
-        own = self._can.reads.features if self._can.reads else ()
-        return (
-            msgspec.structs.replace(info, features=(*(info.features or ()), *own)) if own else info
-        )
+        """Add to a prefill rank's registration what decode needs to know of its transport."""
+        own_features = self._can.reads.features if self._can.reads else ()
+        if not own_features:
+            return info
+        return msgspec.structs.replace(info, features=(*(info.features or ()), *own_features))
 
     def path(self, features: Sequence[str], is_sliced: bool) -> DataPath:
-        """The path from a prefill rank with these features. is_sliced: it would write a slice of
-        each token.
+        """Describe the path from a prefill rank that has registered these features.
+
+        is_sliced: that rank would write only a slice of each token.
         """
-        transport, path = self._can.reads, Path(False, False, ASKS in features)
-        reason = f"{self._transport.name} has one path"
-        if transport is not None:
-            mapper, can_offer = (
-                transport.mapped_by(features),
-                self._reader is not None and OFFERS in features,
-            )
-            prefers_reads = transport.always_reads or (is_sliced and transport.has_gpu_memory)
-            path = Path(mapper is not None, can_offer, path.can_ask, prefers_reads)
-            if mapper is not None:
-                reason = f"{mapper} could map the memory" + (
-                    "" if OFFERS in features else ", and prefill is too old to offer"
-                )
-            elif can_offer and prefers_reads:
-                reason = (
-                    "the option reads is set"
-                    if transport.always_reads
-                    else "prefill has a larger TP size"
-                )
-            else:
-                reason = "the bytes pass through a NIC"
-        return DataPath(protection(self.kind, path), reason, path)
+        reads = self._can.reads
+        can_ask = ASKS in features
+        if reads is None:
+            path = Path(may_be_mapped=False, can_offer=False, can_ask=can_ask)
+            reason = f"{self._transport.name} has one path"
+            return DataPath(protection=protection(self.kind, path), reason=reason, path=path)
+
+        mapper = reads.mapped_by(features)
+        can_offer = self._reader is not None and OFFERS in features
+        prefers_reads = reads.always_reads or (is_sliced and reads.has_gpu_memory)
+        path = Path(
+            may_be_mapped=mapper is not None,
+            can_offer=can_offer,
+            can_ask=can_ask,
+            prefers_reads=prefers_reads,
+        )
+        if mapper is not None:
+            reason = f"{mapper} could map the memory"
+            if OFFERS not in features:
+                reason += ", and prefill is too old to offer"
+        elif can_offer and reads.always_reads:
+            reason = "the option reads is set"
+        elif can_offer and prefers_reads:
+            reason = "prefill has a larger TP size"
+        else:
+            reason = "the bytes pass through a NIC"
+        return DataPath(protection=protection(self.kind, path), reason=reason, path=path)
 
     def refuse(self, own: Incarnation) -> bool:
-        """Take no more bytes or offers for a room. True proves that none of its bytes is placed any
-        more.
-        """
-        return (self._reader is not None or not self._transport.caps.one_sided) and bool(
-            self._transport.revoke(own)
-        )
+        """Take no more bytes or offers for a room. Returns True if no further byte can land."""
+        if self._transport.caps.one_sided and self._reader is None:
+            return False  # The writer places the bytes, and this rank cannot stop it.
+        return bool(self._transport.revoke(own))
 
     def stop_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room. ``then`` is called in the loop's thread once all have
-        drained.
-        """
+        """Start no more reads for a room, and call ``then`` in the loop once all have drained."""
         assert self._reader is not None
         self._reader.stop_reads(own, partial(self._loop.post, then))
 
@@ -159,6 +171,8 @@ class Guard:
     def _run(
         self, change: Callable[[int], None], generation: int, then: Callable[[bool], None]
     ) -> None:
+        """Make a change in a thread of its own, because the library may block for long."""
+
         def failed(reason: str) -> None:
             _log.error(
                 "%s: the fence failed, so pages stay quarantined: %s", self._loop.plane.node, reason

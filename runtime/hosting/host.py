@@ -1,5 +1,4 @@
-"""The host of a rank in a real process: it connects the rank to the clock, the control plane, the
-transport and the trace.
+"""The host of a rank in a real process: its clock, control plane, transport and trace.
 
 It implements ``statemachine.ranks.host.Host``, as the simulator does in virtual time. It carries
 out the rank's actions and reports what it observes; the rank and its peer table decide what that
@@ -91,7 +90,7 @@ remembered.
 
 
 class Host:
-    """The environment of one rank. Only for the loop's thread; other threads use ``loop.post``.
+    """The environment of one rank. Only the loop's thread may use it; others call ``loop.post``.
 
     * lengths: tokens per page and per chunk.
     * servers: engine name -> bootstrap address, for the engines that are known from the start.
@@ -128,65 +127,90 @@ class Host:
         self.protocol = protocol
         self.profile = profile
         self.machines = Machines(protocol, profile, None if watch is None else watch.heeds)
-        self.stream = stream or Stream()
-        self.wants = self.stream.wants
-        self.plane = plane
-        self.loop = loop
-        self.after = self.later = loop.after
         self.topology = lengths
+        self.plane = plane
         self.node = plane.node
         self.epoch = plane.epoch
-        self.rng = Random(f"{seed}/{self.node}/{self.epoch}")
         self.info = info
+        self.rng = Random(f"{seed}/{self.node}/{self.epoch}")
+
+        self.loop = loop
+        self.after = loop.after
+        self.later = loop.after  # The two differ only in the explorer.
+
+        self.stream = stream or Stream()
+        self.wants = self.stream.wants
+        self.log = moment
         self.marks: dict[str, int] = {}
         self.presumed: PresumedWrites | None = None
+        self._watch = watch
+        self._reasons = FailureReasons()
+        self.why = self._reasons.why
+        self.explain = self._reasons.explain
+
         self.on_command = on_command
         self.on_tick: Callable[[], None] = lambda: None
-        reasons = FailureReasons()
-        self.why, self.explain = reasons.why, reasons.explain
-        self._watch = watch
-        self.log = moment
         self.refusals = Outages(engines_min=1)
-        self._sender = ""
-        self._ended: dict[tuple[str, int], float] = {}
+        self._sender = ""  # of the message that the rank is handling
+        self._exit_seen_s: dict[tuple[str, int], float] = {}
         with ExitStack() as undo, loop.defects.collecting():
-            self.transport, self.pool, self._behind, probe_at = open_memory(
-                memory,
-                self.node,
-                self.epoch,
-                info is not None,
-                lambda: self.writes.wake(),
-                lambda node, epoch: loop.post(self._saw_close, node, epoch),
-            )
-            undo.callback(self.transport.close)
-            self._probes = Probes(loop, self.transport, probe_at)
-            self._guard = Guard(loop, self.transport)
-            self.write_guard = self._guard.kind
-            self.writes: Writes = Writes(
-                self, self.pool, self.transport, info is not None and info.pp_size == 1
-            )
-            self.capabilities = self.writes.can
-            self.problem = self.writes.problem
-            self.rank = make_rank(self)
-            self._received = wire_types(self.rank.MESSAGES)
-            if isinstance(self.rank, Sender):
-                self.writes.rank = self.rank
-            self.peer_watch = PeerWatch(self.rank, profile, loop, is_decode=info is None)
-            # its rooms may keep it watched for minutes
-            self.peer_watch.on_lost = self.writes.forget
-            info = self.info = info and self._guard.registration(info)
-            self.lookups = Lookups(
-                self.rank, profile, loop, self.pool.layout, servers, token, info, fits
-            )
-            self._codec = Codec(
-                self.rank,
-                self.writes,
-                self.write_guard,
-                reasons,
-                self.lookups.features,
-                self.presumed,
-            )
+            self._open_transport(memory, undo)
+            self.rank: Rank = make_rank(self)
+            self._connect_rank(servers, token, fits)
             undo.pop_all()
+
+    def _open_transport(self, memory: Memory, undo: ExitStack) -> None:
+        """Start the transport, and the parts that use it. The rank's constructor needs them."""
+        opened = open_memory(
+            memory,
+            self.node,
+            self.epoch,
+            writes=self.info is not None,
+            wake=lambda: self.writes.wake(),
+            on_death=lambda node, epoch: self.loop.post(self._saw_close, node, epoch),
+        )
+        undo.callback(opened.transport.close)
+        self.transport = opened.transport
+        self.pool = opened.pool
+        self._engine_pool = opened.mirrored
+        self._probes = Probes(self.loop, self.transport, opened.probe_at)
+        self._guard = Guard(self.loop, self.transport)
+        self.write_guard = self._guard.kind
+        is_only_stage = self.info is not None and self.info.pp_size == 1
+        self.writes: Writes = Writes(self, self.pool, self.transport, has_all_layers=is_only_stage)
+        self.capabilities = self.writes.can
+        self.problem = self.writes.problem
+
+    def _connect_rank(
+        self, servers: dict[str, str], token: str | None, fits: Callable[[Topology], str | None]
+    ) -> None:
+        """Create the parts that report to the rank."""
+        self._received = wire_types(self.rank.MESSAGES)
+        if isinstance(self.rank, Sender):
+            self.writes.rank = self.rank
+        self.peer_watch = PeerWatch(self.rank, self.profile, self.loop, is_decode=self.info is None)
+        # A lost peer's rooms can keep it watched for minutes, so the transport disconnects earlier.
+        self.peer_watch.on_lost = self.writes.forget
+        if self.info is not None:
+            self.info = self._guard.registration(self.info)
+        self.lookups = Lookups(
+            rank=self.rank,
+            profile=self.profile,
+            loop=self.loop,
+            layout=self.pool.layout,
+            servers=servers,
+            token=token,
+            info=self.info,
+            fits=fits,
+        )
+        self._codec = Codec(
+            rank=self.rank,
+            writes=self.writes,
+            write_guard=self.write_guard,
+            reasons=self._reasons,
+            features=self.lookups.features,
+            presumed=self.presumed,
+        )
 
     def start(self) -> None:
         """Start registration, heartbeats and health checks."""
@@ -195,24 +219,21 @@ class Host:
         self._tick()
         self.lookups.start()
 
-    def fetch(self, pages: Pages) -> None:
-        """Copy pages that the engine has filled to the transport's mirror of the pool, if there is
-        one.
-        """
-        if self._behind is not None:
-            with self._behind.beside_model():
-                self.pool.copy(self._behind, pages)
+    def copy_to_mirror(self, pages: Pages) -> None:
+        """Copy pages that the engine has filled to the transport's mirror, if there is one."""
+        if self._engine_pool is not None:
+            with self._engine_pool.beside_model():
+                self.pool.copy(self._engine_pool, pages)
 
-    def bring(self, pages: Pages) -> None:
-        """Copy pages that the transport has filled from its mirror to the engine's pool, if there
-        is a mirror.
-        """
-        if self._behind is not None:
-            with self._behind.beside_model():
-                self._behind.copy(self.pool, pages)
+    def copy_from_mirror(self, pages: Pages) -> None:
+        """Copy pages that the transport has filled to the engine's pool, if it uses a mirror."""
+        if self._engine_pool is not None:
+            with self._engine_pool.beside_model():
+                self._engine_pool.copy(self.pool, pages)
 
     # -- tracing
 
+    # The rank reads this very often, and ``attrgetter`` saves a call of a Python function.
     now = property(attrgetter("loop.now"), doc="Seconds since the start of the trace.")
 
     def emit(self, event: Any) -> None:
@@ -227,7 +248,7 @@ class Host:
         """Count a coverage mark, and trace its first occurrence."""
         self.marks[mark] = self.marks.get(mark, 0) + 1
         if self.marks[mark] == 1:
-            self.emit(Marked(self.now, node, mark))
+            self.emit(Marked(t=self.now, node=node, mark=mark))
 
     # -- time
 
@@ -238,8 +259,8 @@ class Host:
         return UntrackingTimers(
             self,
             durations_s,
-            lambda own, timer: self._for_room(own[0], fire, own, timer),
-            lambda own: records_of(self.rank, own),
+            fire=lambda own, timer: self._for_room(own.room, fire, own, timer),
+            records=lambda own: records_of(self.rank, own),
         )
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
@@ -250,11 +271,12 @@ class Host:
 
     def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to the instance of a rank whose epoch it is addressed to."""
-        peer, is_sent = self.rank.peers.find(to, message.addressed.epoch), False
+        peer = self.rank.peers.find(to, message.addressed.epoch)
+        is_sent = False
         if peer is not None and (not peer.has_ended or peer.answers_again):
             encoded = self._codec.encode(peer, message)
             is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
-            # a trace records whether each message was sent
+            # A message may wait to share a frame, unless a trace must record whether it was sent.
             may_wait = not (self.stream.recording or is_long)
             is_sent = self.plane.send(peer.address, peer.own_name, None, encoded, may_wait)
             if peer.has_ended:
@@ -262,24 +284,35 @@ class Host:
             elif not is_sent:
                 self.peer_watch.unsent.add(peer)
         if self.stream.recording:
-            self.trace_sent(
-                to,
-                None if peer is None else peer.address,
-                trace_name(message),
-                message.addressed,
-                is_sent,
-            )
+            address = None if peer is None else peer.address
+            self.trace_sent(to, address, trace_name(message), message.addressed, is_sent)
 
     def trace_sent(
         self, to: str, address: str | None, message: str, incarnation: Incarnation, is_sent: bool
     ) -> None:
-        """Trace the message that was last sent to an address, and its loss if the channel refused
-        it.
-        """
+        """Trace the last message to an address, and its loss if the channel has refused it."""
         serial = 0 if address is None else self.plane.serial_of(address)
-        self.emit(Sent(self.now, self.node, to, message, incarnation, serial))
+        self.emit(
+            Sent(
+                t=self.now,
+                node=self.node,
+                to=to,
+                message=message,
+                incarnation=incarnation,
+                serial=serial,
+            )
+        )
         if not is_sent:
-            self.emit(Lost(self.now, to, self.node, message, incarnation, serial))
+            self.emit(
+                Lost(
+                    t=self.now,
+                    node=to,
+                    sender=self.node,
+                    message=message,
+                    incarnation=incarnation,
+                    serial=serial,
+                )
+            )
 
     # -- incoming messages
 
@@ -290,39 +323,37 @@ class Host:
         prefill's engine has admitted it, so the message must not overtake that ``admit``.
         """
         inbox = self.plane.receive()
-        call = self.loop.contain if self.loop.call_posted() else self.loop.post
+        has_caught_up = self.loop.call_posted()
+        # If some of the engine's calls are still queued, the messages queue behind them.
+        call = self.loop.contain if has_caught_up else self.loop.post
         for envelope, message in inbox:
             call(self.take, envelope, message)
 
     def take(self, envelope: Envelope, message: Any) -> None:
-        """Handle one message. Any message counts as a heartbeat, under each name by which its
-        sender is known.
-        """
+        """Handle one wire message. Any message but a plain command counts as a heartbeat."""
         if type(message) is wire.Command:
-            hint = wire.hint_in(message)
-            if hint is None:
-                self.on_command(envelope, message)
+            message = self._take_command(envelope, message)
+            if message is None:
                 return
-            if type(hint) is wire.Probe:
-                self._probes.answer(envelope, hint)
-                return
-            if type(hint) is wire.Hello:
-                self.peer_watch.note_release(envelope, hint.release)
-                return
-            message = hint
-        kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
+        kind = type(message)
+        epoch = envelope.epoch
         if kind is wire.AskingMetadata:
             kind = wire.Metadata
         elif kind is wire.PublishedKeepAlive:
             kind = wire.KeepAlive
         elif kind is wire.Ping and self._guard.closed_below:
-            # repeated with every heartbeat, so a loss does no harm
+            # The report of a fence is repeated with every heartbeat, so its loss does no harm.
             closed = wire.as_command(wire.Closed(self._guard.closed_below))
             self.plane.send(envelope.endpoint, envelope.node, epoch, closed)
         elif kind is wire.Closed:
             self.writes.fenced(envelope.node, epoch, message.below)
         elif kind is wire.Missed:
             self._codec.send_in_full(envelope.node, epoch)
+
+        is_for_rank = kind in self._received
+        is_about_peer = kind is wire.Goodbye or kind is wire.Leaving
+        peers = self.rank.peers
+        # One prefill engine can be known under several addresses, and each is a peer of its own.
         names = peers.names_of(envelope.node)
         for name in names:
             peer = peers.heard(
@@ -330,34 +361,56 @@ class Host:
             )
             if peer is not None:
                 self.peer_watch.heard(peer)
-            elif kind in ASKS and kind in self._received:
-                peers.meet(name, Listing(epoch, envelope.endpoint))
+            elif kind in ASKS and is_for_rank:
+                peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
             if kind is wire.Missed:
                 peers.restored(name)
-            elif kind is wire.Goodbye or (kind is wire.Leaving and kind in self._received):
+            elif is_about_peer and is_for_rank:
                 self._codec.deliver(name, envelope, message)
-        if kind is wire.Metadata and kind in self._received:
+
+        if is_about_peer or not is_for_rank:
+            return
+        if kind is wire.Metadata:
             message = self._codec.restore(envelope, message, self._report_loss)
-        if (
-            kind is not wire.Goodbye
-            and kind is not wire.Leaving
-            and kind in self._received
-            and message is not None
-        ):
+        if message is not None:
             self._deliver(names[-1], envelope, kind, message)
 
+    def _take_command(self, envelope: Envelope, command: wire.Command) -> wire.Hint | None:
+        """Handle a command, or return the message in it that ``take`` has to handle.
+
+        Newer messages travel inside a command, because older peers ignore those.
+        """
+        hint: wire.Hint | None = wire.hint_in(command)
+        if hint is None:
+            self.on_command(envelope, command)
+        elif type(hint) is wire.Probe:
+            self._probes.answer(envelope, hint)
+        elif type(hint) is wire.Hello:
+            self.peer_watch.note_release(envelope, hint.release)
+        else:
+            return hint
+        return None
+
     def _deliver(self, name: str, envelope: Envelope, kind: type, message: Any) -> None:
+        """Pass a message about a room to the rank."""
         if self.stream.recording:
             label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
             self.emit(
-                Delivered(self.now, self.node, name, label, message.incarnation, envelope.serial)
+                Delivered(
+                    t=self.now,
+                    node=self.node,
+                    sender=name,
+                    message=label,
+                    incarnation=message.incarnation,
+                    serial=envelope.serial,
+                )
             )
         if kind is wire.Status:
             self._note_outcome(name, message)
+            if message.cause:
+                message = self.peer_watch.with_releases(envelope, message)
         self._sender = name
-        if kind is wire.Status and message.cause:
-            message = self.peer_watch.with_releases(envelope, message)
-        self._for_room(message.incarnation[0], self._codec.deliver, name, envelope, message)
+        self._for_room(message.incarnation.room, self._codec.deliver, name, envelope, message)
 
     def _report_loss(self, envelope: Envelope) -> None:
         self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, wire.Missed(1))
@@ -368,41 +421,47 @@ class Host:
         self.refusals.failed(engine_of(self._sender), has_lasted=True)
 
     def _note_outcome(self, name: str, status: wire.Status) -> None:
-        """Decode sees no write that fails to reach it, so it learns of its data path
-        from prefill.
+        """Learn from prefill's status whether the data path works.
+
+        Decode cannot see a write that fails to reach it.
         """
         if status.outcome == "Success":
             self.writes.outages.worked(engine_of(name))
-        elif (
-            (cause := status.cause) and cause.startswith("transfer_error") and REVOKED not in cause
-        ):
-            self.writes.outages.failed(engine_of(name), SILENT in cause)
+            return
+        cause = status.cause or ""
+        # A write that this rank has rejected says nothing against the path.
+        if cause.startswith("transfer_error") and REVOKED not in cause:
+            self.writes.outages.failed(engine_of(name), has_lasted=SILENT in cause)
 
     def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
-        """Handle a message or a deadline. If that raises, fail the room's requests, which would
-        wait for it in vain.
+        """Handle a message or a deadline of a room.
+
+        If that raises, the room's requests fail, because they would wait for it in vain.
         """
         try:
             function(*arguments)
         except BaseException:
-            for pair in [pair for pair in self.rank.entries if pair[0] == room]:
-                self.loop.contain(self.rank.abort, pair, "internal_error")
+            for number, attempt in list(self.rank.entries):
+                if number == room:
+                    self.loop.contain(self.rank.abort, (number, attempt), "internal_error")
             raise
 
     # -- observing peers
 
     def _tick(self) -> None:
-        due = self.now + TICK_S * self.loop.speed
+        """Send the heartbeats that are due, advance the monitors, and schedule the next tick."""
+        due_s = self.now + TICK_S * self.loop.speed
         try:
-            wanted = self.peer_watch.heartbeats.tick(self.now)
+            next_heartbeat_s = self.peer_watch.heartbeats.tick(self.now)
             self.on_tick()
+            now_s = self.now
             if self._watch is None:
-                due = wanted
-            elif self.loop.has_reached(now := self.now):
-                # after a pause, the overdue timers must run first
-                self._watch.advance(now)
+                due_s = next_heartbeat_s
+            elif self.loop.has_reached(now_s):
+                # After a pause, the monitors would blame the rank for timers that have yet to run.
+                self._watch.advance(now_s)
         finally:
-            self.after(max(0.0, due - self.now), self._tick)
+            self.after(max(0.0, due_s - self.now), self._tick)
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer."""
@@ -421,37 +480,34 @@ class Host:
         self.peer_watch.probe(peer)
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """Whether the peer's process has exited on this host at least ``PLACED_S`` ago. With
-        ``fence`` and a one-sided transport, also whether the transport has locked it out.
+        """Return whether the peer's process has exited on this host, at least ``PLACED_S`` ago.
+
+        With ``fence``, a decode rank first asks its one-sided transport to lock the peer out, which
+        counts as an exit.
         """
-        instance = peer.own_name, peer.epoch
-        if (
-            fence
-            and self.info is None
-            and self.transport.caps.one_sided
-            and self.transport.fence(*instance)
-        ):
-            return True
-        if instance not in self._ended and has_ended(*instance):
-            put_newest(self._ended, instance, clock.now_s(), ENDED_MAX)
-        return clock.now_s() > self._ended.get(instance, math.inf) + PLACED_S
+        instance = (peer.own_name, peer.epoch)
+        is_decode = self.info is None
+        if fence and is_decode and self.transport.caps.one_sided:
+            is_locked_out = self.transport.fence(*instance)
+            if is_locked_out:
+                return True
+        if instance not in self._exit_seen_s and has_ended(*instance):
+            put_newest(self._exit_seen_s, instance, clock.now_s(), ENDED_MAX)
+        return clock.now_s() > self._exit_seen_s.get(instance, math.inf) + PLACED_S
 
     def _saw_close(self, own_name: str, epoch: int) -> None:
+        """Take the transport's report that a peer has closed or exited."""
         for name in self.rank.peers.names_of(own_name):
             self.rank.peers.closing(name, epoch)
         self.after(EXIT_GRACE_S * self.loop.speed, self.saw_end, own_name, epoch)
 
     def saw_end(self, name: str, epoch: int) -> None:
-        """Report that the transport or a supervisor has seen an instance of a rank or of an engine
-        exit.
-        """
-        for each in self.rank.peers.names_of(name):
-            self.rank.peers.ended(each, epoch)
+        """Report that the transport or a supervisor has seen a rank or an engine exit."""
+        for alias in self.rank.peers.names_of(name):
+            self.rank.peers.ended(alias, epoch)
 
     def true_epoch(self, engine: str) -> int:
-        """The newest epoch of an engine that this process knows. A merged trace may know a newer
-        one.
-        """
+        """Return an engine's newest known epoch. A merged trace may show a newer one."""
         return max((peer.epoch for peer in self.rank.peers.instances(engine)), default=0)
 
     # -- HTTP
@@ -459,14 +515,12 @@ class Host:
     def request(
         self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
     ) -> None:
-        """Send an HTTP request to the bootstrap server of a prefill engine; a thread waits for the
-        answer.
-        """
+        """Send an HTTP request to a prefill engine's bootstrap server, without waiting for it."""
         name = server_name(engine)
-        self.emit(Requested(self.now, node, name, route, repeat))
+        self.emit(Requested(t=self.now, node=node, server=name, route=route, repeat=repeat))
 
         def answered(status: int | str, body: Any) -> None:
-            self.emit(Answered(self.now, node, name, route, status))
+            self.emit(Answered(t=self.now, node=node, server=name, route=route, status=status))
             reply(status, body)
 
         self.lookups.request(engine, route, detail, answered)
@@ -505,8 +559,9 @@ class Host:
         self.writes.abort(own.pair)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Reject all further bytes for a room. Returns False unless this process places the bytes
-        itself (tcp).
+        """Reject all further bytes for a room, and return whether that is certain to work.
+
+        It is only if this process places the bytes itself, as with tcp.
         """
         return self._guard.refuse(own)
 
@@ -515,9 +570,7 @@ class Host:
         return self.data_path(peer, epoch).path
 
     def data_path(self, peer: str, epoch: int) -> DataPath:
-        """The path from a prefill instance that has been looked up, with its protection and the
-        reason.
-        """
+        """Return the path from a prefill instance, with its protection and the reason for that."""
         plan = self.lookups.plans.get(engine_of(peer))
         is_sliced = plan is not None and is_finely_sliced(self.pool.layout, plan.sizes.tp)
         return self._guard.path(self.lookups.features.get((peer, epoch), ()), is_sliced)

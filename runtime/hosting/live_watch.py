@@ -13,7 +13,7 @@ alone, not from the room's state machine, so it catches a defect that frees page
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.trace import (
@@ -32,9 +32,7 @@ JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", 
 
 
 class LiveWatch(Watch):
-    """The monitors of one rank's events. Only for the loop's thread; the host advances
-    their clock.
-    """
+    """The monitors of one rank's events. The host advances their clock, in the loop's thread."""
 
     COUNTS_COVERAGE = False
 
@@ -49,43 +47,62 @@ class LiveWatch(Watch):
         return PresumedWrites(rank, self.monitors["S1"])
 
 
+class _PresumedWrite(NamedTuple):
+    """A write's number in the trace, and the prefill instance that may be making it."""
+
+    serial: int
+    node: str
+    epoch: int
+
+
 class PresumedWrites:
-    """The writes that prefill ranks may have in flight to one decode rank's pages, for the monitor
-    of S1.
+    """Tells the monitor of S1 which writes prefill may have in flight to one decode rank.
+
+    _open: by room, and then by the bit of the prefill rank, the writes that have not settled.
+    _addressed_bits: by room, the prefill ranks that have been sent its pages.
     """
 
     def __init__(self, rank: Receiver, monitor: Any) -> None:
         self.rank = rank
         self._monitor = monitor
         self._serial = 0
-        self._open: dict[Incarnation, dict[int, tuple[int, str, int]]] = {}
+        self._open: dict[Incarnation, dict[int, _PresumedWrite]] = {}
         self._addressed_bits: dict[Incarnation, set[int]] = {}
         rank.host.stream.subscribe(Addressed, self._addressed)
         rank.host.stream.subscribe(Released, self._released)
         rank.host.stream.subscribe(Fenced, self._fenced)
 
     def __len__(self) -> int:
-        """Writes that are presumed to be under way."""
+        """Return how many writes are presumed to be under way."""
         return sum(map(len, self._open.values()))
 
     def _addressed(self, event: Addressed) -> None:
-        """Presume a write when a prefill rank is sent its destination. A repeated message adds
-        none.
-        """
-        rank, own = self.rank, event.incarnation
+        """Presume a write when a prefill rank is first sent the pages of a room."""
+        rank = self.rank
+        own = event.incarnation
         entry = rank.entries.get(own.pair)
-        peer = next(
-            (each for each in rank.routes.get(rank.key(own), ()) if each.node == event.peer), None
-        )
+        routes = rank.routes.get(rank.key(own), ())
+        peer = next((route for route in routes if route.node == event.peer), None)
         addressed = self._addressed_bits.setdefault(own, set())
         if entry is None or peer is None or peer.dummy or peer.bit in addressed:
             return
         addressed.add(peer.bit)
         self._serial += 1
-        self._open.setdefault(own, {})[peer.bit] = (self._serial, peer.node, peer.epoch)
-        pages, row = tuple(entry.pages), entry.row
+        write = _PresumedWrite(serial=self._serial, node=peer.node, epoch=peer.epoch)
+        self._open.setdefault(own, {})[peer.bit] = write
+        pages = tuple(entry.pages)
+        row = entry.row
         posted = WritePosted(
-            event.t, peer.node, self._serial, own, rank.node, 0, True, (), pages, row
+            t=event.t,
+            node=peer.node,
+            write=self._serial,
+            incarnation=own,
+            target=rank.node,
+            chunk=0,
+            last=True,
+            source_pages=(),
+            target_pages=pages,
+            row=row,
         )
         self._monitor.on_write_posted(posted)
 
@@ -99,11 +116,12 @@ class PresumedWrites:
             self._settle(event.incarnation, bit)
 
     def quiet(self, own: Incarnation, bit: int, epoch: int | None = None) -> None:
-        """Settle the writes of a prefill rank that reports none in flight. The report must come
-        from the instance that wrote; ``epoch=None`` assumes so.
+        """Settle the write of a prefill rank that reports none in flight.
+
+        The report must come from the instance that has written. Without ``epoch``, that is assumed.
         """
-        _, _, writer_epoch = self._open.get(own, {}).get(bit, (0, "", None))
-        if writer_epoch is not None and epoch in (None, writer_epoch):
+        write = self._open.get(own, {}).get(bit)
+        if write is not None and epoch in (None, write.epoch):
             self._settle(own, bit)
 
     def peer_ended(self) -> None:
@@ -112,12 +130,14 @@ class PresumedWrites:
             self._settle_ended(own)
 
     def _settle_ended(self, own: Incarnation) -> None:
-        for bit, (_, node, epoch) in list(self._open.get(own, {}).items()):
-            if self.rank.peers.is_quiet(node, epoch):
+        for bit, write in list(self._open.get(own, {}).items()):
+            if self.rank.peers.is_quiet(write.node, write.epoch):
                 self._settle(own, bit)
 
     def _settle(self, own: Incarnation, bit: int) -> None:
         serial, node, _ = self._open[own].pop(bit)
         if not self._open[own]:
             del self._open[own]
-        self._monitor.on_write_settled(WriteSettled(self.rank.host.now, node, serial, True))
+        self._monitor.on_write_settled(
+            WriteSettled(t=self.rank.host.now, node=node, write=serial, ok=True)
+        )

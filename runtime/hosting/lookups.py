@@ -1,5 +1,6 @@
-"""A rank's HTTP calls to bootstrap servers (registration, routes, health checks), and what it has
-learned from them.
+"""A rank's HTTP calls to bootstrap servers, and what it has learned from them.
+
+The calls are registrations, lookups and health checks.
 """
 
 from __future__ import annotations
@@ -7,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from zlib import crc32
 
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
@@ -20,6 +21,7 @@ from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.system.addresses import is_loopback, parse_address
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
@@ -28,9 +30,6 @@ from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Listing, Plan, Problem, Reply
 from kvpoll.statemachine.ranks.rank import Rank
-
-if TYPE_CHECKING:
-    pass
 
 ENTRIES_MAX: Final = 4096
 """The limit of the tables of features and misfits; the oldest entry is evicted."""
@@ -82,18 +81,20 @@ def rank_info(
 
 
 class Lookups:
-    """The bootstrap calls of one rank. Only for the loop's thread; the calls themselves wait in
-    another thread.
+    """The bootstrap calls of one rank, which are made in another thread and answered in the loop.
 
-    servers: engine name -> bootstrap address, where the two differ. info: the registration of a
-        prefill rank.
+    servers: the bootstrap address of each engine whose name is not that address.
+    info: the registration of a prefill rank.
     fits: returns why a prefill topology cannot serve this rank, or None.
 
-    plans: each prefill engine's topology. features: what each prefill instance has registered, by
-        (name, epoch).
-    misfits: why an engine cannot be used. last_answer: the route and status of the latest response.
-    server_problems: by engine, how the latest call to its bootstrap server has failed. Any thread
-        may read it.
+    It keeps these results:
+
+    plans: the topology of each prefill engine.
+    features: what each prefill instance has registered, by name and epoch.
+    misfits: why an engine cannot be used.
+    server_problems: by engine, how the latest call to its server has failed. Any thread may read
+        it.
+    last_answer: the route and the status of the latest response.
     """
 
     def __init__(
@@ -112,11 +113,16 @@ class Lookups:
         self.misfits: dict[str, str] = {}
         self.server_problems: dict[str, str] = {}
         self.last_answer: str | None = None
-        self._rank, self._loop, self._layout = rank, loop, layout
-        self._servers, self._info, self._fits = servers, info, fits
+        self._rank = rank
+        self._loop = loop
+        self._layout = layout
+        self._servers = servers
+        self._info = info
+        self._fits = fits
         self._own_server: ServerWatch | None = None
         self._server_watches: dict[str, ServerWatch] = {}
         self._profile = profile
+        # The HTTP client waits in real time, while the loop's time may run faster.
         wall_profile = profile.with_values(
             {"http_timeout_s": profile.number("http_timeout_s") / loop.speed}
         )
@@ -128,11 +134,10 @@ class Lookups:
         )
 
     def _default_token(self, address: str) -> str | None:
-        """Return the token of a rank that was given none: on this host, one with which it can claim
-        DP entries.
+        """Return the token of a rank that was given none.
 
-        It is not the user's full token, because a request can name any port as its bootstrap
-        server.
+        A server on this host gets one that can only claim DP entries. It does not get the user's
+        full token, because a request can name any port as its bootstrap server.
         """
         return self._own_query_token if is_loopback(parse_address(address).host) else None
 
@@ -145,9 +150,7 @@ class Lookups:
             return None
 
     def start(self) -> None:
-        """Register a prefill rank, and start the health checks of the bootstrap servers that are
-        known.
-        """
+        """Register a prefill rank, and start the health checks of the known bootstrap servers."""
         if isinstance(self._rank, Sender):
             self._rank.registrar.register("Started")
             if watches_server(self._profile):
@@ -158,8 +161,10 @@ class Lookups:
                 self.watch_server(engine)
 
     def dp_ranks(self, engine: str) -> int:
-        """How many DP ranks a prefill engine had at its latest lookup; 0 before the first. Any
-        thread.
+        """Return how many DP ranks a prefill engine had at its latest lookup, or 0 before the
+        first.
+
+        Any thread may call this.
         """
         plan = self.plans.get(engine)
         return 0 if plan is None else plan.sizes.dp
@@ -172,9 +177,7 @@ class Lookups:
         return self._own_server is not None and self._own_server.is_down
 
     def watch_server(self, engine: str) -> None:
-        """Start health checks of a prefill engine's bootstrap server, if the profile does not probe
-        its ranks.
-        """
+        """Start the health checks of a bootstrap server, if the profile does not probe ranks."""
         if not probes_ranks(self._profile) and engine not in self._server_watches:
             self._server_watches[engine] = ServerWatch(self._rank, engine)
             self._check_server(self._server_watches[engine])
@@ -189,20 +192,15 @@ class Lookups:
     # -- the rank's requests
 
     def request(self, engine: str, route: str, detail: Any, reply: Reply) -> None:
-        """Send a request to an engine's bootstrap server. ``reply(status, body)`` is called later,
-        in this thread.
-        """
-        if not self._call(
-            engine,
-            partial(self._act, route, detail),
-            partial(self._answered, engine, route, detail, reply),
-        ):
+        """Send a request to an engine's bootstrap server. The loop later calls ``reply``."""
+        act = partial(self._act, route, detail)
+        on_reply = partial(self._answered, engine, route, detail, reply)
+        is_queued = self._call(engine, act, on_reply)
+        if not is_queued:  # The rank treats a full queue like a server that does not answer.
             self._loop.soon(reply, "timeout", None)
 
     def _call(self, engine: str, act: Act, then: Callable[[HttpReply], None]) -> bool:
-        """Queue a call to an engine's bootstrap server. Returns False if too many calls are queued
-        for it.
-        """
+        """Queue a call to an engine's bootstrap server. Returns False if its queue is full."""
         return self.caller.submit(self._servers.get(engine, engine), act, then)
 
     def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
@@ -218,15 +216,18 @@ class Lookups:
         if route == "POST /register_dp_rank":
             return client.register_dp_rank(*detail)
         keys, (engine, dp, epoch) = detail
-        # the ranks of a group share only their epoch, not a name
-        is_alone = self._rank.config.sizes[1:] == (1, 1, 1)
-        return client.query_dp_ranks(
-            keys, (epoch + dp) ^ (crc32(engine.encode()) if is_alone else 0)
-        )
+        # This number tells the server which replica asks. The ranks of a group must send the same
+        # one, and they may name their engine differently, so only a lone rank includes its name.
+        replica_id = epoch + dp
+        sizes = self._rank.config.sizes
+        if sizes.pp == sizes.tp == sizes.cp == 1:
+            replica_id ^= crc32(engine.encode())
+        return client.query_dp_ranks(keys, replica_id)
 
     def _answered(
         self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply
     ) -> None:
+        """Record what a response says, and pass it to the rank in the rank's terms."""
         status: int | str = reply.status
         body = reply.body
         self.last_answer = f"{route} {status}" + (f": {body}" if isinstance(body, str) else "")
@@ -278,26 +279,33 @@ def listing_of(listed: Endpoint) -> Listing:
     """Convert a bootstrap server's response about one rank for the peer table."""
     address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
     problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
-    unusable = None if problem is None else Problem(problem, "wrong_version")
+    unusable = None if problem is None else Problem(reason=problem, cause="wrong_version")
     return Listing(
-        listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable
+        epoch=listed.process_epoch or 0,
+        address=address,
+        own_name=listed.rank_name,
+        layers=listed.layers or (),
+        problem=unusable,
     )
 
 
 def server_name(engine: str) -> str:
     """The bootstrap server of an engine, as traces name it: ``B0`` of ``P0``."""
-    return "B" + engine[1:] if engine[:1] == "P" and engine[1:].isdigit() else f"B:{engine}"
+    return NodeName.parse(engine).bootstrap_server
 
 
 def coordinate(node: str) -> Coordinate:
     """Parse a rank's position in its engine from its name."""
-    given = {part[:2]: int(part[2:]) for part in node.split("/")[1:]}
-    return Coordinate(*(given.get(label, 0) for label in ("dp", "cp", "tp", "pp")))
+    name = NodeName.parse(node)
+    return Coordinate(dp=name.dp, cp=name.cp, tp=name.tp, pp=name.pp)
 
 
 def plan_of(topology: Topology, mla: bool) -> Plan:
-    """The input of decode's rank mapping. ``mla`` comes from decode's own layout, since no server
-    reports it.
+    """Return what decode needs in order to map its ranks to prefill's.
+
+    ``mla`` comes from decode's own layout, because no server reports it.
     """
-    sizes = Sizes(topology.dp_size, topology.pp_size, topology.attn_tp_size, topology.attn_cp_size)
-    return Plan(sizes, topology.follow_bootstrap_room, mla)
+    sizes = Sizes(
+        dp=topology.dp_size, pp=topology.pp_size, tp=topology.attn_tp_size, cp=topology.attn_cp_size
+    )
+    return Plan(sizes=sizes, follows_room=topology.follow_bootstrap_room, mla=mla)

@@ -34,11 +34,13 @@ class Loop:
     def __init__(
         self, plane: ControlPlane, origin: float | None = None, speed: float = 1.0
     ) -> None:
-        """origin: the monotonic time of the trace's start; by default now. speed: loop seconds per
-        wall second.
+        """Create a loop that is not running yet.
+
+        origin: the monotonic time at which the trace starts; by default, now.
+        speed: how many seconds of the loop pass in one real second.
         """
         self.plane = plane
-        # other threads read it atomically
+        # This is one tuple, so that another thread never sees a new origin with the old speed.
         self.clock = (clock.now_s() if origin is None else origin, speed)
         self.stopped = False
         # The plane has a thread of its own. The stand-in on which a test cluster's engine sleeps
@@ -46,6 +48,7 @@ class Loop:
         self.defects: Defects = getattr(plane, "defects", None) or Defects(plane.node)
         self.failed = self.defects.counts
         self._due: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
+        # Timers with the same time run in the order of their creation.
         self._order = itertools.count()
         self._soon: deque[tuple[Callable[..., Any], tuple[Any, ...]]] = deque()
         self._posted: deque[tuple[Callable[..., Any], tuple[Any, ...]]] = deque()
@@ -53,13 +56,13 @@ class Loop:
 
     @property
     def now(self) -> float:
-        """Seconds since the origin, ``speed`` times as fast as the wall."""
+        """The seconds since the origin, which pass ``speed`` times as fast as real ones."""
         origin, speed = self.clock
         return (clock.now_s() - origin) * speed
 
     @property
     def origin(self) -> float:
-        """Monotonic second at which the trace's time was, or would have been, zero."""
+        """The monotonic time at which the trace's time was, or would have been, zero."""
         return self.clock[0]
 
     @origin.setter
@@ -68,13 +71,14 @@ class Loop:
 
     @property
     def speed(self) -> float:
-        """How much faster than the wall time runs."""
+        """How many seconds of the loop pass in one real second."""
         return self.clock[1]
 
     def change_speed(self, at: float, speed: float) -> None:
-        """Change the speed from monotonic time ``at`` on, without a jump. Processes that get the
-        same arguments agree again, however late each gets them, provided that ``at`` is in the past
-        and the speed does not fall.
+        """Change the speed from the monotonic time ``at`` on, without a jump.
+
+        Processes that get the same arguments agree again, however late each gets them. That needs
+        ``at`` to be in the past, and the speed not to fall.
         """
         origin, former = self.clock
         self.clock = (at - (at - origin) * former / speed, speed)
@@ -94,7 +98,7 @@ class Loop:
     def post(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Have the loop call a function, and wake it."""
         self._posted.append((function, arguments))
-        # the loop looks at what was posted before it sleeps
+        # The loop checks this queue before it sleeps, so it need not wake itself.
         if threading.get_ident() != self._thread:
             self.plane.wake()
 
@@ -111,8 +115,9 @@ class Loop:
             repeat(lambda: self.turn(receive), lambda: not self.stopped)
 
     def has_reached(self, t: float) -> bool:
-        """Whether time ``t`` has come and all timers due by then have run. They are late in a
-        process starved of CPU.
+        """Return whether the time ``t`` has come, and all timers that were due by then have run.
+
+        Timers are late in a process that was paused, or is short of CPU time.
         """
         return self.now >= t and not (self._due and self._due[0][0] <= t)
 
@@ -123,11 +128,15 @@ class Loop:
         """
         self._thread = threading.get_ident()
         self.contain(receive)
-        # callbacks for what has arrived, so that what they post needs no further turn
+        # The engine's callbacks for these messages run now, so that their calls need no further
+        # turn.
         self._call(self._soon)
         self.call_posted()
         self._call(self._soon)
-        now, left = self.now, CALLS_MAX
+        now = self.now
+        left = CALLS_MAX
+        # The first entry of the heap has the earliest time. What a timer has queued goes before the
+        # next.
         while self._due and self._due[0][0] <= now and not self._soon and left:
             left -= 1
             _, _, function, arguments = heapq.heappop(self._due)
@@ -140,9 +149,7 @@ class Loop:
         self._thread = None
 
     def call_posted(self) -> bool:
-        """Run the calls that have been posted so far, up to ``CALLS_MAX``. Returns whether those
-        were all.
-        """
+        """Run up to ``CALLS_MAX`` of the calls posted so far. Returns whether those were all."""
         count = len(self._posted)
         if count:
             self._call(self._posted, min(count, CALLS_MAX))
@@ -151,20 +158,16 @@ class Loop:
     def _call(
         self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]], count: int = 0
     ) -> None:
-        """Run the calls that are in a queue now, or the first ``count``. Those added meanwhile
-        wait.
-        """
+        """Run the calls that are in a queue now, or the first ``count``. Later ones wait."""
         for _ in range(count or len(queue)):
             function, arguments = queue.popleft()
-            try:  # as ``contain``, without the call
+            try:  # This is ``contain``, written out to save a call.
                 function(*arguments)
             except BaseException as error:
                 self.note(error)
 
     def contain(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function now. An exception is counted, and affects neither the loop nor another
-        request (S10).
-        """
+        """Call a function now. An exception is counted, and does not stop the loop (S10)."""
         try:
             function(*arguments)
         except BaseException as error:  # including a callback's SystemExit or CancelledError

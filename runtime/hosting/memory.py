@@ -27,10 +27,11 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class Memory(NamedTuple):
-    """A rank's pages: their layout, the transport and its options, and the engine's own pool if it
-    has one.
+    """A rank's pages, and the transport that is to move them.
 
-    listens: the host and advertised address, for tcp where it stands in for shm.
+    options: the keyword arguments of the transport.
+    pool: the engine's own pool, if it has one.
+    listens: the options for tcp, in case it has to stand in for shm.
     """
 
     layout: Layout
@@ -57,20 +58,25 @@ class Opened(NamedTuple):
 def open_memory(
     memory: Memory, node: str, epoch: int, writes: bool, wake: Wake, on_death: Death
 ) -> Opened:
-    """Start the transport and register the pool. writes: this is a prefill rank.
-    Raises BadInput.
+    """Start the transport and register the pool. Raises BadInput.
+
+    writes: this is a prefill rank.
     """
-    kind, options = memory.transport, memory.options
+    kind = memory.transport
+    options = memory.options
     checked(kind, options)
-    if kind == "shm" and not writes and memory.pool is not None and not _is_shareable(memory.pool):
+    is_shm_target = kind == "shm" and not writes
+    if is_shm_target and memory.pool is not None and not _is_shareable(memory.pool):
         _log.info(
             "%s: this KV memory cannot be shared, so it is written over tcp in place of shm", node
         )
-        kind, options = "tcp", memory.listens
+        kind = "tcp"
+        options = memory.listens
     try:
         with ExitStack() as undo:
             transport: Transport
             if writes and isinstance(kind, str) and kind in FOLLOWED:
+                # Any decode may have fallen back as above, so prefill must be able to do both.
                 transport = ShmOrTcpWriter(str(kind), node, epoch, wake)
             else:
                 transport = make(kind, node, epoch, wake, on_death, **options)
@@ -82,13 +88,19 @@ def open_memory(
             undo.pop_all()
     except (TransportError, OSError) as error:
         raise BadInput(f"{kind}: {error}") from None
-    if kind == "tcp" and pool.kind == "cuda" and (unused := nics.present()):
+    if kind == "tcp" and pool.kind == "cuda":
+        _warn_of_unused_rdma(node)
+    return opened
+
+
+def _warn_of_unused_rdma(node: str) -> None:
+    unused = nics.present()
+    if unused:
         text = (
             "%s: tcp moves GPU memory through the host, although this machine has RDMA (%s); "
             'to use it, set the option "transport": "nixl" or "mooncake" on both sides'
         )
         _log.warning(text, node, ", ".join(unused))
-    return opened
 
 
 def _is_shareable(pool: KVPool) -> bool:
@@ -98,11 +110,14 @@ def _is_shareable(pool: KVPool) -> bool:
 def _register(
     transport: Transport, kind: str | type, pool: KVPool, node: str, writes: bool
 ) -> Opened:
-    mirrored = probe_at = None
+    """Register the pool with the transport, or a mirror of it if the transport cannot reach it."""
+    mirrored = None
+    probe_at = None
     can = capabilities_of(transport)
     is_mapped = not writes and can.needs_shared_memory
     if pool.kind not in transport.caps.memory or (is_mapped and not _is_shareable(pool)):
-        mirrored, nbytes = pool, sum(region.nbytes for region in pool.regions())
+        mirrored = pool
+        nbytes = sum(region.nbytes for region in pool.regions())
         pool = KVPool(pool.layout, [allocate(kind, nbytes) or zeros(nbytes)])
         text = (
             "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
@@ -118,4 +133,4 @@ def _register(
     if can.agents is not None:
         can.agents.is_written_to = not writes
     transport.register(regions)
-    return Opened(transport, pool, mirrored, probe_at)
+    return Opened(transport=transport, pool=pool, mirrored=mirrored, probe_at=probe_at)

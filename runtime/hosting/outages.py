@@ -1,5 +1,6 @@
-"""Tells a fault of this rank from a sick peer: it is this rank's if it lasts, and affects every
-peer that is alive.
+"""Tells a fault of this rank from the fault of a peer.
+
+A fault is this rank's own if it lasts, and affects every peer that is alive.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ ENGINES_MAX: Final = 4096
 
 
 class Outages:
-    """One kind of failure, by the name of the peer's engine. Only for the loop's thread, except
-    ``affect_all``.
+    """Records one kind of failure, by the name of the peer's engine.
+
+    Only ``affect_all`` may be called outside the loop's thread.
 
     engines_min: how many engines must be affected before this rank is to blame.
     """
@@ -35,27 +37,34 @@ class Outages:
         self._failing: dict[str, tuple[float, float]] = {}  # the first failure and the last one
 
     def __bool__(self) -> bool:
+        """Return whether any work has failed recently."""
         since_s = self._clock() - REMEMBERED_S
         return any(last_s >= since_s for _, last_s in self._failing.copy().values())
 
     def failed(self, engine: str, has_lasted: bool = False) -> None:
-        """Work for an engine has failed. has_lasted: this one failure already proves an outage."""
+        """Record that work for an engine has failed.
+
+        has_lasted: this one failure already proves an outage.
+        """
         now_s = self._clock()
         first_s, last_s = self._failing.get(engine, (now_s, now_s))
-        first_s = -math.inf if has_lasted else now_s if now_s > last_s + REMEMBERED_S else first_s
+        if has_lasted:
+            first_s = -math.inf
+        elif now_s > last_s + REMEMBERED_S:  # The earlier series of failures is over.
+            first_s = now_s
         put_newest(self._failing, engine, (first_s, now_s), ENGINES_MAX)
 
     def worked(self, engine: str) -> None:
-        """Work for an engine has succeeded."""
+        """Record that work for an engine has succeeded."""
         self._failing.pop(engine, None)
 
     def affect_all(self, engines: Set[str]) -> bool:
-        """Is there an outage with each of these engines, and are they enough to blame this rank?"""
+        """Return whether all these engines have an outage, and are enough to blame this rank."""
         since_s = self._clock() - REMEMBERED_S
-        failing = self._failing.copy().items()
-        out = {
-            engine
-            for engine, (first_s, last_s) in failing
-            if last_s >= max(since_s, first_s + LASTING_S)
-        }
-        return len(engines) >= self._engines_min and engines <= out
+        affected = set()
+        for engine, (first_s, last_s) in self._failing.copy().items():
+            is_recent = last_s >= since_s
+            has_lasted = last_s >= first_s + LASTING_S
+            if is_recent and has_lasted:
+                affected.add(engine)
+        return len(engines) >= self._engines_min and engines <= affected

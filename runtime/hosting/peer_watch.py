@@ -1,5 +1,6 @@
-"""Watches a rank's peers through heartbeats and closed connections. The rank's peer table decides
-what a miss means.
+"""Watches a rank's peers through heartbeats and closed connections.
+
+It only reports what it sees. The rank's peer table decides what a missed heartbeat means.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class PeerWatch:
-    """The heartbeats of one rank. Only for the loop's thread, except ``watched`` and ``releases``,
-    which any may copy.
+    """The heartbeats of one rank.
+
+    Only the loop's thread may use it. Any thread may copy ``watched`` and ``releases``.
 
     watched: the address under which each peer is indexed.
     releases: the kvpoll release of each watched peer by its name, or None if it has reported none.
@@ -44,10 +46,13 @@ class PeerWatch:
     """
 
     def __init__(self, rank: Rank, profile: Profile, loop: Loop, is_decode: bool) -> None:
-        self._rank, self._profile, self._loop, self._plane = rank, profile, loop, loop.plane
+        self._rank = rank
+        self._profile = profile
+        self._loop = loop
+        self._plane = loop.plane
         self._is_decode = is_decode
         self._releases: dict[tuple[str, int], str] = {}
-        self._at: dict[str, list[PeerInstance]] = {}
+        self._peers_at: dict[str, list[PeerInstance]] = {}
         self.watched: dict[PeerInstance, str] = {}
         self.releases: dict[str, str | None] = {}
         self.unsent: set[PeerInstance] = set()
@@ -73,10 +78,10 @@ class PeerWatch:
             self.releases.pop(name, None)
 
     def with_releases(self, envelope: Envelope, status: wire.Status) -> wire.Status:
-        """Name both releases in a refusal of this rank's layout by another release. 0.1.0 sends no
-        Hello.
-        """
-        cause, theirs = status.cause, self._releases.get((envelope.node, envelope.epoch), "0.1.0")
+        """Add both kvpoll releases to prefill's refusal of this rank's layout, if they differ."""
+        cause = status.cause
+        # Only release 0.1.0 sends no Hello.
+        theirs = self._releases.get((envelope.node, envelope.epoch), "0.1.0")
         if theirs == RELEASE or cause is None or not cause.startswith("layout_mismatch: "):
             return status
         return msgspec.structs.replace(
@@ -91,38 +96,36 @@ class PeerWatch:
             self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
 
     def heard(self, peer: PeerInstance) -> None:
-        """A message has arrived from a peer, which may have corrected its address."""
+        """Note that a message has arrived from a peer, which may have corrected its address."""
         self.heartbeats.heard(peer)
         if self.watched.get(peer, peer.address) != peer.address:
             self._index(peer, peer.address)
 
     def _index(self, peer: PeerInstance, address: str | None) -> None:
-        if (former := self.watched.pop(peer, None)) is not None:
-            self._at[former].remove(peer)
-            if not self._at[former]:
-                del self._at[former]
+        """File a peer under this address, or with None under none."""
+        former = self.watched.pop(peer, None)
+        if former is not None:
+            self._peers_at[former].remove(peer)
+            if not self._peers_at[former]:
+                del self._peers_at[former]
         if address is not None:
             self.watched[peer] = address
-            self._at.setdefault(address, []).append(peer)
+            self._peers_at.setdefault(address, []).append(peer)
         self._update_release(peer.name)
 
     def unwatch(self, peer: PeerInstance) -> None:
-        """Stop the heartbeats to a peer, and close its channel unless another peer has the same
-        address.
-        """
+        """Stop the heartbeats to a peer, and close its channel unless another peer uses that."""
         self.heartbeats.unwatch(peer)
         self.unsent.discard(peer)
         self._index(peer, None)
         self._hang_up(peer.address)
 
     def hang_up_later(self, address: str) -> None:
-        """Close the channel to an address after ``LINGER_S``, unless a watched peer uses
-        it then.
-        """
+        """Close the channel to an address after ``LINGER_S``, unless a peer uses it by then."""
         self._loop.after(LINGER_S, self._hang_up, address)
 
     def _hang_up(self, address: str) -> None:
-        if address not in self._at:
+        if address not in self._peers_at:
             self._plane.retire(address)
 
     def probe(self, peer: PeerInstance) -> None:
@@ -131,26 +134,28 @@ class PeerWatch:
         self.hang_up_later(peer.address)
 
     def _ping(self, peer: PeerInstance, serial: int) -> None:
-        """The probe names no epoch, so that a successor at the same address answers with
-        its own.
-        """
-        if (
-            self._plane.send(peer.address, peer.own_name, None, wire.Ping(serial))
-            and peer in self.unsent
-        ):
+        """Send a heartbeat."""
+        # It names no epoch, so that a successor at the same address answers with its own.
+        is_sent = self._plane.send(peer.address, peer.own_name, None, wire.Ping(serial))
+        if is_sent and peer in self.unsent:
+            # The channel works again, so both sides repeat what may have been lost.
             self.unsent.remove(peer)
             self._plane.send(peer.address, peer.own_name, None, wire.Missed(1))
             self._rank.peers.restored(peer.name)
 
     def connection_closed(self, address: str) -> None:
-        """Probe a peer that has closed its connection. If it is alive, its answer reveals which
-        messages were lost.
+        """Probe the peers at an address whose connection has closed.
+
+        If one is alive, its answer reveals which messages were lost.
         """
-        for peer in tuple(self._at.get(address, ())):
+        for peer in tuple(self._peers_at.get(address, ())):
             self._ping(peer, 0)
-            if self._retries.closed(peer):
-                self._plane.is_refused(address)  # starts to observe the channel
-                self._plane.wake()  # the loop chose how long to sleep before this timer existed
+            has_started_retries = self._retries.closed(peer)
+            if has_started_retries:
+                # The first call starts to observe the channel, which the retries rely on.
+                self._plane.is_refused(address)
+                # The loop chose how long to sleep before their timer existed.
+                self._plane.wake()
 
     def _missed(self, peer: PeerInstance) -> None:
         """Report a missed heartbeat."""
@@ -163,12 +168,10 @@ class PeerWatch:
             self.on_lost(peer.name, peer.epoch)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
-        """Diagnose a prefill rank that has never answered, which points to a
-        configuration error.
-        """
+        """Diagnose a prefill rank that has never answered, which suggests a wrong setting."""
         if self._plane.is_rejected(peer.address):
             text = f"{peer.name} rejects this rank's secret; give both sides the same one"
-            self._rank.refuse_peer(peer, Problem(text, "wrong_secret"))
+            self._rank.refuse_peer(peer, Problem(reason=text, cause="wrong_secret"))
         elif peer.state.misses + 1 == self._profile.number("heartbeat_max_silent"):
             text = "%s: %s has never answered; run `kvpoll doctor --peer %s` on this host"
             _log.warning(text, self._plane.node, peer.name, engine_of(peer.name))

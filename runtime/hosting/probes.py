@@ -1,6 +1,4 @@
-"""A prefill rank's part in ``kvpoll doctor --peer``: it writes a test pattern through its real
-transport.
-"""
+"""Answers ``kvpoll doctor --peer``, by writing a test pattern through prefill's real transport."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport, TransportError
 from kvpoll.spec.vocabulary import Incarnation
 
-PROBE_ROOM: Final = Incarnation(1, 0, 0)
+PROBE_ROOM: Final = Incarnation(room=1, attempt=0, epoch=0)
 LIMIT_S: Final = 10.0
 PROBES_MAX: Final = 8
 POLL_S: Final = 0.01
@@ -31,17 +29,20 @@ LINGER_S: Final = 30.0
 
 
 class Probes:
-    """The probes that one rank is answering. probe_at: the offset of ``PROBE`` in its memory, where
-    it has one.
+    """The probes that one rank is answering.
+
+    probe_at: the offset of the test pattern in the rank's registered memory, if it has one.
     """
 
     def __init__(self, loop: Loop, transport: Transport, probe_at: int | None) -> None:
-        self._loop, self._transport, self._probe_at = loop, transport, probe_at
+        self._loop = loop
+        self._transport = transport
+        self._probe_at = probe_at
         self._running = 0
 
     def answer(self, asker: Envelope, probe: Probe) -> None:
-        """Start the write, or answer at once."""
-        if not probe.descriptor:
+        """Start to write the test pattern, or answer at once if there is nothing to write."""
+        if not probe.descriptor:  # The doctor first asks only for the release and the transport.
             self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, HELLO)
             self._reply(asker, None)
         elif self._probe_at is None:
@@ -54,7 +55,11 @@ class Probes:
             except TransportError as error:
                 self._reply(asker, str(error))
                 return
-            copies = Copies(*(np.array([each]) for each in (self._probe_at, 0, len(PROBE))))
+            copies = Copies(
+                source=np.array([self._probe_at]),
+                target=np.array([0]),
+                nbytes=np.array([len(PROBE)]),
+            )
             handle = self._transport.post(peer, copies, Tag(PROBE_ROOM, 0))
             self._running += 1
             self._poll(asker, handle, clock.now_s() + LIMIT_S)
@@ -68,12 +73,10 @@ class Probes:
         self._transport.abort(handle)
         self._transport.forget(handle)
         self._transport.let_go(asker.node)
-        self._reply(
-            asker,
-            None
-            if progress.state == "done"
-            else progress.reason or f"not done after {LIMIT_S:g} s",
-        )
+        problem = None
+        if progress.state != "done":
+            problem = progress.reason or f"not done after {LIMIT_S:g} s"
+        self._reply(asker, problem)
 
     def _reply(self, asker: Envelope, problem: str | None) -> None:
         result = ProbeResult(self._transport.name, problem and shortened(problem))

@@ -1,5 +1,4 @@
-"""Sends a decode rank's descriptor and layout to each prefill rank once, and then only their
-digests.
+"""Sends a decode rank's descriptor and layout to each prefill rank once, and then only digests.
 
 Prefill may lack what a digest stands for, because the first message was lost or its entry was
 evicted. The message then counts as lost: prefill answers with ``Missed``, and decode sends its open
@@ -40,7 +39,7 @@ class Repeats:
         self._last: dict[Hashable, _Last] = {}
 
     def shorten(self, peer: Hashable, value: bytes) -> bytes:
-        """What to send for a value: a reference if it is the same as the last one."""
+        """Return what to send for a value: a reference if the peer got the same value last time."""
         last = self._last.get(peer)
         if last is not None and last.value == value:
             return last.reference
@@ -48,11 +47,10 @@ class Repeats:
         return value
 
     def restore(self, peer: Hashable, received: bytes) -> bytes | None:
-        """The value of a received field; None for an unknown reference. Repeated values share their
-        memory.
-        """
+        """Return the value of a received field, or None for an unknown reference."""
         last = self._last.get(peer)
-        if last is not None and received in last:
+        # A value that comes in full again is replaced too, so that all rooms share one copy.
+        if last is not None and received in (last.value, last.reference):
             return last.value
         if len(received) == len(PREFIX) + DIGEST_BYTES and received.startswith(PREFIX):
             return None
@@ -66,4 +64,4 @@ class Repeats:
     def _keep(self, peer: Hashable, value: bytes) -> None:
         if len(value) in LENGTHS:
             reference = PREFIX + hashlib.blake2b(value, digest_size=DIGEST_BYTES).digest()
-            put_newest(self._last, peer, _Last(value, reference), PEERS_MAX)
+            put_newest(self._last, peer, _Last(value=value, reference=reference), PEERS_MAX)

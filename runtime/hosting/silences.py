@@ -1,5 +1,4 @@
-"""How long a decode rank may leave writes unanswered, whatever the transport and however many
-writes wait.
+"""Limits how long a decode rank may leave writes unanswered, on any transport.
 
 Heartbeats cannot tell, because they use another port. A write holds its source pages and its aux
 row, so a peer whose data path is cut must not keep each new write for the whole limit: together
@@ -27,7 +26,7 @@ LOOK_S: Final = 0.25
 """The interval at which waiting writes are looked at."""
 
 SILENT: Final = "has not answered on its data path"
-"""In the reason of a write that has failed for this."""
+"""These words are in the reason of a write that has failed because its peer is unreachable."""
 
 
 @dataclass
@@ -37,26 +36,26 @@ class _Silence:
 
 
 class Silences:
-    """The silence of each peer. Only time counts in which a write waits for it and this process
-    runs.
-    """
+    """Measures how long each peer has been silent while writes were waiting for it."""
 
     def __init__(self) -> None:
         self._of: dict[Instance, _Silence] = {}
 
     def look(self, heard_s: Mapping[Instance, float], passed_s: float) -> set[Instance]:
-        """Which of the peers for which writes wait are unreachable?
+        """Update the silences of the peers for which writes wait, and return the unreachable ones.
 
-        heard_s: the time of each one's last sign of life. passed_s: since the last look.
+        heard_s: the time of each one's last sign of life.
+        passed_s: the time since the previous call.
         """
         for instance, last_s in heard_s.items():
             silence = self._of.get(instance)
             if silence is None or last_s > silence.heard_s:
                 self._of[instance] = _Silence(last_s)
             else:
+                # A long gap means that this process was paused, which is not the peer's fault.
                 silence.lasted_s += min(passed_s, 2 * LOOK_S)
         return {instance for instance in heard_s if self._of[instance].lasted_s >= LIMIT_S}
 
     def forget(self, instance: Instance) -> None:
-        """A write to this peer has completed, or the peer is gone."""
+        """Forget the silence of a peer, because a write to it has completed or it is gone."""
         self._of.pop(instance, None)

@@ -29,27 +29,30 @@ _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
 
 
 def untrack(values: Iterable[Any]) -> bool:
-    """Stop tracking the tuples and dictionaries that contain nothing tracked. Returns whether all
-    values are such.
+    """Stop tracking the tuples and dictionaries that contain nothing tracked.
+
+    Returns whether none of the values is tracked any more.
     """
-    are_all = True
+    are_all_untracked = True
     for value in filter(is_tracked, values):
         if type(value) is dict:
             is_plain = untrack(value) and untrack(value.values())
+        elif isinstance(value, tuple) and not type(value).__dictoffset__:
+            # A tuple with a ``__dict__`` is left alone, because it could later join a cycle.
+            is_plain = untrack(value)
         else:
-            is_plain = (
-                isinstance(value, tuple) and not type(value).__dictoffset__ and untrack(value)
-            )
+            is_plain = False
         if is_plain:
             _untrack(value)
         else:
-            are_all = False
-    return are_all
+            are_all_untracked = False
+    return are_all_untracked
 
 
 def records_of(rank: Rank, own: Incarnation) -> tuple[object, ...]:
-    """What a rank keeps for a room that has ended."""
-    number, key = own.room, rank.key(own)
+    """Return what a rank keeps for a room that has ended."""
+    number = own.room
+    key = rank.key(own)
     rooms = own, rank.rooms.get(number), rank.former.get(number)
     if isinstance(rank, Sender):
         tables = rank.decodes.destinations, rank.decodes.askers, rank.decodes.waiters
@@ -59,9 +62,7 @@ def records_of(rank: Rank, own: Incarnation) -> tuple[object, ...]:
 
 
 class UntrackingTimers(Timers):
-    """The timers of a rank, which untrack a room's records some time after its tombstone timer has
-    started.
-    """
+    """A rank's timers, which also untrack a room's records after it has become a tombstone."""
 
     def __init__(
         self,
@@ -78,7 +79,8 @@ class UntrackingTimers(Timers):
         """Start a timer."""
         Timers.arm(self, incarnation, name)
         if name == "tombstone":
-            if len(self._recent) >= BATCH:  # without the newest, whose step is still running
+            # This room is left for the next batch, because its step is still changing its records.
+            if len(self._recent) >= BATCH:
                 untrack([record for own in self._recent for record in self._records(own)])
                 self._recent.clear()
             self._recent.append(incarnation)

@@ -1,5 +1,4 @@
-"""The writes of one prefill rank: posts them to the transport, and reports their outcome to the
-rank.
+"""Posts the writes of one prefill rank to the transport, and reports their outcomes to the rank.
 
 A write is reported as "completed"; or as "failed" and, perhaps much later, as "settled" once no
 byte can move any more (``transports.interface``). A write whose agent was destroyed is "dropped"
@@ -40,7 +39,9 @@ POLL_RETRY_S: Final = 0.5
 PEERS_KEPT: Final = 1024
 """The size of the caches of peers' layouts, and of the checks of their memory."""
 
-_EMPTY_ROW: Final = AuxRow(0, 0, None, 0, 0, 0)
+_EMPTY_ROW: Final = AuxRow(
+    room=0, attempt=0, first_token=None, prompt_tokens=0, cached_tokens=0, pages=0
+)
 _log = logging.getLogger("kvpoll.runtime")
 
 
@@ -52,8 +53,11 @@ class WriteHost(Host, Protocol):
 
 
 class Reach(NamedTuple):
-    """How to reach a decode rank's memory (``Destination.memory``): transport descriptor, encoded
-    layout, epoch.
+    """How to reach a decode rank's memory. The rank carries it in ``Destination.memory``.
+
+    descriptor: what decode's transport has given for connecting to it.
+    layout: decode's encoded layout.
+    epoch: that of the decode rank.
     """
 
     descriptor: bytes
@@ -62,8 +66,13 @@ class Reach(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """One write: its number in the trace, this rank's room, where it goes, and to whom its end is
-    reported.
+    """One write that has been posted.
+
+    serial: its number in the trace.
+    own: this rank's incarnation of the room.
+    pages: the pages that it writes to.
+    writer: who gets the report of its end.
+    peer: the transport's connection to the destination.
     """
 
     serial: int
@@ -72,7 +81,7 @@ class _Write(NamedTuple):
     pages: Pages
     writer: Writer
     nbytes: int
-    peer: Any
+    peer: object
     posted_s: float
 
     @property
@@ -82,9 +91,18 @@ class _Write(NamedTuple):
 
 
 class Writes:
-    """Posts copies and polls them. Belongs to the loop's thread; ``wake`` may be called from any.
+    """Posts writes and polls them. Only ``wake`` may be called outside the loop's thread.
 
-    outages: of the data path. With one peer alone, nothing tells whose fault they are.
+    can: the capabilities of the transport.
+    outages: the failures of the data path. With a single peer, nothing tells whose fault they are.
+
+    The private tables hold writes by the transport's handle:
+
+    _pending: the writes that have neither completed nor failed.
+    _of_room: those by room and attempt.
+    _of_peer: those by connection, where the transport reports signs of life.
+    _unsettled: the writes that have failed, and may still move bytes.
+    _failed_to: those by decode instance.
     """
 
     rank: Sender
@@ -103,12 +121,12 @@ class Writes:
         self._serial = 0
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
-        self._of_room: dict[Pair, dict[int, _Write]] = {}  # the pending writes
-        # those of them whose peer reports signs of life
+        self._of_room: dict[Pair, dict[int, _Write]] = {}
         self._of_peer: dict[object, dict[int, _Write]] = {}
         self._failed_to: dict[silences.Instance, dict[int, _Write]] = {}
-        # writes that have not settled, by instance and node
+        # How many writes have not settled, both by instance and by the name of the rank.
         self._open: dict[silences.Instance | str, int] = {}
+        # Every request of a peer has the same layout, so what follows from it is cached.
         self._copier = lru_cache(PEERS_KEPT)(
             lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded))
         )
@@ -116,27 +134,32 @@ class Writes:
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
         self._poll_again: list[int] = []
         self._given_up: set[int] = set()
-        self._is_polling = self._is_looking = self._is_retrying = False
+        self._is_polling = False
+        self._is_looking = False
+        self._is_retrying = False
         self._silences = silences.Silences()
         self._departed: set[silences.Instance] = set()
         self.outages = Outages(engines_min=2)
 
     def use(self, transport: Transport) -> None:
         """Post through this transport, which may wrap the former one."""
-        self.transport, self.can = transport, capabilities_of(transport)
+        self.transport = transport
+        self.can = capabilities_of(transport)
 
     def __len__(self) -> int:
-        """Writes that have not settled."""
+        """Return how many writes have not settled."""
         return len(self._pending) + len(self._unsettled) + self.waiting
 
     @property
     def waiting(self) -> int:
         """Writes that the rank holds back until they get an aux row."""
-        return self.rank.rows.waiting_count if hasattr(self, "rank") else 0
+        if not hasattr(self, "rank"):  # A decode rank posts no writes.
+            return 0
+        return self.rank.rows.waiting_count
 
     def problem(self, destination: Destination) -> str | None:
-        """Why this rank cannot write to a destination's memory: one line, or None. Nothing
-        is sent.
+        """Return why this rank cannot write to a destination's memory, or None. It
+        sends nothing.
         """
         reach: Reach = destination.memory
         if len(destination.pages) > self.most_pages(destination.groups):
@@ -147,14 +170,15 @@ class Writes:
         return self._checked_memory(destination.node, reach.descriptor, reach.layout, reach.epoch)
 
     def most_pages(self, theirs: tuple[Group, ...]) -> int:
-        """How many pages a decode rank with these groups may publish. It may have groups that this
-        rank lacks.
-        """
-        return self.pool.layout.page_count * (1 + sum(bool(each.name) for each in theirs))
+        """Return how many pages a decode rank with these groups may publish."""
+        # Each named group may be one that this rank lacks.
+        named_groups = [group for group in theirs if group.name]
+        return self.pool.layout.page_count * (1 + len(named_groups))
 
     def _check_memory(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
         try:
-            ours, theirs = self.pool.layout, Layout.from_bytes(layout)
+            ours = self.pool.layout
+            theirs = Layout.from_bytes(layout)
             found = mismatch(ours, theirs)
             if found is None and self.has_all_layers:
                 found = unwritten_layers(
@@ -166,9 +190,7 @@ class Writes:
         return found
 
     def abort(self, pair: Pair) -> None:
-        """Ask the transport to stop the writes of a failed request. They are reported as usual when
-        they have stopped.
-        """
+        """Ask the transport to stop a failed request's writes. Their ends are reported as usual."""
         for handle in self._of_room.get(pair, ()):
             self._given_up.add(handle)
             self.transport.abort(handle)
@@ -179,14 +201,14 @@ class Writes:
             self._drained(handle, write)
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
-        """A decode rank has closed its generations below this one, so the writes through them
-        settle.
+        """Settle the writes through a decode rank's generations below this one, which it has
+        closed.
         """
         if self.can.agents is not None:
             self.can.agents.generations_closed(node, epoch, below)
 
     def forget(self, node: str, epoch: int) -> None:
-        """Disconnect from an instance that is lost or has ended, as soon as all writes to it have
+        """Disconnect from an instance that is lost or has ended, once all writes to it have
         settled.
         """
         self._departed.add((node, epoch))
@@ -198,10 +220,12 @@ class Writes:
             return
         self._departed.remove(instance)
         self._silences.forget(instance)
+        node, epoch = instance
         if self.can.disconnect is not None:
-            self.can.disconnect(*instance)
-        elif instance[0] not in self._open:
-            self.transport.let_go(instance[0])
+            self.can.disconnect(node, epoch)
+        elif node not in self._open:
+            # This takes no epoch, so it has to spare the writes to a successor.
+            self.transport.let_go(node)
 
     def post(
         self,
@@ -216,63 +240,76 @@ class Writes:
     ) -> None:
         """Write pages of a prompt to the destination's, and the aux row if the write holds one."""
         self._serial += 1
-        serial, host = self._serial, self.host
+        serial = self._serial
+        host = self.host
         targets = destination.pages[first : first + len(pages)]
         row = writer.row if isinstance(writer, RowWrite) else None
         if host.wants(WritePosted):
-            target_row = destination.row if last else None
-            posted = (
-                destination.incarnation,
-                destination.node,
-                chunk,
-                last,
-                (*pages,),
-                (*targets,),
-                target_row,
+            posted = WritePosted(
+                t=host.now,
+                node=host.node,
+                write=serial,
+                incarnation=destination.incarnation,
+                target=destination.node,
+                chunk=chunk,
+                last=last,
+                source_pages=tuple(pages),
+                target_pages=tuple(targets),
+                row=destination.row if last else None,
             )
-            host.emit(WritePosted(host.now, host.node, serial, *posted))
+            host.emit(posted)
         ranges = None
         try:
-            sent = (
-                sum(span.pages for span in destination.spans if span)
-                if destination.spans
-                else first + len(pages)
-            )
-            peer, ranges = self._ranges(own, destination, pages, targets, row, sent, aux)
+            pages_sent = first + len(pages)
+            if destination.spans:
+                pages_sent = sum(span.pages for span in destination.spans if span)
+            peer, ranges = self._ranges(own, destination, pages, targets, row, pages_sent, aux)
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
         except Exception as error:
-            if not isinstance(error, BadInput | TransportError | ValueError | LookupError):
-                # the transport may have begun the write, so its pages must stay held
+            is_expected = isinstance(error, BadInput | TransportError | ValueError | LookupError)
+            if not is_expected:
                 if ranges is not None:
+                    # The transport may have begun the write, so its pages must stay held.
                     host.loop.soon(self.rank.abort, own.pair, "internal_error")
                     raise
                 host.loop.note(error)
-            _log.warning(
-                "%s: write %d to %s cannot be posted: %s",
-                host.node,
-                serial,
-                destination.node,
-                error,
-            )
+            text = "%s: write %d to %s cannot be posted: %s"
+            _log.warning(text, host.node, serial, destination.node, error)
             host.explain(own, str(error))
             host.loop.soon(self._refused, writer, own, serial)
             return
-        write = self._pending[handle] = _Write(
-            serial, own, destination, targets, writer, ranges.total, peer, clock.now_s()
+        write = _Write(
+            serial=serial,
+            own=own,
+            destination=destination,
+            pages=targets,
+            writer=writer,
+            nbytes=ranges.total,
+            peer=peer,
+            posted_s=clock.now_s(),
         )
-        self._of_room.setdefault(own.pair, {})[handle] = write
+        self._follow(handle, write)
+
+    def _follow(self, handle: int, write: _Write) -> None:
+        """Enter a new write in the tables."""
+        self._pending[handle] = write
+        self._of_room.setdefault(write.own.pair, {})[handle] = write
         self._count(write, 1)
         progress = self.transport.poll(handle)
-        if progress.state != "pending":  # it was small, and is over already
-            host.loop.soon(self._ended, handle, write, progress)
-        elif self.can.heard_s(peer) is not None:
-            self._of_peer.setdefault(peer, {})[handle] = write
+        if progress.state != "pending":
+            # A small write is over already. The rank is in the middle of a step, so it is told
+            # later.
+            self.host.loop.soon(self._ended, handle, write, progress)
+        elif self.can.heard_s(write.peer) is not None:
+            self._of_peer.setdefault(write.peer, {})[handle] = write
             if not self._is_looking:
                 self._look_later()
 
     def _count(self, write: _Write, change: int) -> None:
+        """Update ``_open``, which has no entry for a count of zero."""
         for key in (write.instance, write.destination.node):
-            if count := self._open.pop(key, 0) + change:
+            count = self._open.pop(key, 0) + change
+            if count:
                 self._open[key] = count
 
     def _look_later(self) -> None:
@@ -282,32 +319,45 @@ class Writes:
         )
 
     def _fail_overdue(self, looked_s: float) -> None:
-        """Fail the writes that have had their time with an unreachable peer."""
-        expire = self.can.expire or (lambda handle, reason: self.transport.abort(handle))
-        self._is_looking, now_s = False, clock.now_s()
-        wall_s = clock.wall_s()  # transports report their signs of life in real time
+        """Fail the writes to peers that have become unreachable.
+
+        looked_s: the time of the previous check.
+        """
+        self._is_looking = False
+        now_s = clock.now_s()
+        wall_s = clock.wall_s()  # Transports report their signs of life in real time.
         if self._pending:
             self._look_later()
+
+        # An instance can have several connections, and a sign of life on any of them counts.
+        instances = {}
         heard_s: dict[silences.Instance, float] = {}
-        instances = {
-            peer: next(iter(writes.values())).instance for peer, writes in self._of_peer.items()
-        }
-        for peer, instance in instances.items():
-            heard_s[instance] = max(
-                heard_s.get(instance, 0.0), min(wall_s, self.can.heard_s(peer) or 0.0)
-            )
+        for peer, writes in self._of_peer.items():
+            instance = next(iter(writes.values())).instance
+            instances[peer] = instance
+            last_sign_s = min(wall_s, self.can.heard_s(peer) or 0.0)
+            heard_s[instance] = max(heard_s.get(instance, 0.0), last_sign_s)
+
         unreachable = self._silences.look(heard_s, now_s - looked_s)
         for peer, instance in instances.items():
-            for handle, write in self._of_peer[peer].items() if instance in unreachable else ():
+            if instance not in unreachable:
+                continue
+            for handle, write in self._of_peer[peer].items():
                 if now_s > write.posted_s + silences.GRACE_S:
-                    cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
-                    expire(handle, f"{cause}; check that its host accepts packets on all its ports")
+                    self._expire(handle, write)
+
+    def _expire(self, handle: int, write: _Write) -> None:
+        if self.can.expire is None:
+            self.transport.abort(handle)
+            return
+        cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
+        self.can.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
 
     def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
-        """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
+        """Report a write that could not be posted. No byte has moved, so it settles at once."""
         self.failed += 1
         writer.write_ended(own, "failed")
-        self._settle(serial, False)
+        self._trace_settled(serial, ok=False)
         writer.write_ended(own, "settled")
 
     def _ranges(
@@ -320,27 +370,46 @@ class Writes:
         sent: int,
         aux: AuxRow | Offer | None,
     ) -> tuple[Any, Any]:
+        """Connect to the destination, fill the aux row, and plan the copies of a write.
+
+        Returns the connection and the plan, whose types depend on the transport.
+
+        row: this rank's aux row, if the write has one.
+        sent: how many pages the prompt has with this write, which the aux row records.
+        """
         reach: Reach = destination.memory
-        known = self._copier(reach.layout)
-        plan: Any = known.copies if self.can.plans == "listed" else known.plan
+        copier = self._copier(reach.layout)
+        plan: Any = copier.copies if self.can.plans == "listed" else copier.plan
         if self.can.plans == "grids":
             plan = partial(plan, may_list=False)
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
-        (room, attempt, _), data = destination.incarnation, aux or _EMPTY_ROW
-        trailer = data.trailer(bool(known.target.stamped)) if isinstance(data, Offer) else b""
+
+        data = aux or _EMPTY_ROW
+        trailer = b""
         if isinstance(data, Offer):
-            data = data.fitted(known.row_bytes - len(trailer))
-        tokens = data.first_token, data.prompt_tokens, data.cached_tokens
-        whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, data.payload)
-        self.pool.put_row(row, pack(whole, known.row_bytes - len(trailer)) + trailer)
+            trailer = data.trailer(bool(copier.target.stamped))
+            data = data.fitted(copier.row_bytes - len(trailer))
+        # Decode checks the row against its own attempt number, which may differ from this rank's.
+        room, attempt, _epoch = destination.incarnation
+        filled = AuxRow(
+            room=room,
+            attempt=attempt,
+            first_token=data.first_token,
+            prompt_tokens=data.prompt_tokens,
+            cached_tokens=data.cached_tokens,
+            pages=sent,
+            writer=self.rank.unique_index,
+            payload=data.payload,
+        )
+        self.pool.put_row(row, pack(filled, copier.row_bytes - len(trailer)) + trailer)
         return peer, plan(pages, targets, (row, destination.row))
 
     # -- outcomes
 
     def wake(self) -> None:
-        """Make the loop poll the writes soon. Any thread."""
+        """Make the loop poll the writes soon. Any thread may call this."""
         if not self._is_polling:
             self._is_polling = True
             self.host.loop.post(self._poll)
@@ -350,9 +419,11 @@ class Writes:
         changed = (
             [*self._pending, *self._unsettled] if self.can.changed is None else self.can.changed()
         )
-        again, self._poll_again = self._poll_again, []
+        again = self._poll_again
+        self._poll_again = []
         for handle in dict.fromkeys([*again, *changed]):
-            if (write := self._pending.get(handle) or self._unsettled.get(handle)) is None:
+            write = self._pending.get(handle) or self._unsettled.get(handle)
+            if write is None:
                 continue
             try:
                 self._poll_one(handle, write)
@@ -369,8 +440,10 @@ class Writes:
         self.wake()
 
     def _poll_one(self, handle: int, write: _Write) -> None:
-        if handle in self._pending and (progress := self.transport.poll(handle)).state != "pending":
-            self._ended(handle, write, progress)
+        if handle in self._pending:
+            progress = self.transport.poll(handle)
+            if progress.state != "pending":
+                self._ended(handle, write, progress)
         if handle not in self._unsettled:
             return
         if self.transport.poll(handle).drained:
@@ -379,9 +452,10 @@ class Writes:
             self._drained(handle, write, "dropped")
 
     def _ended(self, handle: int, write: _Write, progress: Progress) -> None:
-        """A write is no longer pending."""
-        if self._pending.pop(handle, None) is None:
-            return  # already reported
+        """Report a write that has completed or failed."""
+        if handle not in self._pending:  # A poll has already reported it.
+            return
+        del self._pending[handle]
         _remove(self._of_room, write.own.pair, handle)
         if self._of_peer:
             _remove(self._of_peer, write.peer, handle)
@@ -391,7 +465,8 @@ class Writes:
             self._failed(handle, write, progress.reason, progress.drained)
 
     def _completed(self, handle: int, write: _Write) -> None:
-        host, destination = self.host, write.destination
+        host = self.host
+        destination = write.destination
         self._given_up.discard(handle)
         self.transport.forget(handle)
         self._count(write, -1)
@@ -401,14 +476,14 @@ class Writes:
         if host.wants(WriteLanded):
             host.emit(
                 WriteLanded(
-                    host.now,
-                    destination.node,
-                    write.serial,
-                    destination.incarnation,
-                    (*write.pages,),
+                    t=host.now,
+                    node=destination.node,
+                    write=write.serial,
+                    incarnation=destination.incarnation,
+                    pages=(*write.pages,),
                 )
             )
-        self._settle(write.serial, True)
+        self._trace_settled(write.serial, ok=True)
         write.writer.write_ended(write.own, "completed")
         if self._departed:
             self._disconnect_if_idle(write.instance)
@@ -424,10 +499,12 @@ class Writes:
             write.destination.node,
             reason,
         )
-        self._unsettled[handle] = self._failed_to.setdefault(write.instance, {})[handle] = write
+        self._unsettled[handle] = write
+        self._failed_to.setdefault(write.instance, {})[handle] = write
+        # A write that either side has stopped on purpose says nothing against the path.
         if handle not in self._given_up and reason != REVOKED:
             self.outages.failed(
-                engine_of(write.destination.node), silences.SILENT in (reason or "")
+                engine_of(write.destination.node), has_lasted=silences.SILENT in (reason or "")
             )
         if reason is not None:
             self.host.explain(write.own, reason)
@@ -436,24 +513,30 @@ class Writes:
             self._drained(handle, write)
 
     def _drained(self, handle: int, write: _Write, outcome: WriteOutcome = "settled") -> None:
-        if self._unsettled.pop(handle, None) is None:
-            return  # the rank has had it settled meanwhile
+        """Report that a failed write no longer reads its source pages."""
+        if handle not in self._unsettled:  # The rank has called ``settle`` meanwhile.
+            return
+        del self._unsettled[handle]
         _remove(self._failed_to, write.instance, handle)
         self._count(write, -1)
         self._given_up.discard(handle)
         self.transport.forget(handle)
-        self._settle(write.serial, False)
+        self._trace_settled(write.serial, ok=False)
         write.writer.write_ended(write.own, outcome)
         if self._departed:
             self._disconnect_if_idle(write.instance)
 
-    def _settle(self, serial: int, ok: bool) -> None:
+    def _trace_settled(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):
-            self.host.emit(WriteSettled(self.host.now, self.host.node, serial, ok))
+            self.host.emit(WriteSettled(t=self.host.now, node=self.host.node, write=serial, ok=ok))
 
 
 def _remove(index: dict[Any, dict[int, _Write]], key: object, handle: int) -> None:
-    if index.get(key, {}).pop(handle, None) is not None and not index[key]:
+    writes = index.get(key)
+    if writes is None:
+        return
+    writes.pop(handle, None)
+    if not writes:
         del index[key]
 
 

@@ -31,8 +31,8 @@ def short_limits(monkeypatch):
     """``close`` gives up its orderly part sooner. It has as much time as usual to end
     the threads.
     """
-    monkeypatch.setattr("kvpoll.runtime.api.endpoint.ORDERLY_LIMIT_S", ORDERLY_LIMIT_S)
-    monkeypatch.setattr("kvpoll.runtime.api.endpoint.CLOSE_LIMIT_S", CLOSE_LIMIT_S)
+    monkeypatch.setattr("kvpoll.runtime.api.rank_endpoint.ORDERLY_LIMIT_S", ORDERLY_LIMIT_S)
+    monkeypatch.setattr("kvpoll.runtime.api.rank_endpoint.CLOSE_LIMIT_S", CLOSE_LIMIT_S)
 
 
 def thread_of(endpoint: DecodeEndpoint) -> threading.Thread:

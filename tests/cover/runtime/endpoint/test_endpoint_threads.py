@@ -36,10 +36,10 @@ from kvpoll.runtime import (
     endpoint,
     health,
     loop,
-    metrics,
     rank_client,
     transfer,
 )
+from kvpoll.runtime.api import rank_endpoint
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import Transfer
@@ -50,8 +50,11 @@ if "THREAD_SEEDS" in os.environ:
 else:
     SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 20))]
 SWITCHED = {
-    module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)
-} | {__file__}
+    *map(str, Path(transfer.__file__).parent.glob("*.py")),
+    health.__file__,
+    loop.__file__,
+    __file__,
+}
 RANKS = tuple(
     str(Path(rank_client.Sender.admit.__code__.co_filename).parents[1] / each)
     for each in ("ranks", "prefill", "decode")
@@ -253,7 +256,10 @@ class Run:
         locks = {"Event": partial(Event, switcher), "RLock": partial(RLock, switcher)}
         for module in (rank_client, transfer):
             patch.setattr(module, "threading", SimpleNamespace(**vars(threading) | locks))
-        patch.setattr(endpoint, "time", SimpleNamespace(monotonic=time.monotonic, sleep=self.sleep))
+        for module in (endpoint, rank_endpoint):
+            patch.setattr(
+                module, "time", SimpleNamespace(monotonic=time.monotonic, sleep=self.sleep)
+            )
         for own in both.values():
             own.do(own.host.close)
             own.do(self.stop_clock, own)

@@ -40,8 +40,8 @@ def test_a_wrong_secret(capsys, tmp_path, monkeypatch):
 
 
 def test_another_wire_version(capsys, monkeypatch):
-    def of_the_next_release(*given):
-        info = rank_info(*given)
+    def of_the_next_release(*given, **named):
+        info = rank_info(*given, **named)
         return type(info)(
             **{name: getattr(info, name) for name in info.__struct_fields__}
             | {"wire_version": VERSION + 1}
