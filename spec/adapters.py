@@ -15,10 +15,10 @@ from kvpoll.spec.source import BadInput, nearest
 class Adapter:
     """The default settings of one adapter, which scenarios can run with too.
 
-    counts_attempts: the engine passes attempt numbers to its ranks. dispatch: "concurrent" or
-    "prefill_first".
-    numbers: the timeouts and limits that differ from the reference protocol's. frees_during_step:
-    decode frees a finished request's pages while one more step still writes to them.
+    counts_attempts: the engine passes attempt numbers to its ranks.
+    dispatch: "concurrent" or "prefill_first".
+    numbers: the timeouts and limits that differ from the reference protocol's.
+    frees_during_step: decode frees a finished request's pages while one more step writes to them.
     """
 
     name: str
@@ -30,21 +30,17 @@ class Adapter:
     frees_during_step: bool = False
 
     def defaults(self, given: Iterable[str]) -> dict[str, float]:
-        """The adapter's timeouts and limits that still apply when an operator has set those named
-        in ``given``.
+        """Return the adapter's timeouts and limits that apply beside the settings ``given``.
 
         Some only make sense together, so setting one resets its relatives to the reference
         protocol's values.
         """
-        names = list(given)
-        dropped = [
-            group for chosen, group in RELATED if any(name.startswith(chosen) for name in names)
-        ]
-        return {
-            name: value
-            for name, value in self.numbers.items()
-            if not any(name in each for each in dropped)
-        }
+        dropped: set[str] = set()
+        for name in given:
+            for prefixes, related_defaults in RELATED:
+                if name.startswith(prefixes):
+                    dropped.update(related_defaults)
+        return {name: value for name, value in self.numbers.items() if name not in dropped}
 
 
 RELATED: Final = (
@@ -59,17 +55,14 @@ RELATED: Final = (
 longer apply.
 """
 
-ADAPTERS: Final = {
-    name: Adapter(name, **entry)
-    for name, entry in tomllib.loads(
-        Path(__file__).with_suffix(".toml").read_text(encoding="utf-8")
-    ).items()
-}
+_ENTRIES: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+
+ADAPTERS: Final = {name: Adapter(name=name, **entry) for name, entry in _ENTRIES.items()}
 """Every adapter by its name."""
 
 
 def adapter_named(name: str) -> Adapter:
-    """The adapter of that name. Raises BadInput with the nearest one."""
+    """Look up an adapter. Raises BadInput, with the nearest name, if there is none."""
     if name not in ADAPTERS:
         raise BadInput(f"unknown adapter {name!r}{nearest(name, ADAPTERS)}")
     return ADAPTERS[name]

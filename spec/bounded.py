@@ -1,6 +1,4 @@
-"""Dictionaries with a size limit, for tables that would otherwise grow with every request
-or peer.
-"""
+"""A size limit for dictionaries that would otherwise grow with every request or peer."""
 
 from __future__ import annotations
 
@@ -11,11 +9,13 @@ Value = TypeVar("Value")
 
 
 def put_newest(table: dict[Key, Value], key: Key, value: Value, limit: int) -> Value | None:
-    """Store an entry as the newest, and evict the oldest if there are more than ``limit``. Returns
-    the evicted value.
+    """Store an entry as the newest. Past ``limit``, evict the oldest and return its value.
 
     It works on a plain dictionary, which the explorer can freeze and compare.
     """
     table.pop(key, None)
     table[key] = value
-    return table.pop(next(iter(table))) if len(table) > limit else None
+    if len(table) <= limit:
+        return None
+    oldest = next(iter(table))
+    return table.pop(oldest)

@@ -1,6 +1,4 @@
-"""The set-up faults that break a KV transfer, read from ``causes.toml``, and how their messages are
-recognized.
-"""
+"""Reads the set-up faults of ``causes.toml``, and recognizes their messages in a log."""
 
 from __future__ import annotations
 
@@ -8,6 +6,7 @@ import functools
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -41,7 +40,7 @@ class Cause(NamedTuple):
 
 @functools.cache
 def known_causes() -> dict[str, Cause]:
-    """All causes by name."""
+    """Return all causes by name."""
     kinds = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
     return {
         name: Cause(name, kind, **entry)
@@ -51,21 +50,26 @@ def known_causes() -> dict[str, Cause]:
 
 
 def regex_of(text: str) -> re.Pattern[str]:
-    """What matches the text of a message within one line."""
+    """Compile a pattern that matches the text of a message within one line."""
     first, *others = map(re.escape, text.split(GAP))
-    return re.compile(first + "".join(f"(?>.{{0,600}}?{each})" for each in others), re.IGNORECASE)
+    # Each gap is bounded and atomic, so that a very long line cannot make the search backtrack.
+    rest = "".join(f"(?>.{{0,600}}?{part})" for part in others)
+    return re.compile(first + rest, re.IGNORECASE)
 
 
 def cause_in(output: str) -> Cause | None:
-    """The first cause that the output of a failed program names: by a text, else by a hint, else a
-    general one.
+    """Return the cause that best explains the output of a failed program, or None.
+
+    A specific cause wins over a general one, then a text over a hint, then the earlier match.
     """
-    found = [
-        (cause.is_general, is_hint, match.start(), cause.name)
-        for cause in known_causes().values()
-        for is_hint, by_program in enumerate((cause.texts, cause.hints))
-        for texts in by_program.values()
-        for text in texts
-        if (match := regex_of(text).search(output))
-    ]
-    return known_causes()[min(found)[-1]] if found else None
+    matches = []
+    for cause in known_causes().values():
+        for is_hint, by_program in ((False, cause.texts), (True, cause.hints)):
+            for text in chain.from_iterable(by_program.values()):
+                match = regex_of(text).search(output)
+                if match:
+                    matches.append((cause.is_general, is_hint, match.start(), cause.name))
+    if not matches:
+        return None
+    *_, name = min(matches)
+    return known_causes()[name]

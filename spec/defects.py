@@ -1,5 +1,4 @@
-"""A defect: a named deviation from the reference protocol, as an engine shipped it. Its file reads
-like a diff.
+"""A defect is a named deviation from the reference protocol. Its file reads like a diff.
 
     title = "the end of a failed set-up stores WaitingForInput over Failed"
     source = "sgl-project/sglang#24772"
@@ -26,7 +25,16 @@ from typing import Any, Final
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.rows import Line, Row, read_lines
 from kvpoll.spec.source import BadInput, Place, Source
-from kvpoll.spec.tables import PAIRS, Key, Role, check_line, closed, ignoring, keys_of, unsaid
+from kvpoll.spec.tables import (
+    PAIRS,
+    Key,
+    Role,
+    always_matches,
+    check_line,
+    complete_by_ignoring,
+    describe_gap,
+    keys_of,
+)
 
 SHIPPED: Final = Path(__file__).with_name("defects")
 
@@ -71,9 +79,7 @@ class Defect:
 
     @property
     def has_only_hooks(self) -> bool:
-        """Whether the defect consists only of hooks, and changes no table, decision, timeout or
-        limit.
-        """
+        """Whether the defect has hooks, and changes no table, decision, timeout or limit."""
         return bool(self.hooks) and not self.more and not self.values
 
     @property
@@ -85,10 +91,10 @@ class Defect:
 def read_defect(
     source: Source, place: Place, roles: Mapping[str, Role], actions: Iterable[str]
 ) -> Defect:
-    """Parse the defect at ``place`` in a file. With ``()`` the whole file is the defect, named
-    after the file.
+    """Parse the defect at ``place`` in a file. Raises BadInput.
 
-    ``values`` is left empty; ``Protocol.read_defect`` fills it. Raises BadInput.
+    With ``()`` the whole file is the defect, named after the file. ``values`` is left empty, and
+    ``Protocol.read_defect`` fills it.
     """
     entry = source.table(place)
     name = str(place[-1]) if place else Path(source.name).stem
@@ -96,94 +102,105 @@ def read_defect(
         raise source.error(
             place, f"a defect name may contain only letters, digits, dots and dashes, got {name!r}"
         )
-    own = {role: table for role, table in entry.items() if role in roles}
     source.require_known(place, entry, (*_KEYS, *roles), "key or role")
-    source.require_forms(
-        place, entry, _KEYS | dict.fromkeys(roles, dict), ("title",), f"defect {name!r}"
-    )
+    forms = _KEYS | dict.fromkeys(roles, dict)
+    source.require_forms(place, entry, forms, needed=("title",), what=f"defect {name!r}")
     source.require_known((*place, "breaks"), entry.get("breaks", ()), INVARIANTS, "invariant")
+
+    changed_roles = [key for key in entry if key in roles]
     lines: dict[str, list[tuple[str, Line]]] = {}
-    more = {}
-    for role, table in own.items():
+    added_states = {}
+    for role in changed_roles:
+        table = entry[role]
         forms = dict.fromkeys(("states", "leases", PAIRS, *roles[role].facts), list)
         source.require_forms((*place, role), table, forms)
-        more[role] = tuple(table.get("states", ())), tuple(table.get("leases", ()))
-        states, leases = (
-            (*roles[role].states, *more[role][0]),
-            (*roles[role].leases, *more[role][1]),
-        )
-        for fact in (fact for fact in table if fact not in ("states", "leases")):
-            for line in read_lines(source, (*place, role, fact), table[fact], name):
+        new_states = tuple(table.get("states", ()))
+        new_leases = tuple(table.get("leases", ()))
+        added_states[role] = new_states, new_leases
+        states = roles[role].states + new_states
+        leases = roles[role].leases + new_leases
+        facts = [key for key in table if key not in ("states", "leases")]
+        for fact in facts:
+            for line in read_lines(source, (*place, role, fact), table[fact], defect=name):
                 if not line.sign:
                     raise source.error(line.place, "a defect row must begin with + or -")
                 check_line(source, line, fact, states, leases, actions)
                 lines.setdefault(role, []).append((fact, line))
-    breaks = tuple(entry.get("breaks", ()))
-    file = f"{source.name}#{name}" if place else source.name
-    inner = (
-        (section, key) for section in ("decisions", "numbers") for key in entry.get(section, ())
-    )
-    places = {
-        key[-1]: source.where((*place, *key))
-        for key in (("title",), ("hooks",), *((role,) for role in own), *inner)
-    }
+
+    places = {key: source.where((*place, key)) for key in ("title", "hooks", *changed_roles)}
+    for section in ("decisions", "numbers"):
+        for key in entry.get(section, ()):
+            places[key] = source.where((*place, section, key))
     return Defect(
-        name, entry["title"], entry.get("source", ""), breaks, lines, more, {}, places, entry, file
+        name=name,
+        title=entry["title"],
+        source=entry.get("source", ""),
+        breaks=tuple(entry.get("breaks", ())),
+        lines=lines,
+        more=added_states,
+        values={},
+        places=places,
+        entry=entry,
+        file=f"{source.name}#{name}" if place else source.name,
     )
 
 
 def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
-    """The tables of a role with ``defect`` applied. Raises BadInput if it contradicts one of
-    ``before``.
-    """
-    cells, places = dict(role.cells), dict[Key, int]()
+    """Apply a defect to a role's tables. Raises BadInput if it contradicts one of ``before``."""
+    cells = dict(role.cells)
+    # As in a diff, a row is added where the last row of its cell was removed or added.
+    cursors: dict[Key, int] = {}
     for trigger, line in defect.lines.get(role.name, ()):
         for key in keys_of(line, trigger):
+            state, _ = key
             rows = list(cells.get(key, ()))
             if line.sign == "-":
-                index = next((index for index, row in enumerate(rows) if row.does(line.row)), None)
-                if index is None:
+                matches = [index for index, row in enumerate(rows) if row.does(line.row)]
+                if not matches:
+                    reason = _who_removed(role, key, line.row, before)
                     raise BadInput(
-                        f"{line.row.place}: {key[0]} has no such row on "
-                        f"{trigger}{_other(role, key, line.row, before)}"
+                        f"{line.row.place}: {state} has no such row on {trigger}{reason}"
                     )
-                del rows[index]
+                del rows[matches[0]]
+                cursors[key] = matches[0]
             else:
-                rival = next(
-                    (row for row in rows if row.defect not in ("", defect.name) and not row.guards),
-                    None,
-                )
-                if rival is not None and not line.row.guards:
-                    raise BadInput(
-                        f"{line.row.place}: contradicts defect {rival.defect!r} ({rival.place})"
-                    )
-                first = (
-                    0 if line.row.guards else sum(1 for row in rows if row.defect and row.guards)
-                )
-                index = places.get(key, first)
-                if closed(tuple(rows[:index])):
-                    raise BadInput(
-                        f"{line.row.place}: unreachable in {key[0]}: a row above it has no guards"
-                    )
+                index = _insertion_index(rows, line.row, state, cursors.get(key))
                 rows.insert(index, line.row)
-                index += 1
-            places[key] = index
+                cursors[key] = index + 1
             cells[key] = tuple(rows)
+
     states, leases = defect.more[role.name]
+    place = defect.places[role.name]
     for fact in role.optional:
-        cells |= ignoring(cells, states, fact, defect.places[role.name])
-    after = dataclasses.replace(
+        cells |= complete_by_ignoring(cells, states, fact, place)
+    result = dataclasses.replace(
         role, states=(*role.states, *states), leases=(*role.leases, *leases), cells=cells
     )
-    if gap := unsaid(after):
-        raise BadInput(
-            f"{defect.places[role.name]}: {gap}; add a row, or mark it ignored or illegal"
-        )
-    return after
+    if gap := describe_gap(result):
+        raise BadInput(f"{place}: {gap}; add a row, or mark it ignored or illegal")
+    return result
 
 
-def _other(role: Role, key: Key, row: Row, before: Sequence[Defect]) -> str:
-    """The end of an error message that names the earlier defect which removed this row, or ""."""
+def _insertion_index(rows: list[Row], added: Row, state: str, cursor: int | None) -> int:
+    """Return where a defect's row goes in a cell. Raises BadInput if it cannot take effect."""
+    if not added.guards:
+        for row in rows:
+            if row.defect not in ("", added.defect) and not row.guards:
+                raise BadInput(f"{added.place}: contradicts defect {row.defect!r} ({row.place})")
+    if cursor is not None:
+        index = cursor
+    elif added.guards:
+        index = 0
+    else:
+        # A row without guards always matches, so it must not hide the rows of other defects.
+        index = sum(1 for row in rows if row.defect and row.guards)
+    if always_matches(tuple(rows[:index])):
+        raise BadInput(f"{added.place}: unreachable in {state}: a row above it has no guards")
+    return index
+
+
+def _who_removed(role: Role, key: Key, row: Row, before: Sequence[Defect]) -> str:
+    """Name the earlier defect that removed a row, as the end of an error message."""
     for defect in before:
         for fact, line in defect.lines.get(role.name, ()):
             if line.sign == "-" and line.row.does(row) and key in keys_of(line, fact):

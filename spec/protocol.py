@@ -36,6 +36,15 @@ Value = str | int | float
 ROLE_FILES: Final = {"attempt": "attempts.toml", "ending": "endings.toml"}
 """The roles whose tables have files of their own."""
 
+_CHANGE: Final = re.compile(
+    r"""
+    [^,+=]+=\+?[\d.]+[eE]\+\d+  # The plus sign in "name=1e+3" is no separator,
+    | [^,+=]+=\+[^,+]*          # nor is that in "name=+3".
+    | [^,+]+
+    """,
+    re.VERBOSE,
+)
+
 _TOP: Final = dict.fromkeys(
     ("poll", "action", "decision", "numbers", "limits", "bounds", "role"), dict
 )
@@ -68,8 +77,10 @@ class Decision:
 
 @dataclass(frozen=True)
 class Number:
-    """A timeout or limit, in the unit that its name ends with. says: its description. env: SGLang's
-    variable for it.
+    """A timeout or limit, in the unit that its name ends with.
+
+    says: its description.
+    env: SGLang's environment variable for it, or "".
     """
 
     value: float
@@ -79,8 +90,9 @@ class Number:
 
 @dataclass(frozen=True)
 class Profile:
-    """One variant of the protocol: the reference with some defects and settings. ``profile[name]``
-    returns a value.
+    """One variant of the protocol: the reference with some defects and settings.
+
+    ``profile[name]`` returns a decision, timeout or limit.
 
     name: its label, which ``Protocol.profile`` accepts.
     chosen: the decisions, timeouts and limits that were set explicitly, not by the reference or a
@@ -105,9 +117,7 @@ class Profile:
 
     @property
     def engine_changes(self) -> list[str]:
-        """The names of the settings of ``engine.toml`` in which this profile differs from the
-        reference.
-        """
+        """The settings of ``engine.toml`` in which this profile differs from the reference."""
         return [name for name, value in self.engine.items() if self.values[name] != value]
 
     @property
@@ -119,15 +129,11 @@ class Profile:
         return self.values[decision]
 
     def number(self, name: str) -> float:
-        """A timeout or limit, in the unit that its name ends with (``_s``: seconds). Raises
-        KeyError if unknown.
-        """
+        """Return a timeout or limit, in the unit that its name ends with. Raises KeyError."""
         return float(self.values[name])
 
     def with_values(self, values: Mapping[str, Value]) -> Profile:
-        """A copy with these decisions, timeouts or limits. It does not validate them;
-        ``Protocol.changed`` does.
-        """
+        """Return a copy with these settings. Only ``Protocol.changed`` validates them."""
         if not values:
             return self
         assert values.keys() <= self.values.keys(), values
@@ -137,8 +143,7 @@ class Profile:
         )
 
     def with_adapter(self, name: str, given: Iterable[str] = ()) -> Profile:
-        """A copy with the default timeouts and limits of an adapter, except those that the profile
-        sets itself.
+        """Return a copy with an adapter's defaults for what the profile does not set itself.
 
         name: "vllm", "sglang", or "" for no adapter. Raises BadInput for any other.
         given: the names of further settings that the caller is about to override.
@@ -153,35 +158,29 @@ class Profile:
         return dataclasses.replace(self, values={**self.values, **changed}) if changed else self
 
     def with_defects(self, defects: Iterable[Defect]) -> Profile:
-        """A copy with these defects added. Raises BadInput, naming both, if two defects contradict
-        each other.
-        """
+        """Return a copy with these defects added. Raises BadInput if two contradict each other."""
         profile = self
         for defect in defects:
-            before, roles = profile.defects, dict(profile.roles)
-            for other in before:
-                for key, value in other.values.items():
-                    if defect.values.get(key, value) != value:
-                        problem = f"{key} contradicts defect {other.name!r} ({other.places[key]})"
-                        raise BadInput(f"{defect.places[key]}: {problem}")
-            for name in defect.more:
-                roles[name] = patched(roles[name], defect, before)
-            chosen = {
-                key: value for key, value in profile.chosen.items() if key not in defect.values
-            }
-            values, label = (
-                {**profile.values, **defect.values},
-                labelled(profile.name, [defect.name]),
-            )
-            profile = dataclasses.replace(
-                profile,
-                name=label,
-                defects=(*before, defect),
-                chosen=chosen,
-                values=values,
-                roles=roles,
-            )
+            profile = profile._with_defect(defect)
         return profile
+
+    def _with_defect(self, defect: Defect) -> Profile:
+        for earlier in self.defects:
+            for key, value in earlier.values.items():
+                if key in defect.values and defect.values[key] != value:
+                    problem = f"{key} contradicts defect {earlier.name!r} ({earlier.places[key]})"
+                    raise BadInput(f"{defect.places[key]}: {problem}")
+        roles = dict(self.roles)
+        for name in defect.more:
+            roles[name] = patched(roles[name], defect, self.defects)
+        return dataclasses.replace(
+            self,
+            name=labelled(self.name, [defect.name]),
+            defects=(*self.defects, defect),
+            chosen={key: value for key, value in self.chosen.items() if key not in defect.values},
+            values={**self.values, **defect.values},
+            roles=roles,
+        )
 
     @property
     def timeouts_s(self) -> float:
@@ -192,9 +191,7 @@ class Profile:
 
     @property
     def limit_s(self) -> float:
-        """The overall time limit of a request, in seconds. It is never shorter
-        than ``timeouts_s``.
-        """
+        """The overall time limit of a request. It is never shorter than ``timeouts_s``."""
         return max(self.number("request_timeout_s"), self.timeouts_s)
 
     @functools.cached_property
@@ -203,7 +200,7 @@ class Profile:
         not change it.
         """
         rows = [
-            (role.name, *key, *(row[:6] for row in cell))
+            (role.name, *key, *(row.behaviour for row in cell))
             for role in self.roles.values()
             for key, cell in role.cells.items()
         ]
@@ -216,8 +213,7 @@ class Profile:
 
 @dataclass(frozen=True)
 class Protocol:
-    """The parsed contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``. It is
-    immutable; see ``load``.
+    """The immutable contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``.
 
     actions: action name -> description.
     numbers: the timeouts and limits, with the reference's values.
@@ -243,7 +239,7 @@ class Protocol:
         return self.profiles[REFERENCE].roles
 
     def profile(self, label: str, adapter: str = "") -> Profile:
-        """The profile for a label such as "reference" or "reference+DEFECT,NAME=VALUE".
+        """Return the profile for a label such as "reference" or "reference+DEFECT,NAME=VALUE".
 
         ``adapter`` ("vllm" or "sglang") adds that adapter's default timeouts and limits. Raises
         BadInput for an unknown name, an invalid value or contradicting defects.
@@ -262,51 +258,43 @@ class Protocol:
         defects: Iterable[str] = (),
         values: Mapping[str, object] | None = None,
     ) -> Profile:
-        """A copy of ``profile`` with more defects, by name, and other decisions, timeouts or
-        limits.
-        Raises BadInput.
-        """
-        known = {defect.name for defect in profile.defects}
-        profile = profile.with_defects(self.defect(name) for name in defects if name not in known)
-        rules = rules_among(values or {})
+        """Return a copy of ``profile`` with more defects and other settings. Raises BadInput."""
+        values = values or {}
+        present = {defect.name for defect in profile.defects}
+        profile = profile.with_defects(self.defect(name) for name in defects if name not in present)
+        rules = rules_among(values)
         for rule, value in rules.items():
             profile = self._with_rule(profile, rule, value)
-        read = {
-            key: self.value(key, given) for key, given in (values or {}).items() if key not in rules
+        settings = {
+            key: self.value(key, given) for key, given in values.items() if key not in rules
         }
-        return profile.with_values(
-            {key: value for key, value in read.items() if profile.values[key] != value}
-        )
+        changes = {key: value for key, value in settings.items() if profile.values[key] != value}
+        return profile.with_values(changes)
 
     def _with_rule(self, profile: Profile, rule: str, value: str) -> Profile:
-        """Apply a rule of the first release to a profile, which adds or removes one defect. Raises
-        BadInput.
-        """
+        """Apply a rule of the first release, which adds or removes a defect. Raises BadInput."""
         if value not in RULES[rule]:
             raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
         wanted = RULES[rule][value]
-        defects = [
-            each
-            for each in profile.defects
-            if each.name == wanted or each.name not in RULES[rule].values()
-        ]
-        defects += (
-            [self.defect(wanted)]
-            if wanted and wanted not in (each.name for each in defects)
-            else []
-        )
+        unwanted = set(RULES[rule].values()) - {wanted}
+        defects = [defect for defect in profile.defects if defect.name not in unwanted]
+        if wanted and all(defect.name != wanted for defect in defects):
+            defects.append(self.defect(wanted))
         if tuple(defects) == profile.defects:
             return profile
-        built = self.profiles[REFERENCE].with_defects(defects).with_values(profile.chosen)
-        parts = {name: getattr(built, name) for name in ("defects", "chosen", "values", "roles")}
+        # A defect cannot be undone, so the profile is built again from the reference.
+        rebuilt = self.profiles[REFERENCE].with_defects(defects).with_values(profile.chosen)
         return dataclasses.replace(
-            profile, name=labelled(profile.name, [f"{rule}={value}"]), **parts
+            profile,
+            name=labelled(profile.name, [f"{rule}={value}"]),
+            defects=rebuilt.defects,
+            chosen=rebuilt.chosen,
+            values=rebuilt.values,
+            roles=rebuilt.roles,
         )
 
     def bounds_of(self, profile: Profile) -> Bounds:
-        """The invariants' time bounds for a run, extended by as much as its label raises the
-        profile's timeouts.
-        """
+        """Return the invariants' bounds, extended by as much as the label raises the timeouts."""
         named = self.profiles.get(profile.name.partition("+")[0], profile)
         announced_s = profile.number("announced_timeout_s") - named.number("announced_timeout_s")
         return self.bounds._replace(
@@ -320,55 +308,51 @@ class Protocol:
         )
 
     def defect(self, name: str) -> Defect:
-        """The defect of that name. Raises BadInput with the nearest one."""
+        """Look up a defect. Raises BadInput, with the nearest name, if there is none."""
         if name not in self.defects:
             raise BadInput(f"unknown defect {name!r}{nearest(name, self.defects)}")
         return self.defects[name]
 
     def with_defects(self, defects: Iterable[Defect]) -> Protocol:
-        """A copy in which these defects can be used by name. Raises BadInput if a name is already
-        taken.
-        """
+        """Return a copy that knows these defects by name. Raises BadInput if a name is taken."""
         known = dict(self.defects)
         for defect in defects:
-            if known.setdefault(defect.name, defect).file != defect.file:
+            known.setdefault(defect.name, defect)
+            if known[defect.name].file != defect.file:
                 problem = f"defect {defect.name!r} is already defined ({known[defect.name].file})"
                 raise BadInput(f"{defect.places['title']}: {problem}")
         return dataclasses.replace(self, defects=known)
 
     def with_invariants(self, invariants: Iterable[Invariant]) -> Protocol:
-        """A copy whose runs also check these invariants. Raises BadInput if an id is
-        already taken.
-        """
+        """Return a copy that also checks these invariants. Raises BadInput if an id is taken."""
         known = dict(self.invariants)
         for invariant in invariants:
-            if known.setdefault(invariant.id, invariant) is not invariant:
+            known.setdefault(invariant.id, invariant)
+            if known[invariant.id] is not invariant:
                 raise BadInput(f"two invariants are named {invariant.id!r}; rename yours")
         return dataclasses.replace(self, invariants=known)
 
     def with_files(self, files: Iterable[str]) -> Protocol:
-        """A copy that also has the defects in these files; "FILE#NAME" picks one of several. Raises
-        BadInput.
+        """Return a copy that also knows the defects in these files. Raises BadInput.
+
+        "FILE#NAME" picks one defect from a file that has several.
         """
-        parts = [file.partition("#") for file in files]
-        return self.with_defects(
-            [
-                self.read_defect(Source(Path(path)), ("defect", name) if name else ())
-                for path, _, name in parts
-            ]
-        )
+        defects = []
+        for file in files:
+            path, _, name = file.partition("#")
+            place = ("defect", name) if name else ()
+            defects.append(self.read_defect(Source(Path(path)), place))
+        return self.with_defects(defects)
 
     def read_defect(self, source: Source, place: Place = ()) -> Defect:
-        """Parse and validate the defect at ``place`` in a file, by default the whole file. Raises
-        BadInput.
-        """
+        """Parse the defect at ``place`` in a file, or the whole file. Raises BadInput."""
         defect = read_defect(source, place, self.profiles[REFERENCE].roles, self.actions)
         if not defect.is_shipped:
             self._check_words(source, defect)
         return dataclasses.replace(defect, values=self.read_values(source, place))
 
     def words_of(self, role: str, kind: str) -> set[str]:
-        """The words that a role's rows use, in the reference or in any known defect.
+        """Return the words that a role's rows use, in the reference or in any known defect.
 
         kind: "guard", "update", "action" or "cause".
         """
@@ -379,21 +363,17 @@ class Protocol:
         return {word for row in rows for word in WORDS[kind](row)}
 
     def _check_words(self, source: Source, defect: Defect) -> None:
-        """Raise BadInput if a user's defect uses a word that no known row of the role uses: no code
-        implements it.
-        """
+        """Raise BadInput for a word that no known row uses, because no code implements it."""
         for role, lines in defect.lines.items():
             for kind, words in WORDS.items():
-                known = self.words_of(role, kind) | set(
-                    defect.entry.get("causes", ()) if kind == "cause" else ()
-                )
+                known = self.words_of(role, kind)
+                if kind == "cause":
+                    known.update(defect.entry.get("causes", ()))
                 for _, line in lines:
                     source.require_known(line.place, words(line.row), known, f"{kind} of a {role}")
 
     def read_values(self, source: Source, place: Place) -> dict[str, Value]:
-        """The validated entries of the tables ``decisions`` and ``numbers`` at ``place`` in a file.
-        Raises BadInput.
-        """
+        """Read the tables ``decisions`` and ``numbers`` at ``place``. Raises BadInput."""
         values = {}
         for section in ("decisions", "numbers"):
             for key, given in source.table(place).get(section, {}).items():
@@ -402,9 +382,7 @@ class Protocol:
         return values
 
     def value(self, name: str, given: object) -> Value:
-        """Validate and convert the value of a decision, timeout or limit. Raises BadInput for a bad
-        name or value.
-        """
+        """Validate and convert the value of a decision, timeout or limit. Raises BadInput."""
         if name in self.decisions:
             answers = self.decisions[name].answers
             if given not in answers:
@@ -422,28 +400,29 @@ class Protocol:
         return int(number) if number.is_integer() else number
 
     def sound(self, profile: Profile) -> Profile:
-        """Return ``profile`` if its timeouts satisfy the inequalities in ``limits``. Raises
-        BadInput otherwise.
+        """Return ``profile``, or raise BadInput if it breaks an inequality of ``limits``.
 
         Each inequality protects an invariant, and is skipped if a defect of the profile breaks that
         invariant anyway.
         """
         broken = {name for defect in profile.defects for name in defect.breaks}
         for invariant, limit in self.limits.items():
-            less, more = limit.split(" < ")
-            if invariant not in broken and not _amount(less, profile) < _amount(more, profile):
-                problem = f"{limit} is {_amount(less, profile):g} < {_amount(more, profile):g}"
-                places = {
-                    name: each.places[name] for each in profile.defects for name in each.values
-                }
-                blamed = next((f"{places[word]}: " for word in limit.split() if word in places), "")
-                raise BadInput(
-                    f"{blamed}{problem}, so {invariant} breaks: {INVARIANTS[invariant].sentence}"
-                )
+            left, right = (_evaluate(side, profile) for side in limit.split(" < "))
+            if left < right or invariant in broken:
+                continue
+            # If a defect sets one of the values, the error points to its file.
+            places = {
+                name: defect.places[name] for defect in profile.defects for name in defect.values
+            }
+            prefix = next((f"{places[word]}: " for word in limit.split() if word in places), "")
+            raise BadInput(
+                f"{prefix}{limit} is {left:g} < {right:g}, "
+                f"so {invariant} breaks: {INVARIANTS[invariant].sentence}"
+            )
         return profile
 
 
-def _amount(text: str, profile: Profile) -> float:
+def _evaluate(text: str, profile: Profile) -> float:
     """Evaluate "a + b * c", where each name is a timeout or limit of the profile."""
     return sum(
         math.prod(profile.number(name) for name in part.split(" * ")) for part in text.split(" + ")
@@ -451,12 +430,9 @@ def _amount(text: str, profile: Profile) -> float:
 
 
 def changes_of(label: str) -> list[str]:
-    """The changes in a label, which "," or "+" separates. The sign in a number (1e+3) is not a
-    separator.
-    """
-    return re.findall(
-        r"[^,+=]+=\+?[\d.]+[eE]\+\d+|[^,+=]+=\+[^,+]*|[^,+]+", label.partition("+")[2]
-    )
+    """Split off the changes in a label, which "," or "+" separates."""
+    _, _, changes = label.partition("+")
+    return _CHANGE.findall(changes)
 
 
 def labelled(name: str, changes: Iterable[str]) -> str:
@@ -472,7 +448,7 @@ def labelled(name: str, changes: Iterable[str]) -> str:
 
 @functools.cache
 def load() -> Protocol:
-    """The bundled protocol with all its defects and profiles. It is parsed once per process."""
+    """Return the bundled protocol with its defects and profiles. It is parsed only once."""
     protocol = _with_engine(parse(Source(SPEC / "protocol.toml")), Source(SPEC / "engine.toml"))
     files = sorted(SHIPPED.glob("*.toml"))
     protocol = protocol.with_defects(protocol.read_defect(Source(file)) for file in files)
@@ -480,44 +456,49 @@ def load() -> Protocol:
 
 
 def parse(source: Source) -> Protocol:
-    """Parse a protocol file. The result has only the reference profile and no defects. Raises
-    BadInput.
+    """Parse a protocol file. The result has only the reference profile. Raises BadInput.
 
     The roles of ``ROLE_FILES`` are added, unless the file declares them itself.
     """
     data = source.data
-    source.require_forms((), data, _TOP, _TOP, "a protocol")
+    source.require_forms((), data, _TOP, needed=_TOP, what="a protocol")
     if data["poll"] != POLL_NUMBERS:
         raise source.error(("poll",), f"the poll values must match the engines': {POLL_NUMBERS}")
-    actions = source.texts(("action",))
+    actions = dict(source.texts(("action",)))
     decisions = {name: _decision(source, ("decision", name)) for name in data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in data["numbers"]}
-    bundled = {name: Source(SPEC / file) for name, file in ROLE_FILES.items()}
-    for each in bundled.values():
-        actions = {**actions, **each.texts(("action",))}
+
+    role_sources = {name: Source(SPEC / file) for name, file in ROLE_FILES.items()}
+    for role_source in role_sources.values():
+        actions |= role_source.texts(("action",))
     roles = {name: read_role(source, name, actions) for name in data["role"]}
-    roles |= {
-        name: read_role(each, name, actions) for name, each in bundled.items() if name not in roles
-    }
-    values = _first_answers(decisions, numbers)
+    for name, role_source in role_sources.items():
+        if name not in roles:
+            roles[name] = read_role(role_source, name, actions)
     reference = Profile(
-        REFERENCE,
-        "the protocol with no defects: every invariant holds under every modelled fault",
-        (),
-        {},
-        values,
-        roles,
+        name=REFERENCE,
+        title="the protocol with no defects: every invariant holds under every modelled fault",
+        defects=(),
+        chosen={},
+        values=_reference_values(decisions, numbers),
+        roles=roles,
     )
-    stated = [name for name in Bounds._fields if name not in Bounds._field_defaults]
-    source.require_forms(
-        ("bounds",), data["bounds"], dict.fromkeys((*stated, "stall_s"), float), stated, "bounds"
-    )
+
+    required = [name for name in Bounds._fields if name not in Bounds._field_defaults]
+    forms = dict.fromkeys((*required, "stall_s"), float)
+    source.require_forms(("bounds",), data["bounds"], forms, needed=required, what="bounds")
     source.require_known(("limits",), source.texts(("limits",)), INVARIANTS, "invariant")
     for invariant, limit in data["limits"].items():
         source.require_known(("limits", invariant), re.findall(r"\w+", limit), numbers, "number")
-    bounds = Bounds(**data["bounds"], limit_s=reference.limit_s)
+
     protocol = Protocol(
-        actions, decisions, numbers, data["limits"], bounds, {}, {REFERENCE: reference}
+        actions=actions,
+        decisions=decisions,
+        numbers=numbers,
+        limits=data["limits"],
+        bounds=Bounds(**data["bounds"], limit_s=reference.limit_s),
+        defects={},
+        profiles={REFERENCE: reference},
     )
     with source.blames(("limits",)):
         protocol.sound(reference)
@@ -528,18 +509,20 @@ def _with_engine(protocol: Protocol, source: Source) -> Protocol:
     """Add the decisions, timeouts and limits of the simulated engines to the protocol."""
     decisions = {name: _decision(source, ("decision", name)) for name in source.data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in source.data["numbers"]}
-    engine, reference = _first_answers(decisions, numbers), protocol.profiles[REFERENCE]
+    engine = _reference_values(decisions, numbers)
+    reference = protocol.profiles[REFERENCE]
     reference = dataclasses.replace(reference, values={**reference.values, **engine}, engine=engine)
-    decisions, numbers = {**protocol.decisions, **decisions}, {**protocol.numbers, **numbers}
+    decisions = {**protocol.decisions, **decisions}
+    numbers = {**protocol.numbers, **numbers}
     return dataclasses.replace(
         protocol, decisions=decisions, numbers=numbers, profiles={REFERENCE: reference}
     )
 
 
-def _first_answers(
+def _reference_values(
     decisions: Mapping[str, Decision], numbers: Mapping[str, Number]
 ) -> dict[str, Value]:
-    """The reference's values."""
+    """Return each decision's first option, and each number's value."""
     values: dict[str, Value] = {
         name: next(iter(decision.answers)) for name, decision in decisions.items()
     }
@@ -548,7 +531,9 @@ def _first_answers(
 
 def _decision(source: Source, place: Place) -> Decision:
     answers = dict(source.texts(place, ("asks",), "a decision"))
-    return Decision(answers.pop("asks"), answers.pop("env", ""), answers, source.where(place))
+    asks = answers.pop("asks")
+    env = answers.pop("env", "")
+    return Decision(asks=asks, env=env, answers=answers, place=source.where(place))
 
 
 def _number(source: Source, place: Place) -> Number:
@@ -560,43 +545,39 @@ def _number(source: Source, place: Place) -> Number:
 
 
 def with_profiles(protocol: Protocol, source: Source) -> Protocol:
-    """A copy of the protocol that also has the profiles of a file. Raises BadInput."""
-    for name, entry in source.data.items():
-        place = (name,)
-        source.require_forms(place, entry, _PROFILE, ("title",), f"profile {name!r}")
-        source.require_known(
-            (name, "base"), [entry.get("base", REFERENCE)], protocol.profiles, "profile"
-        )
-        base, without = protocol.profiles[entry.get("base", REFERENCE)], entry.get("without", {})
-        source.require_known(
-            (name, "without"),
-            without,
-            (defect.name for defect in base.defects),
-            "defect of the base",
-        )
-        source.require_known(
-            (name, "defects"), entry.get("defects", ()), protocol.defects, "defect"
-        )
-        kept = [defect for defect in base.defects if defect.name not in without]
-        with source.blames(place):
-            start = (
-                protocol.profiles[REFERENCE].with_defects(kept).with_values(base.chosen)
-                if without
-                else base
-            )
-            profile = protocol.sound(
-                protocol.changed(
-                    start,
-                    entry.get("defects", ()),
-                    entry.get("decisions", {}) | entry.get("numbers", {}),
-                )
-            )
-        about = {
-            "title": entry["title"],
-            "upstream": entry.get("upstream", ""),
-            "base": base.name,
-            "without": without,
-        }
-        profile = dataclasses.replace(profile, name=name, **about)
+    """Return a copy of the protocol that also has the profiles of a file. Raises BadInput."""
+    # Each profile is added before the next is read, because it may be that one's base.
+    for name in source.data:
+        profile = _read_profile(protocol, source, name)
         protocol = dataclasses.replace(protocol, profiles={**protocol.profiles, name: profile})
     return protocol
+
+
+def _read_profile(protocol: Protocol, source: Source, name: str) -> Profile:
+    entry = source.data[name]
+    source.require_forms((name,), entry, _PROFILE, needed=("title",), what=f"profile {name!r}")
+    base_name = entry.get("base", REFERENCE)
+    source.require_known((name, "base"), [base_name], protocol.profiles, "profile")
+    base = protocol.profiles[base_name]
+    without = entry.get("without", {})
+    inherited = [defect.name for defect in base.defects]
+    source.require_known((name, "without"), without, inherited, "defect of the base")
+    added = entry.get("defects", ())
+    source.require_known((name, "defects"), added, protocol.defects, "defect")
+    settings = entry.get("decisions", {}) | entry.get("numbers", {})
+
+    with source.blames((name,)):
+        profile = base
+        if without:
+            kept = [defect for defect in base.defects if defect.name not in without]
+            profile = protocol.profiles[REFERENCE].with_defects(kept).with_values(base.chosen)
+        profile = protocol.changed(profile, added, settings)
+        protocol.sound(profile)
+    return dataclasses.replace(
+        profile,
+        name=name,
+        title=entry["title"],
+        upstream=entry.get("upstream", ""),
+        base=base.name,
+        without=without,
+    )

@@ -24,6 +24,7 @@ IGNORED: Final = "ignored"
 ILLEGAL: Final = "illegal"
 FORM: Final = "'States if guards -> State because cause: updates, Actions' or 'States ignored'"
 
+_COMMA_OUTSIDE_PARENTHESES: Final = re.compile(r", (?![^(]*\))")
 _STATES = r"[A-Z]\w*(?:, [A-Z]\w*)*"
 _GUARDS = r"(?:not )?[a-z]\w*(?:, (?:not )?[a-z]\w*)*"
 _EFFECT = r"(?:[a-z]\w*|[A-Z]\w*(?:\(\w+(?:, \w+)*\))?)"
@@ -55,12 +56,17 @@ class Row(NamedTuple):
     place: str = ""
     defect: str = ""
 
+    @property
+    def behaviour(self) -> tuple[object, ...]:
+        """The row's guards and effects, without its comment and origin."""
+        return self.guards, self.to, self.end, self.cause, self.updates, self.actions
+
     def does(self, other: Row) -> bool:
         """Whether both rows have the same guards and effects."""
-        return self[:6] == other[:6]
+        return self.behaviour == other.behaviour
 
     def __str__(self) -> str:
-        """The row as in a file, without its states."""
+        """Format the row as in a file, without its states."""
         guards = f" if {', '.join(self.guards)}" if self.guards else ""
         if self.end:
             return f"{guards} {self.end}"
@@ -80,8 +86,10 @@ WORDS: Final[dict[str, Callable[[Row], Iterable[str]]]] = {
 
 
 class Line(NamedTuple):
-    """A parsed row with the states that it applies to. sign: "+", "-" or "". leases: only in a row
-    for pairs.
+    """A parsed row with the states that it applies to.
+
+    sign: "+" or "-" in a defect, else "".
+    leases: the states after ``with``, which only a row for pairs has.
     """
 
     sign: str
@@ -101,33 +109,51 @@ def read_lines(source: Source, place: Place, texts: list[str], defect: str = "")
     """Parse a list of rows. Raises BadInput for a syntax error."""
     rows: list[tuple[Place, str, str]] = []
     for index, text in enumerate(texts):
-        body, _, why = (part.strip() for part in text.partition("#"))
+        body, _, comment = (part.strip() for part in text.partition("#"))
         if text.startswith(" ") and rows:
-            begun, before, reason = rows.pop()
-            rows.append((begun, f"{before} {body}", reason or why))
+            first_place, body_so_far, first_comment = rows.pop()
+            rows.append((first_place, f"{body_so_far} {body}", first_comment or comment))
         else:
-            rows.append(((*place, index), body, why))
-    for where, body, why in rows:
+            rows.append(((*place, index), body, comment))
+
+    for row_place, body, comment in rows:
         sign = body[0] if body.startswith(("+ ", "- ")) else ""
-        found = _ROW.fullmatch(body.removeprefix(f"{sign} "))
-        if found is None or found.end("states") == len(found.string):
-            raise source.error(where, f"{body!r} is not a valid row; write {FORM}")
-        guards, to, end, cause = (
-            _names(found["guards"]),
-            found["to"] or "",
-            found["end"] or "",
-            found["cause"] or "",
+        match = _ROW.fullmatch(body.removeprefix(f"{sign} "))
+        # Every part after the states is optional, but states alone are not a row.
+        if match is None or match["states"] == match.string:
+            raise source.error(row_place, f"{body!r} is not a valid row; write {FORM}")
+        updates, actions = read_effects(match["effects"] or "")
+        row = Row(
+            guards=_names(match["guards"]),
+            to=match["to"] or "",
+            end=match["end"] or "",
+            cause=match["cause"] or "",
+            updates=updates,
+            actions=actions,
+            why=comment,
+            place=source.where(row_place),
+            defect=defect,
         )
-        updates, actions = read_effects(found["effects"] or "")
-        row = Row(guards, to, end, cause, updates, actions, why, source.where(where), defect)
-        yield Line(sign, _names(found["states"]), _names(found["leases"]), row, where)
+        yield Line(
+            sign=sign,
+            states=_names(match["states"]),
+            leases=_names(match["leases"]),
+            row=row,
+            place=row_place,
+        )
 
 
 def read_effects(text: str) -> tuple[tuple[str, ...], Actions]:
-    """Updates and actions of a list such as "note_arrival, AnswerDecode(Failed, peer)"."""
-    parts = [part.rstrip(")").partition("(") for part in re.split(r", (?![^(]*\))", text) if part]
-    actions = tuple((name, _names(arguments)) for name, _, arguments in parts if name[0].isupper())
-    return tuple(name for name, _, _ in parts if name[0].islower()), actions
+    """Split a list such as "note_arrival, AnswerDecode(Failed, peer)" into updates and actions."""
+    updates = []
+    actions = []
+    for effect in _COMMA_OUTSIDE_PARENTHESES.split(text):
+        name, _, arguments = effect.rstrip(")").partition("(")
+        if name[:1].isupper():
+            actions.append((name, _names(arguments)))
+        elif name[:1].islower():
+            updates.append(name)
+    return tuple(updates), tuple(actions)
 
 
 def _names(text: str | None) -> tuple[str, ...]:

@@ -53,9 +53,10 @@ STILL_DECISIONS: Final = {
 
 
 def rules_among(values: Mapping[str, object]) -> dict[str, str]:
-    """The entries of ``values`` that are rules of the first release and not current settings."""
-    return {
-        name: str(value)
-        for name, value in values.items()
-        if name in RULES and value in STILL_DECISIONS.get(name, (value,))
-    }
+    """Return the entries that are rules of the first release, and not current settings."""
+    rules = {}
+    for name, value in values.items():
+        is_decision = name in STILL_DECISIONS and value not in STILL_DECISIONS[name]
+        if name in RULES and not is_decision:
+            rules[name] = str(value)
+    return rules

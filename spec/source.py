@@ -1,6 +1,4 @@
-"""Reads and validates TOML files, with errors that give file, line, cause and the nearest valid
-name.
-"""
+"""Reads and validates TOML files. An error gives file, line, cause and the nearest valid name."""
 
 from __future__ import annotations
 
@@ -18,6 +16,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+_LISTED_NAMES: Final = 12
+
 
 class BadInput(ValueError):
     """A file, name or value from the user is invalid.
@@ -28,21 +28,20 @@ class BadInput(ValueError):
 
 
 def nearest(name: object, valid: Iterable[str]) -> str:
-    """' (did you mean X?)' for the closest valid name, or the list of valid names when nothing is
-    close.
-    """
+    """Return " (did you mean X?)" for the closest valid name, or else list the valid names."""
     names = sorted(valid)
-    folded = unicodedata.normalize("NFKC", str(name)).strip().casefold()
-    same = [valid for valid in names if valid.casefold() == folded and valid != name]
-    longer = [valid for valid in names if len(str(name)) > 2 and valid.startswith(str(name))]
-    close = same or longer or difflib.get_close_matches(str(name), names, n=1, cutoff=0.5)
+    typed = str(name)
+    folded = unicodedata.normalize("NFKC", typed).strip().casefold()
+    close = [known for known in names if known.casefold() == folded and known != name]
+    if not close and len(typed) > 2:
+        close = [known for known in names if known.startswith(typed)]
+    if not close:
+        close = difflib.get_close_matches(typed, names, n=1, cutoff=0.5)
     if close:
         return f" (did you mean {close[0]!r}?)"
-    return (
-        f" (valid: {', '.join(names)})"
-        if len(names) <= 12
-        else f" (valid: {', '.join(names[:12])}, ...)"
-    )
+    if len(names) > _LISTED_NAMES:
+        names = [*names[:_LISTED_NAMES], "..."]
+    return f" (valid: {', '.join(names)})"
 
 
 Place = tuple[str | int, ...]
@@ -92,22 +91,20 @@ class Source:
         self._lines = _index(text)
 
     def table(self, place: Place) -> dict[str, Any]:
-        """The table at ``place``. Raises BadInput if the entry is not a table."""
+        """Return the table at ``place``. Raises BadInput if the entry is not a table."""
         entry: Any = functools.reduce(operator.getitem, place, self.data)  # type: ignore[arg-type]
         if not isinstance(entry, dict):
             raise self.error(place, f"a table was expected here, got {entry!r}")
         return entry
 
     def texts(self, place: Place, needed: Iterable[str] = (), what: str = "") -> dict[str, str]:
-        """The table at ``place``. Raises BadInput unless all its values are strings and it has the
-        ``needed`` keys.
-        """
+        """Return a table of strings. Raises BadInput for another value or a missing key."""
         entry = self.table(place)
         self.require_forms(place, entry, dict.fromkeys(entry, str), needed, what)
         return entry
 
     def line_of(self, place: Place) -> int:
-        """The line of the entry at ``place``, or else of its first child, or else of its parent."""
+        """Return the line of an entry, or else of its first child, or else of its parent."""
         while place:
             below = [line for known, line in self._lines.items() if known[: len(place)] == place]
             if below:
@@ -116,11 +113,11 @@ class Source:
         return 1
 
     def where(self, place: Place) -> str:
-        """File and line of the entry at ``place``."""
+        """Return "file:line" of the entry at ``place``."""
         return f"{self.name}:{self.line_of(place)}"
 
     def error(self, place: Place, cause: str) -> BadInput:
-        """The error to raise for the entry at ``place``."""
+        """Build the error to raise for the entry at ``place``."""
         return BadInput(f"{self.where(place)}: {cause}")
 
     @contextlib.contextmanager
@@ -134,9 +131,7 @@ class Source:
     def require_known(
         self, place: Place, given: Iterable[str], valid: Iterable[str], what: str
     ) -> None:
-        """Raise BadInput, with the nearest valid name, for the first name in ``given`` that is not
-        in ``valid``.
-        """
+        """Raise BadInput, with the nearest valid name, for the first name that is not valid."""
         names = set(valid)
         for index, name in enumerate(given):
             if name not in names:
@@ -161,31 +156,41 @@ class Source:
             raise self.error(place, f"a table was expected here, got {entry!r}")
         self.require_known(place, entry, forms, "key")
         for key, value in entry.items():
-            if forms[key] is object:  # the caller checks it
+            form = forms[key]
+            if _has_form(value, form):
                 continue
-            types, words = _FORMS[forms[key]]
-            fits = isinstance(value, types) and isinstance(value, bool) == (forms[key] is bool)
-            if forms[key] in (list, tuple):
-                fits = fits and all(
-                    isinstance(each, str if forms[key] is list else dict) for each in value
-                )
-            elif forms[key] in (int, float, complex):
-                fits = fits and math.isfinite(value) and (value >= 0 or forms[key] is complex)
-            if not fits:
-                is_quoted = forms[key] in (int, float, complex, bool) and isinstance(value, str)
-                hint = (
-                    "; write it without quotes" if is_quoted and _LITERAL.fullmatch(value) else ""
-                )
-                raise self.error((*place, key), f"`{key}` must be {words}, got {value!r}{hint}")
+            _, expected = _FORMS[form]
+            problem = f"`{key}` must be {expected}, got {value!r}"
+            is_quoted_literal = isinstance(value, str) and _LITERAL.fullmatch(value)
+            if is_quoted_literal and form in (int, float, complex, bool):
+                problem += "; write it without quotes"
+            raise self.error((*place, key), problem)
         for key in needed:
             if key not in entry:
                 raise self.error(place, f"{what} is missing `{key}`")
 
 
+def _has_form(value: object, form: type) -> bool:
+    """Whether a value has one of the ``_FORMS``. ``object`` leaves the check to the caller."""
+    if form is object:
+        return True
+    # A bool is also an int, but `true` is no number in a file.
+    if isinstance(value, bool):
+        return form is bool
+    types, _ = _FORMS[form]
+    if not isinstance(value, types):
+        return False
+    if isinstance(value, list):
+        element_type = str if form is list else dict
+        return all(isinstance(element, element_type) for element in value)
+    if isinstance(value, int | float):
+        may_be_negative = form is complex
+        return math.isfinite(value) and (value >= 0 or may_be_negative)
+    return True
+
+
 def _read(path: Path) -> str:
-    """The text of a file as editors save it: UTF-8, or UTF-16 with a byte order mark, with any line
-    ending.
-    """
+    """Read a file as editors save it: UTF-8 or UTF-16, with any line ending."""
     try:
         data = path.read_bytes()
         is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -198,13 +203,12 @@ def _read(path: Path) -> str:
 
 
 def _paste_hint(text: str, line: int) -> str:
-    """The fix for a syntax error on this line that comes from pasting out of a web page or a chat;
-    else "".
-    """
+    """Return the remedy for a syntax error that pasting from a web page causes, or ""."""
     content = "".join(text.split("\n")[line - 1 : line])
     if content.lstrip().startswith("```"):
         return "; remove the Markdown code fence"
     for character in content:
+        # The categories are spaces, invisible formatting, and opening and closing quotes.
         if not character.isascii() and unicodedata.category(character) in ("Zs", "Cf", "Pi", "Pf"):
             name = f"U+{ord(character):04X} {unicodedata.name(character, '')}"
             return f"; the line contains {name}, and TOML syntax needs plain spaces and quotes"
@@ -222,7 +226,10 @@ _INLINE_KEY: Final = re.compile(r"""[{,]\s*([A-Za-z0-9_-]+)\s*=""")
 
 
 def _index(text: str) -> dict[Place, int]:
-    """Line numbers of table headers, keys, and the elements of arrays written one per line."""
+    """Find the lines of table headers, keys, and the elements of arrays written one per line.
+
+    tomllib reports no positions, so the text is scanned a second time.
+    """
     lines: dict[Place, int] = {}
     counts = Counter[Place]()
     table: Place = ()
@@ -236,10 +243,12 @@ def _index(text: str) -> dict[Place, int]:
                 lines[(*array, counts[array])] = number
                 counts[array] += 1
         elif header := _HEADER.match(line):
-            names, table = _split(header[2]), ()
+            names = _split(header[2])
+            table = ()
             for depth, name in enumerate(names, start=1):
                 table = (*table, name)
-                counts[table] += header[1] == "[[" and depth == len(names)
+                if header[1] == "[[" and depth == len(names):
+                    counts[table] += 1
                 if counts[table]:  # an entry in an array of tables belongs to the last table
                     table = (*table, counts[table] - 1)
             lines.setdefault(table, number)
@@ -252,7 +261,6 @@ def _index(text: str) -> dict[Place, int]:
 
 
 def _split(dotted: str) -> Place:
-    return tuple(
-        next(filter(None, found))
-        for found in re.findall(r"""\"([^\"]+)\"|'([^']+)'|([^.\s]+)""", dotted)
-    )
+    """Split a dotted key into its names, any of which may be quoted."""
+    names = re.findall(r"""\"([^\"]+)\"|'([^']+)'|([^.\s]+)""", dotted)
+    return tuple(double_quoted or quoted or bare for double_quoted, quoted, bare in names)

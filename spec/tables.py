@@ -62,15 +62,15 @@ class Role:
         )
 
     def rows(self, state: str, heard: str) -> tuple[Row, ...]:
-        """The reachable rows of a cell: up to and including the first one without guards."""
+        """Return the reachable rows of a cell, which end with the first one without guards."""
         rows = self.cells.get((state, heard), ())
-        ends = [number for number, row in enumerate(rows, start=1) if not row.guards]
-        return rows[: ends[0]] if ends else rows
+        for index, row in enumerate(rows):
+            if not row.guards:
+                return rows[: index + 1]
+        return rows
 
     def lines(self) -> Iterator[tuple[str, tuple[str, ...], Row]]:
-        """Every distinct row, as (the fact or lease that triggers it, the states that have it, the
-        row).
-        """
+        """Yield each distinct row as (its fact or lease, the states that have it, the row)."""
         found: dict[tuple[str, Row], list[str]] = {}
         for state, trigger in self.cells:
             for row in self.rows(state, trigger):
@@ -78,9 +78,9 @@ class Role:
         yield from ((trigger, tuple(states), row) for (trigger, row), states in found.items())
 
 
-def keys_of(line: Line, heard: str) -> Iterable[Key]:
-    """The cells that a line belongs to."""
-    return itertools.product(line.states, line.leases or (heard,))
+def keys_of(line: Line, trigger: str) -> Iterable[Key]:
+    """Return the cells that a line belongs to."""
+    return itertools.product(line.states, line.leases or (trigger,))
 
 
 def read_role(source: Source, name: str, actions: Mapping[str, str]) -> Role:
@@ -88,59 +88,81 @@ def read_role(source: Source, name: str, actions: Mapping[str, str]) -> Role:
     place = ("role", name)
     entry = source.table(place)
     facts = {fact: table for fact, table in entry.items() if fact[:1].isupper()}
-    source.require_forms(
-        place, entry, _ROLE | dict.fromkeys(facts, dict), ("title", "states"), f"role {name!r}"
-    )
+    forms = _ROLE | dict.fromkeys(facts, dict)
+    source.require_forms(place, entry, forms, needed=("title", "states"), what=f"role {name!r}")
     for fact, table in facts.items():
-        source.require_forms((*place, fact), table, _FACT, ("says", "rows"), f"fact {fact!r}")
-    states, leases = tuple(entry["states"]), tuple(entry.get("leases", ()))
-    source.require_known((*place, "terminal"), entry.get("terminal", ()), states, "state")
-    cells: dict[Key, tuple[Row, ...]] = {}
-    written: dict[str, tuple[Place, list[str]]] = {
-        fact: ((*place, fact, "rows"), table["rows"]) for fact, table in facts.items()
-    }
-    written[PAIRS] = ((*place, PAIRS), entry.get(PAIRS, []))
-    for trigger, (where, texts) in written.items():
-        for line in read_lines(source, where, texts):
-            check_line(source, line, trigger, states, leases, actions)
-            for key in keys_of(line, trigger):
-                if closed(cells.get(key, ())):
-                    raise source.error(
-                        line.place, f"unreachable in {key[0]}: a row above it has no guards"
-                    )
-                cells[key] = (*cells.get(key, ()), line.row)
-    stale = {
-        fact: read_effects(table["stale"])[1] for fact, table in facts.items() if "stale" in table
-    }
-    for fact, answers in stale.items():
-        source.require_known(
-            (*place, fact, "stale"), (action for action, _ in answers), actions, "action"
+        source.require_forms(
+            (*place, fact), table, _FACT, needed=("says", "rows"), what=f"fact {fact!r}"
         )
-    descriptions = {fact: table["says"] for fact, table in facts.items()}
+    states = tuple(entry["states"])
+    leases = tuple(entry.get("leases", ()))
     terminal = tuple(entry.get("terminal", ()))
+    source.require_known((*place, "terminal"), terminal, states, "state")
+
+    lines = {
+        fact: read_lines(source, (*place, fact, "rows"), table["rows"])
+        for fact, table in facts.items()
+    }
+    lines[PAIRS] = read_lines(source, (*place, PAIRS), entry.get(PAIRS, []))
+    cells: dict[Key, tuple[Row, ...]] = {}
+    for trigger, own_lines in lines.items():
+        for line in own_lines:
+            check_line(source, line, trigger, states, leases, actions)
+            _append_row(source, cells, line, trigger)
+
+    stale: dict[str, Actions] = {}
+    for fact, table in facts.items():
+        if "stale" in table:
+            _, replies = read_effects(table["stale"])
+            names = [action for action, _ in replies]
+            source.require_known((*place, fact, "stale"), names, actions, "action")
+            stale[fact] = replies
+
     optional = tuple(fact for fact, table in facts.items() if "otherwise" in table)
     for fact in optional:
-        source.require_known(
-            (*place, fact, "otherwise"), [facts[fact]["otherwise"]], (IGNORED,), "default"
-        )
-        cells |= ignoring(cells, states, fact, source.where((*place, fact, "otherwise")))
+        default_place = (*place, fact, "otherwise")
+        source.require_known(default_place, [facts[fact]["otherwise"]], (IGNORED,), "default")
+        cells |= complete_by_ignoring(cells, states, fact, source.where(default_place))
+
     role = Role(
-        name, entry["title"], states, leases, terminal, descriptions, stale, cells, optional
+        name=name,
+        title=entry["title"],
+        states=states,
+        leases=leases,
+        terminal=terminal,
+        facts={fact: table["says"] for fact, table in facts.items()},
+        stale=stale,
+        cells=cells,
+        optional=optional,
     )
-    _check_ways(source, role)
+    _check_graph(source, role)
     return role
 
 
-def ignoring(cells: Cells, states: Iterable[str], fact: str, place: str) -> Cells:
-    """The cells of a fact that lack a row without guards, each completed by one that ignores the
-    fact.
-    """
-    last = Row((), "", IGNORED, "", (), (), place=place)
-    rows = {(state, fact): cells.get((state, fact), ()) for state in states}
-    return {key: (*each, last) for key, each in rows.items() if not closed(each)}
+def _append_row(
+    source: Source, cells: dict[Key, tuple[Row, ...]], line: Line, trigger: str
+) -> None:
+    """Add a line's row to the end of its cells. Raises BadInput if it could never be taken."""
+    for key in keys_of(line, trigger):
+        rows = cells.get(key, ())
+        if always_matches(rows):
+            state, _ = key
+            raise source.error(line.place, f"unreachable in {state}: a row above it has no guards")
+        cells[key] = (*rows, line.row)
 
 
-def closed(rows: tuple[Row, ...]) -> bool:
+def complete_by_ignoring(cells: Cells, states: Iterable[str], fact: str, place: str) -> Cells:
+    """Return the incomplete cells of a fact, each with a last row that ignores the fact."""
+    ignore = Row(guards=(), to="", end=IGNORED, cause="", updates=(), actions=(), place=place)
+    completed = {}
+    for state in states:
+        rows = cells.get((state, fact), ())
+        if not always_matches(rows):
+            completed[state, fact] = (*rows, ignore)
+    return completed
+
+
+def always_matches(rows: tuple[Row, ...]) -> bool:
     """Whether one of the rows has no guards, so that the cell always matches."""
     return any(not row.guards for row in rows)
 
@@ -148,50 +170,44 @@ def closed(rows: tuple[Row, ...]) -> bool:
 def check_line(
     source: Source,
     line: Line,
-    heard: str,
+    trigger: str,
     states: tuple[str, ...],
     leases: tuple[str, ...],
     actions: Iterable[str],
 ) -> None:
-    """Raise BadInput unless every name in the line is declared and the row leads to a state of its
-    own machine.
-    """
-    own = leases if line.states[0] in leases and heard != PAIRS else states
-    source.require_known(line.place, line.states, own, "state")
-    if (heard == PAIRS) != bool(line.leases):
+    """Raise BadInput for an undeclared name, or a row that leads into the other machine."""
+    is_pair_row = trigger == PAIRS
+    is_lease_row = line.states[0] in leases and not is_pair_row
+    own_states = leases if is_lease_row else states
+    source.require_known(line.place, line.states, own_states, "state")
+    if is_pair_row != bool(line.leases):
         raise source.error(line.place, f"'Poll with Lease' is a row of `{PAIRS}`, and only there")
-    if line.leases and not line.row.to:
+    if is_pair_row and not line.row.to:
         raise source.error(line.place, "a row of pairs must lead to another state")
     source.require_known(line.place, line.leases, leases, "state")
     if line.row.to:
-        source.require_known(
-            line.place, [line.row.to], (*states, *leases) if line.leases else own, "state"
-        )
+        targets = states + leases if is_pair_row else own_states
+        source.require_known(line.place, [line.row.to], targets, "state")
     source.require_known(line.place, (action for action, _ in line.row.actions), actions, "action")
 
 
-def unsaid(role: Role) -> str | None:
-    """Describe the first cell in which no row matches if no guard holds. None if every cell is
-    complete.
-    """
-    in_lease = {trigger for state, trigger in role.cells if state in role.leases}
+def describe_gap(role: Role) -> str | None:
+    """Describe the first cell in which no row may match. Returns None if all are complete."""
+    lease_facts = {trigger for state, trigger in role.cells if state in role.leases}
     for fact in role.facts:
-        for state in (*role.states, *(role.leases if fact in in_lease else ())):
+        states = role.states + role.leases if fact in lease_facts else role.states
+        for state in states:
             rows = role.cells.get((state, fact), ())
-            if not closed(rows):
-                return (
-                    f"role {role.name!r}: no row handles {fact} in "
-                    f"{state}{' when no guard holds' if rows else ''}"
-                )
+            if not always_matches(rows):
+                condition = " when no guard holds" if rows else ""
+                return f"role {role.name!r}: no row handles {fact} in {state}{condition}"
     return None
 
 
-def _check_ways(source: Source, role: Role) -> None:
-    """Raise BadInput for an incomplete cell, an unreachable state, or an exit from a terminal
-    state.
-    """
+def _check_graph(source: Source, role: Role) -> None:
+    """Raise BadInput for an incomplete cell, an unreachable state or a terminal state's exit."""
     place: Place = ("role", role.name)
-    if gap := unsaid(role):
+    if gap := describe_gap(role):
         raise source.error(place, f"{gap}; add a row, or mark it ignored or illegal")
     reached = {
         role.states[0],
@@ -205,11 +221,9 @@ def _check_ways(source: Source, role: Role) -> None:
             )
     for (state, _), rows in role.cells.items():
         for row in rows:
-            if (
-                state in role.terminal
-                and row.to in role.states
-                and row.to not in (*UNPOLLED, state)
-            ):
+            # A room that has ended may still be cleared, which leads to a state without a poll.
+            changes_poll = row.to in role.states and row.to not in (*UNPOLLED, state)
+            if state in role.terminal and changes_poll:
                 raise source.error(
                     place, f"terminal state {state!r} has an exit to {row.to!r} ({row.place})"
                 )

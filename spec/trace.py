@@ -21,6 +21,7 @@ from typing import IO, Any, ClassVar, Final, Literal, NamedTuple, Self, Union
 
 import msgspec
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
 from kvpoll.spec.vocabulary import Incarnation
@@ -46,8 +47,8 @@ Detail = int | float | str | bool | None | tuple[int | float | str | bool | None
 
 @functools.lru_cache(maxsize=4096)
 def engine_of(node: str) -> str:
-    """``P0`` for ``P0/dp1/tp0``."""
-    return node.partition("/")[0]
+    """Return the engine that a node belongs to: ``P0`` for ``P0/dp1/tp0``."""
+    return NodeName.parse(node).engine
 
 
 def is_of(node: str, name: str) -> bool:
@@ -56,9 +57,7 @@ def is_of(node: str, name: str) -> bool:
 
 
 def covers(target: str, node: str) -> bool:
-    """Whether a fault's target includes this node. "*" is every node; "P0" is engine P0 with all
-    its ranks.
-    """
+    """Whether a fault's target includes this node. "*" is every node, and "P0" all its ranks."""
     return target == "*" or is_of(node, target)
 
 
@@ -87,15 +86,17 @@ class Event(
         """
         for name, wanted in pattern.items():
             value = type(self).__name__ if name == "event" else getattr(self, name, None)
-            is_prefix = isinstance(wanted, str) and wanted.endswith("*")
-            if not (str(value).startswith(wanted[:-1]) if is_prefix else value == wanted):
+            if isinstance(wanted, str) and wanted.endswith("*"):
+                matches = str(value).startswith(wanted[:-1])
+            else:
+                matches = value == wanted
+            if not matches:
                 return False
         return True
 
 
 class Admitted(Event, frozen=True):
-    """The router accepted a request and dispatched it to these ranks (node names), which must all
-    finish it.
+    """The router accepted a request and dispatched it to these ranks, which must all finish it.
 
     A router that gives the decode leg to another replica reports the request again, with the new
     ranks.
@@ -170,9 +171,7 @@ class LoopStopped(Event, frozen=True):
 
 
 class Sent(Event, frozen=True):
-    """A control message left ``node`` for ``to``. ``serial`` pairs it with its Delivered
-    or Lost.
-    """
+    """A control message left ``node``. ``serial`` pairs it with its Delivered or Lost."""
 
     to: str
     message: str
@@ -199,8 +198,9 @@ class Lost(Event, frozen=True):
 
 
 class Requested(Event, frozen=True):
-    """``node`` sent an HTTP request to ``server``. ``repeat`` counts earlier tries for the same
-    purpose.
+    """``node`` sent an HTTP request to ``server``.
+
+    repeat: the number of earlier tries for the same purpose.
     """
 
     server: str
@@ -225,8 +225,9 @@ class Reserved(Event, frozen=True):
 
 
 class Released(Event, frozen=True):
-    """Pages went back to the free list of ``pool`` on ``node``. free: the pool's count of free
-    pages afterwards.
+    """Pages went back to the free list of ``pool`` on ``node``.
+
+    free: the pool's number of free pages afterwards.
     """
 
     pool: str
@@ -339,11 +340,10 @@ class Committed(Event, frozen=True):
 
 
 class Overwritten(Event, frozen=True):
-    """A write for ``pair`` landed in a page of ``node`` that the engine's own allocator had taken
-    back.
+    """A write for ``pair`` landed in a page that the engine's own allocator had taken back.
 
-    holder: the request that has the page now; None if it is free. posted_by: the source line that
-    posted the write.
+    holder: the request that has the page now, or None if it is free.
+    posted_by: the source line that posted the write.
     """
 
     pair: Pair | None
@@ -354,8 +354,10 @@ class Overwritten(Event, frozen=True):
 
 
 class Misread(Event, frozen=True):
-    """A forward pass of ``node`` used wrong data. what: such as "KV of token 3". found: what was
-    there.
+    """A forward pass of ``node`` used wrong data.
+
+    what: the data that it wanted, such as "KV of token 3".
+    found: what was there.
     """
 
     pair: Pair
@@ -366,8 +368,9 @@ class Misread(Event, frozen=True):
 class Called(Event, frozen=True):
     """An engine called its connector. No invariant reads this.
 
-    call: the method with its arguments. result: what it returned, if anything. code: the
-    connector's source line.
+    call: the method with its arguments.
+    result: what it returned, if anything.
+    code: the connector's source line.
     """
 
     pair: Pair | None
@@ -417,8 +420,9 @@ class Queued(Event, frozen=True):
 
 
 class Stalled(Event, frozen=True):
-    """A scheduler step of ``node`` was blocked on a peer for ``blocked_s`` seconds. on: what it
-    waited for.
+    """A scheduler step of ``node`` was blocked on a peer for ``blocked_s`` seconds.
+
+    on: what it waited for.
     """
 
     blocked_s: float
@@ -445,8 +449,10 @@ class GivenUp(Event, frozen=True):
 
 
 class Resulted(Event, frozen=True):
-    """The client received its response. cause: the error, if not ``ok``. ttft_s: seconds to the
-    first token.
+    """The client received its response.
+
+    cause: the error, if not ``ok``.
+    ttft_s: the time to the first token.
     """
 
     rid: str
@@ -457,9 +463,9 @@ class Resulted(Event, frozen=True):
 
 
 class FaultBegan(Event, frozen=True, omit_defaults=True):
-    """An injected fault took effect on ``node``. severs: the targets that it makes unreachable (see
-    ``covers``).
+    """An injected fault took effect on ``node``.
 
+    severs: the targets that it makes unreachable (see ``covers``).
     peer: from where they are unreachable, if not from everywhere.
     """
 
@@ -524,8 +530,11 @@ class Surveyed(Event, frozen=True):
 
 
 class Violated(Event, frozen=True):
-    """An invariant was violated. invariant: its id. pair: the request concerned, if any. text: what
-    was observed.
+    """An invariant was violated.
+
+    invariant: its id.
+    pair: the request concerned, if any.
+    text: what was observed.
     """
 
     invariant: str
@@ -555,7 +564,8 @@ class Stream:
             cls: [] for cls in EVENTS.values()
         }
         self.recording = False
-        # true if the type has a subscriber
+        # It returns the type's subscribers, so it is true if there are any. A method would add a
+        # Python call to every event.
         self.wants: Callable[[type[Any]], object] = self.observers.__getitem__
 
     def subscribe(self, event_type: type[Any], observer: Callable[[Any], None]) -> None:
@@ -577,7 +587,7 @@ class Stream:
 
 
 def encode(event: Event) -> str:
-    """One event as one JSON line (no newline). Tuples become lists; ``decode`` turns them back."""
+    """Encode an event as one JSON line without a newline. Tuples become lists."""
     return _ENCODER.encode(event).decode()
 
 
@@ -607,7 +617,7 @@ def read_header(line: str, where: str = "trace") -> dict[str, Any]:
 
 
 def read_trace(file: IO[str], name: str) -> tuple[dict[str, Any], Iterator[Any]]:
-    """The header of an open trace file of any release, and a lazy iterator over its events.
+    """Return the header of a trace file of any release, and a lazy iterator over its events.
 
     Raises BadInput with ``name`` and the line number for a bad header and, during iteration, for a
     line that is not an event or is out of time order.
@@ -632,7 +642,8 @@ def decoder() -> Callable[[Any], list[Any]]:
 
 
 def _events(lines: Iterable[str], name: str) -> Iterator[Any]:
-    last, events_of = -math.inf, decoder()
+    last = -math.inf
+    events_of = decoder()
     for number, line in enumerate(lines, start=2):
         try:
             events = events_of(line) if line.strip() else []

@@ -1,5 +1,6 @@
-"""Migrates trace events of the first release. Its header equals the next format's, so each line is
-detected by form.
+"""Migrates trace events of the first release.
+
+Its header equals the next format's, so an old line is recognized by how it begins.
 """
 
 from __future__ import annotations
@@ -24,9 +25,7 @@ ADDED_CAUSES: Final = {"PeerAborted": "aborted_by_decode", "StatusReceived": "fa
 
 
 class Upgrader:
-    """Translates the lines of one trace, in order. It remembers what today's events repeat from
-    earlier ones.
-    """
+    """Translates the lines of one trace in order, and fills new fields from earlier events."""
 
     def __init__(self) -> None:
         self._computed: defaultdict[tuple[Any, ...], set[int]] = defaultdict(set)
@@ -34,9 +33,7 @@ class Upgrader:
         self._aborted_early: set[tuple[Any, ...]] = set()
 
     def __call__(self, line: str | bytes) -> list[str]:
-        """The equivalent lines in the current format. Raises ValueError for a line that is not an
-        event.
-        """
+        """Return the equivalent current lines. Raises ValueError if the line is not an event."""
         try:
             return [json.dumps(event) for event in self._events(json.loads(line))]
         except (KeyError, TypeError, AttributeError, IndexError) as error:
@@ -47,12 +44,15 @@ class Upgrader:
     def _events(self, event: Fields) -> Iterator[Fields]:
         here = {"t": event["t"], "node": event["node"]}
         match event["event"]:
-            case "HealthReported" if not event.pop("able", True):
-                yield here | {"event": "Marked", "mark": UNABLE}
+            case "HealthReported":
+                is_able = event.pop("able", True)
+                if not is_able:
+                    yield here | {"event": "Marked", "mark": UNABLE}
             case "Queued" if "queue" in event:
-                queue, entered = event.pop("queue"), event.pop("delta") > 0
+                queue = event.pop("queue")
+                entered = event.pop("delta") > 0
                 event |= {"left": "" if entered else queue, "entered": queue if entered else ""}
-            # which pages they were shows when they are written
+            # The pages of an old chunk are known only once it is written.
             case "Computed" if "pages" not in event:
                 self._computed[_owner(event)].add(event["chunk"])
                 event["pages"] = []
@@ -76,18 +76,14 @@ class Upgrader:
         yield event
 
     def _add_causes(self, step: Fields) -> None:
-        """Messages carry a cause today, and a room that is aborted before it is opened keeps that
-        cause.
-        """
+        """Add the causes that messages, and rooms aborted before their opening, carry today."""
         if step["fact"] in ADDED_CAUSES:
             detail = step["detail"] if isinstance(step["detail"], list) else [step["detail"]]
-            if len(detail) == (1 if step["fact"] == "PeerAborted" else 2):
+            length_without_cause = 1 if step["fact"] == "PeerAborted" else 2
+            if len(detail) == length_without_cause:
                 step["detail"] = [*detail, ADDED_CAUSES[step["fact"]]]
-        if (step["fact"], step["poll_before"], step["poll_after"]) == (
-            "PeerAborted",
-            "Absent",
-            "Announced",
-        ):
+        announces = step["poll_before"] == "Absent" and step["poll_after"] == "Announced"
+        if step["fact"] == "PeerAborted" and announces:
             self._aborted_early.add(_owner(step))
         if step["poll_after"] == "Absent":
             self._aborted_early.discard(_owner(step))
@@ -96,4 +92,5 @@ class Upgrader:
 
 
 def _owner(event: Fields) -> tuple[Any, ...]:
+    """Return the event's node, room and attempt."""
     return event["node"], *event["incarnation"][:2]

@@ -122,8 +122,10 @@ NOBODY: Final = Incarnation(0, 0, 0)
 
 
 class Fact(NamedTuple):
-    """An input to a state machine. kind: its name in ``protocol.toml``. detail: a small payload, or
-    None.
+    """An input to a state machine.
+
+    kind: its name in ``protocol.toml``.
+    detail: a small payload whose type depends on the kind, or None.
     """
 
     kind: str
@@ -132,9 +134,7 @@ class Fact(NamedTuple):
 
 
 class Action(NamedTuple):
-    """An output of a state machine, for its caller to execute. kind and detail are as
-    in ``Fact``.
-    """
+    """An output of a state machine, for its caller to execute. It has the fields of ``Fact``."""
 
     kind: str
     incarnation: Incarnation

@@ -20,6 +20,7 @@ from kvpoll.reports.drawing.timeline import pair_of as pair_of
 from kvpoll.reports.drawing.timeline import pick_focus as pick_focus
 from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.spec import trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair
 
 
@@ -213,12 +214,8 @@ def _lanes(timeline: Timeline, pair: Pair) -> tuple[str, ...]:
         )
     nodes.update(e.server for e in events if isinstance(e, trace.Requested) and e.node in nodes)
     nodes.update(link.source for link, owner in timeline.trespasses if owner == pair)
-    engines = {node.split("/")[0][1:] for node in nodes}
-    nodes.update(
-        e.node
-        for e in events
-        if isinstance(e, trace.FaultBegan) and e.node.startswith("B") and e.node[1:] in engines
-    )
+    servers = {f"B{NodeName.parse(node).number}" for node in nodes}
+    nodes.update(e.node for e in events if isinstance(e, trace.FaultBegan) and e.node in servers)
     return tuple(sorted(nodes, key=lambda node: lane_order(node, timeline.roles.get(node, ""))))
 
 

@@ -171,7 +171,7 @@ class GivenBack(PageLifetime):
 
     def on_released(self, event: Released) -> None:
         """Report the release itself, without waiting for another owner."""
-        for number in self._under_way((event.node, event.pool), set(event.pages)):
+        for number in self._writes_touching((event.node, event.pool), set(event.pages)):
             text = (
                 f"pages of {event.pool} on {event.node} were given back before write {number} had "
                 "ended"

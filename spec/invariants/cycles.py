@@ -36,6 +36,7 @@ class NoCycle(TimedMonitor):
         if self._waits.get((expected.node, expected.pair)) != expected:
             return
         stuck = [wait for wait in self._waits.values() if wait.t <= expected.t]
+        # Remove each wait with a holder that can move on, until only a deadlock can be left.
         while True:
             pairs = {wait.pair for wait in stuck}
             left = [wait for wait in stuck if pairs.issuperset(wait.holders)]

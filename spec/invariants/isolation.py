@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvpoll.spec import trace
 from kvpoll.spec.fault_traits import kinds_with
@@ -17,6 +17,7 @@ from kvpoll.spec.invariants.monitor import (
     TimedMonitor,
     with_servers,
 )
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
 
 OF_REQUESTS: Final = frozenset(kinds_with("per_request"))
@@ -31,8 +32,28 @@ OVERLOADED: Final = "too_many_rooms"
 """The only cause with which a rank may refuse a request because of load."""
 
 
+DOWN: Final = "down"
+UNREADY: Final = "unready"
+
+
+class _Outage(NamedTuple):
+    """Why a node may fail requests: the reason is DOWN, UNREADY or the name of a fault."""
+
+    node: str
+    reason: str
+
+    @property
+    def exemption(self) -> str:
+        """The exemption of the requests that it affects."""
+        return "engine_unready" if self.reason == UNREADY else "own_fault"
+
+
 class _Load:
-    """The load of one rank. full_t: until when it counts as over capacity; inf while it is."""
+    """The load of one rank.
+
+    shares: the fraction of its capacity that each admitted request takes.
+    full_t: until when it counts as over capacity; inf while it is.
+    """
 
     __slots__ = ("full_t", "shares", "total")
 
@@ -75,35 +96,36 @@ class HealthyRequests(RequestMonitor):
         self._healthy: Recent[Pair, trace.Admitted] = Recent()
         self._loads: dict[str, _Load] = {}
         self._holders: set[tuple[str, Pair]] = set()
-        # by node and reason, with their end
-        self._harms: dict[tuple[str, str], tuple[Cut, float]] = {}
+        # Where each outage acts, and until when it excuses requests.
+        self._outages: dict[_Outage, tuple[Cut, float]] = {}
         self._draining: set[str] = set()
         self._failed_t: Recent[int, float] = Recent()  # by room
         self._was_disturbed = False
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
-        """A healthy request has failed, and load does not explain it."""
+        """Handle the failure of a healthy request that load does not explain."""
 
     def applies_to(self, event: trace.Admitted) -> bool:
         """Whether the invariant is about this request. The others count only as load."""
         return True
 
     def needs(self, event: trace.Admitted) -> Collection[str]:
-        """The nodes whose faults can harm a request."""
+        """Return the nodes whose faults can affect a request."""
         return with_servers((*event.prefill, *event.decode))
 
     def room_exemption(self, event: trace.Admitted) -> str | None:
-        """The exemption that a retry gets from the earlier attempts in its room, if any."""
+        """Return the exemption that a retry gets from earlier attempts in its room, if any."""
         is_recent = event.t - self._failed_t.get(event.pair[0], -math.inf) < self.bounds.end_s
         return "retry" if is_recent or not self._isolates else None
 
     def exempt(self, name: str, pair: Pair) -> None:
         """Stop following a request, under the named exemption."""
-        if self._healthy.pop(pair, None) is not None:
+        if pair in self._healthy:
+            del self._healthy[pair]
             self._tally.exempt(name, pair)
 
     def is_crowded(self, admitted: trace.Admitted) -> bool:
-        """Has one of its ranks been over capacity, or recovering from that, since the admission?"""
+        """Whether a rank of the request has been over capacity since the admission."""
         loads = filter(None, map(self._loads.get, (*admitted.prefill, *admitted.decode)))
         return any(load.full_t >= admitted.t for load in loads)
 
@@ -113,56 +135,64 @@ class HealthyRequests(RequestMonitor):
         is_followed = event.share and (self._isolates or not self._was_disturbed)
         if self.applies_to(event):
             self._tally.count(event.pair)
-            name = (
-                self._exemption(event)
-                if is_followed
-                else "no_clock"
-                if event.share
-                else "unknown_load"
-            )
-            if name is None:
-                self._healthy.remember(event.pair, event)
+            if is_followed:
+                self._follow_if_healthy(event)
             else:
-                self._tally.exempt(name, event.pair)
-        for node in (*event.prefill, *event.decode) if is_followed else ():
-            load = self._loads.get(node)
-            if load is None:
-                load = self._loads[node] = _Load()
+                self._tally.exempt("no_clock" if event.share else "unknown_load", event.pair)
+        if not is_followed:
+            return
+        for node in (*event.prefill, *event.decode):
+            if node not in self._loads:
+                self._loads[node] = _Load()
+            load = self._loads[node]
             load.shares[event.pair] = event.share
             load.total += event.share
             if load.total > 1.0:
                 load.full_t = math.inf
 
-    def _exemption(self, event: trace.Admitted) -> str | None:
-        if event.pair[1] and (
-            name := "room_shared" if self._meets_rival(event.pair) else self.room_exemption(event)
-        ):
-            return name
-        return self._harm_met(event) if self._harms else None
+    def _follow_if_healthy(self, event: trace.Admitted) -> None:
+        """Start to follow an admitted request, or count the exemption that applies to it."""
+        room, attempt = event.pair
+        exemption = None
+        if attempt:
+            # Two requests that use one room at the same time may fail each other.
+            rivals = self._unfinished_in(room)
+            for rival in rivals:
+                self.exempt("room_shared", rival)
+            exemption = "room_shared" if rivals else self.room_exemption(event)
+        if exemption is None and self._outages:
+            self._forget_old_outages(event.t)
+            exemption = self._outage_exemption(event)
+        if exemption is None:
+            self._healthy.remember(event.pair, event)
+        else:
+            self._tally.exempt(exemption, event.pair)
 
-    def _meets_rival(self, pair: Pair) -> bool:
-        """Is an earlier request with this room not over on every rank? Then neither is healthy."""
-        rivals = [
-            each for load in self._loads.values() for each in load.shares if each[0] == pair[0]
-        ]
-        for rival in rivals:
-            self.exempt("room_shared", rival)
-        return bool(rivals)
+    def _unfinished_in(self, room: int) -> list[Pair]:
+        """Return the requests in this room that are not over on every rank."""
+        return [pair for load in self._loads.values() for pair in load.shares if pair[0] == room]
 
-    def _harm_met(self, event: trace.Admitted) -> str | None:
-        self._harms = {
-            key: harm
-            for key, harm in self._harms.items()
-            if harm[1] + self.bounds.recover_s >= event.t
+    def _forget_old_outages(self, t: float) -> None:
+        self._outages = {
+            outage: (cut, end_t)
+            for outage, (cut, end_t) in self._outages.items()
+            if end_t + self.bounds.recover_s >= t
         }
-        harms = [
-            (key, cut)
-            for key, (cut, end_t) in self._harms.items()
-            if not self._is_over(key, end_t, event.t)
-        ]
-        nodes = self.needs(event) if harms else ()
-        names = {_exemption_of(key) for key, cut in harms if cut.hits(nodes)}
-        return "own_fault" if "own_fault" in names else next(iter(names), None)
+
+    def _outage_exemption(self, event: trace.Admitted) -> str | None:
+        """Return the exemption of a request that is admitted during an outage of its nodes."""
+        current = {
+            outage: cut
+            for outage, (cut, end_t) in self._outages.items()
+            if not self._is_over(outage, end_t, event.t)
+        }
+        if not current:
+            return None
+        nodes = self.needs(event)
+        exemptions = {outage.exemption for outage, cut in current.items() if cut.hits(nodes)}
+        if "own_fault" in exemptions:
+            return "own_fault"
+        return next(iter(exemptions), None)
 
     def on_reserved(self, event: trace.Reserved) -> None:
         if event.pool == "kv" and self._isolates:
@@ -177,7 +207,8 @@ class HealthyRequests(RequestMonitor):
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self.exempt("aborted", event.pair)
-        self._was_disturbed |= self._isolates
+        if self._isolates:
+            self._was_disturbed = True
 
     def on_resulted(self, event: trace.Resulted) -> None:
         admitted = self._healthy.pop(event.pair, None)
@@ -197,93 +228,96 @@ class HealthyRequests(RequestMonitor):
         cause = str(event.cause).partition(":")[0]
         if cause == "prompt_too_long" and admitted.share > 1.0:
             return True
-        return (
-            cause == OVERLOADED or event.t - admitted.t >= self.bounds.limit_s > 0
-        ) and self.is_crowded(admitted)
+        reached_time_limit = 0 < self.bounds.limit_s <= event.t - admitted.t
+        return (cause == OVERLOADED or reached_time_limit) and self.is_crowded(admitted)
 
-    # -- what harms requests
+    # -- outages
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.kind == DRAIN:
             self._draining.add(engine_of(event.node))
         self._was_disturbed = True
-        if event.kind not in OF_REQUESTS or not self._isolates:
-            cut = Cut(("*",) if event.node == "R" else event.severs or (event.node,), event.peer)
-            self._begin((event.node, event.fault), cut, spares_admitted=event.kind in OF_ARRIVALS)
+        if event.kind in OF_REQUESTS and self._isolates:
+            return
+        targets = event.severs or (event.node,)
+        if event.node == "R":
+            # Every request passes through the router.
+            targets = ("*",)
+        self._begin_outage(
+            _Outage(event.node, event.fault),
+            Cut(targets, event.peer),
+            spares_admitted=event.kind in OF_ARRIVALS,
+        )
 
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
-        self._end((event.node, event.fault), event.t)
+        self._end_outage(_Outage(event.node, event.fault), event.t)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        node, self._was_disturbed = event.node, True
+        node = event.node
+        self._was_disturbed = True
         self._loads.pop(node, None)
-        self._holders = {each for each in self._holders if each[0] != node}
-        for key in [key for key in self._harms if key[1] == "unready" and covers(key[0], node)]:
-            del self._harms[key]
-        is_planned = ("P" + node[1:] if node.startswith("B") else engine_of(node)) in self._draining
-        self._begin((node, "down"), Cut((node,)), spares_admitted=is_planned)
+        self._holders = {(holder, pair) for holder, pair in self._holders if holder != node}
+        for outage in list(self._outages):
+            if outage.reason == UNREADY and covers(outage.node, node):
+                del self._outages[outage]
+        name = NodeName.parse(node)
+        engine = name.served_engine if name.is_bootstrap else name.engine
+        is_planned = engine in self._draining
+        self._begin_outage(_Outage(node, DOWN), Cut((node,)), spares_admitted=is_planned)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         if self._isolates:
             self._draining.discard(engine_of(event.node))
-            self._end((event.node, "down"), event.t)
+            self._end_outage(_Outage(event.node, DOWN), event.t)
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
-        """An engine may take ``recover_s`` to get ready after a fault of its own. Nothing else
-        excuses it.
-        """
-        key, engine = (event.node, "unready"), engine_of(event.node)
+        """Excuse an engine that is not ready, but only after a fault of its own."""
+        outage = _Outage(event.node, UNREADY)
+        engine = engine_of(event.node)
         if event.healthy:
-            self._end(key, event.t)
+            self._end_outage(outage, event.t)
         elif self._own_faults_end(engine) >= event.t:
-            self._begin(key, Cut((event.node,)), spares_admitted=engine in self._draining)
+            self._begin_outage(outage, Cut((event.node,)), spares_admitted=engine in self._draining)
 
     def _own_faults_end(self, engine: str) -> float:
-        """When the faults of an engine and its bootstrap server stop excusing requests; -inf if it
-        has none.
-        """
-        own = {"*", *with_servers([engine])}
-        faults = [
-            harm
-            for key, harm in self._harms.items()
-            if key[1] != "unready" and harm[0].peer[0] in "*B"
-        ]
-        ends = [
-            end_t
-            for cut, end_t in faults
-            if any(engine_of(target) in own for target in cut.targets)
-        ]
-        return max(ends, default=-math.inf)
+        """Return until when faults of an engine or its server excuse requests, or -inf."""
+        own_targets = {"*", *with_servers([engine])}
+        latest_t = -math.inf
+        for outage, (cut, end_t) in self._outages.items():
+            # A broken link to one other engine is no reason to be unready.
+            affects_readiness = cut.peer == "*" or NodeName.parse(cut.peer).is_bootstrap
+            if outage.reason == UNREADY or not affects_readiness:
+                continue
+            if any(engine_of(target) in own_targets for target in cut.targets):
+                latest_t = max(latest_t, end_t)
+        return latest_t
 
-    def _is_over(self, key: tuple[str, str], end_t: float, t: float) -> bool:
-        is_overdue = (
-            key[1] == "unready"
-            and self._own_faults_end(engine_of(key[0])) + self.bounds.recover_s < t
-        )
-        return end_t < t or is_overdue
+    def _is_over(self, outage: _Outage, end_t: float, t: float) -> bool:
+        """Whether an outage excuses nothing at ``t``. An engine has ``recover_s`` to get ready."""
+        if outage.reason == UNREADY:
+            ready_by_t = self._own_faults_end(engine_of(outage.node)) + self.bounds.recover_s
+            end_t = min(end_t, ready_by_t)
+        return end_t < t
 
-    def _begin(self, key: tuple[str, str], cut: Cut, spares_admitted: bool) -> None:
+    def _begin_outage(self, outage: _Outage, cut: Cut, spares_admitted: bool) -> None:
+        """Record an outage, and exempt the running requests that it affects."""
         if self._isolates:
-            self._harms[key] = cut, math.inf
+            self._outages[outage] = cut, math.inf
         elif not (spares_admitted and self._draining):
             for pair in list(self._healthy):
                 self.exempt("no_clock", pair)
             self._loads.clear()
-        for pair, each in () if spares_admitted else list(self._healthy.items()):
-            if cut.hits(self.needs(each)):
-                self.exempt(_exemption_of(key), pair)
+        if spares_admitted:
+            return
+        for pair, admitted in list(self._healthy.items()):
+            if cut.hits(self.needs(admitted)):
+                self.exempt(outage.exemption, pair)
 
-    def _end(self, key: tuple[str, str], t: float) -> None:
-        if key in self._harms:
-            cut, end_t = self._harms[key]
-            self._harms[key] = (
-                cut,
-                min(end_t, t + self.bounds.heartbeat_s + self.bounds.propagate_s),
-            )
-
-
-def _exemption_of(harm: tuple[str, str]) -> str:
-    return "engine_unready" if harm[1] == "unready" else "own_fault"
+    def _end_outage(self, outage: _Outage, t: float) -> None:
+        if outage in self._outages:
+            cut, end_t = self._outages[outage]
+            noticed_t = t + self.bounds.heartbeat_s + self.bounds.propagate_s
+            self._outages[outage] = cut, min(end_t, noticed_t)
 
 
 def _is_refused_retry(event: trace.Resulted) -> bool:
@@ -322,7 +356,8 @@ class Isolated(HealthyRequests, TimedMonitor):
 
     def begin(self) -> None:
         super().begin()
-        # by rank: (admitted, served), both rising
+        # By rank: (admission time, service time) of the requests served lately. Both rise, because
+        # serving an older request is progress for every request that a newer one was ahead of.
         self._served: dict[str, deque[tuple[float, float]]] = {}
         self._moved_t: dict[str, float] = {}
         self._decoding: set[tuple[str, Pair]] = set()
@@ -353,7 +388,8 @@ class Isolated(HealthyRequests, TimedMonitor):
         self._written.discard(event.pair)
 
     def on_computed(self, event: trace.Computed | trace.Committed) -> None:
-        t, served = event.t, self._served.setdefault(event.node, deque())
+        t = event.t
+        served = self._served.setdefault(event.node, deque())
         admitted_t = self._admitted_t.get(self.request_of(event.node, event.incarnation), -math.inf)
         while served and served[-1][0] >= admitted_t:
             served.pop()
@@ -378,7 +414,7 @@ class Isolated(HealthyRequests, TimedMonitor):
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         super().on_node_stopped(event)
-        self._decoding = {each for each in self._decoding if each[0] != event.node}
+        self._decoding = {(node, pair) for node, pair in self._decoding if node != event.node}
 
     def lapse(self, deadline: float, expected: trace.Admitted) -> None:
         if self._healthy.get(expected.pair) is not expected:
@@ -395,23 +431,23 @@ class Isolated(HealthyRequests, TimedMonitor):
         self.violate(deadline, expected.node, expected.pair, text)
 
     def _last_progress(self, admitted: trace.Admitted, t: float) -> tuple[float, float]:
-        """When a request has last moved, or its queue has; and how long the next move may take."""
-        ranks, bounds = (*admitted.prefill, *admitted.decode), self.bounds
+        """Return when a request or its queue last moved, and how long the next move may take."""
+        ranks = (*admitted.prefill, *admitted.decode)
+        move_times = [admitted.t]
         if self.is_crowded(admitted):
             self._tally.relax("full_pool", admitted.pair)
             is_generating = any(node in admitted.decode for node, _ in self._decoding)
-            moves = (
-                [t] if is_generating else [self._moved_t.get(node, admitted.t) for node in ranks]
-            )
-            return max(admitted.t, *moves), bounds.end_s + bounds.engine_stall_s
+            if is_generating:
+                move_times.append(t)
+            else:
+                move_times += [self._moved_t.get(node, admitted.t) for node in ranks]
+            return max(move_times), self.bounds.end_s + self.bounds.engine_stall_s
+
+        for node in ranks:
+            for other_admitted_t, served_t in self._served.get(node, ()):
+                if other_admitted_t <= admitted.t:
+                    move_times.append(served_t)
         if admitted.pair in self._written:
             self._tally.relax("write_started", admitted.pair)
-        moves = [
-            at
-            for node in ranks
-            for ahead_t, at in self._served.get(node, ())
-            if ahead_t <= admitted.t
-        ]
-        return max(
-            [admitted.t, *moves]
-        ), bounds.recover_s if admitted.pair in self._written else bounds.stall_s
+            return max(move_times), self.bounds.recover_s
+        return max(move_times), self.bounds.stall_s

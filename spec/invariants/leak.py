@@ -33,17 +33,17 @@ class _Holding:
     since, due: after the client's response, when the clock last started and when it is checked
         next.
     is_hindered: a fault stops the clock.
-    is_unfound: decode failed the request before it had found prefill.
-    is_untold: a rank may never learn that the request has ended.
+    failed_in_lookup: decode failed the request before it had found prefill.
+    may_miss_end: a rank may never learn that the request has ended.
     """
 
     __slots__ = (
         "due",
+        "failed_in_lookup",
         "holders",
         "is_hindered",
-        "is_unfound",
-        "is_untold",
         "keeps",
+        "may_miss_end",
         "ranks",
         "since",
         "writes",
@@ -56,12 +56,14 @@ class _Holding:
         self.writes = 0
         self.since = 0.0
         self.due: float | None = None
-        self.is_hindered = self.is_unfound = self.is_untold = False
+        self.is_hindered = False
+        self.failed_in_lookup = False
+        self.may_miss_end = False
 
     @property
     def needs(self) -> Collection[str]:
         """Its ranks, and the bootstrap server if decode still has to find prefill there."""
-        return with_servers(self.ranks) if self.is_unfound else self.ranks
+        return with_servers(self.ranks) if self.failed_in_lookup else self.ranks
 
 
 class QuiesceZero(PatientMonitor):
@@ -92,29 +94,25 @@ class QuiesceZero(PatientMonitor):
         self._tally.count(event.pair)
         holding = _Holding(event)
         if self._faults or self._down:
-            holding.is_hindered, holding.is_untold = (
-                self.is_hindered(holding.needs),
-                bool(self._down & {*holding.ranks}),
-            )
+            holding.is_hindered = self.is_hindered(holding.needs)
+            holding.may_miss_end = not self._down.isdisjoint(holding.ranks)
         self._holdings.remember(event.pair, holding)
 
     def hindrance_changed(self, t: float, cut: Cut) -> None:
         for pair, holding in self._holdings.items():
-            was_hindered, holding.is_hindered = holding.is_hindered, self.is_hindered(holding.needs)
+            was_hindered = holding.is_hindered
+            holding.is_hindered = self.is_hindered(holding.needs)
             if was_hindered and not holding.is_hindered and holding.due is not None:
-                self._wait(t, pair, holding)
+                self._restart_clock(t, pair, holding)
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        return (step.role, step.poll_before, step.poll_after) == (
-            "receiver",
-            "Bootstrapping",
-            "Failed",
-        )
+        fails_during_lookup = step.poll_before == "Bootstrapping" and step.poll_after == "Failed"
+        return step.role == "receiver" and fails_during_lookup
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
-            holding.is_unfound = True
+            holding.failed_in_lookup = True
             holding.is_hindered = self.is_hindered(holding.needs)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
@@ -122,45 +120,57 @@ class QuiesceZero(PatientMonitor):
         self._owners.pop(event.node, None)
         for holding in self._holdings.values():
             holding.holders.discard(event.node)
-            holding.is_untold |= event.node in holding.ranks
-        for number in [number for number, (_, node) in self._writes.items() if node == event.node]:
-            self.on_write_settled(trace.WriteSettled(event.t, event.node, number, False))
+            if event.node in holding.ranks:
+                holding.may_miss_end = True
+        for number, (_, writer) in list(self._writes.items()):
+            if writer == event.node:
+                settled = trace.WriteSettled(t=event.t, node=writer, write=number, ok=False)
+                self.on_write_settled(settled)
         super().on_node_stopped(event)
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        if event.pool == "kv" and (
-            holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
-        ):
-            holding.holders.add(event.node)
-            # without a clock no write is late
-            if self.bounds.has_clock and event.node not in holding.keeps:
-                self._owners.setdefault(event.node, {}).update(dict.fromkeys(event.pages, pair))
-            if holding.due is not None:
-                self._wait(event.t, pair, holding)
+        if event.pool != "kv":
+            return
+        pair = self.request_of(event.node, event.incarnation)
+        holding = self._holdings.get(pair)
+        if holding is None:
+            return
+        holding.holders.add(event.node)
+        # Without a clock no write is late, so the owners of pages are not needed.
+        if self.bounds.has_clock and event.node not in holding.keeps:
+            owners = self._owners.setdefault(event.node, {})
+            owners.update(dict.fromkeys(event.pages, pair))
+        if holding.due is not None:
+            self._restart_clock(event.t, pair, holding)
 
     def on_released(self, event: trace.Released) -> None:
-        if event.pool == "kv" and (owners := self._owners.get(event.node)):
+        if event.pool != "kv":
+            return
+        owners = self._owners.get(event.node)
+        if owners:
             for page in event.pages:
                 owners.pop(page, None)
-        if event.pool == "kv" and (
-            holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
-        ):
-            holding.holders.discard(event.node)
-            if holding.due is not None and not holding.holders.difference(holding.keeps):
-                del self._holdings[pair]
+        pair = self.request_of(event.node, event.incarnation)
+        holding = self._holdings.get(pair)
+        if holding is None:
+            return
+        holding.holders.discard(event.node)
+        if holding.due is not None and holding.holders.issubset(holding.keeps):
+            del self._holdings[pair]
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
         target = self.request_of(event.target, event.incarnation)
-        source = (
-            self._owners.get(event.node, {}).get(event.source_pages[0], target)
-            if event.source_pages
-            else target
-        )
-        ends = (target, source) if source != target and source[0] == target[0] else (target,)
-        if pairs := tuple(pair for pair in ends if pair in self._holdings):
+        requests = [target]
+        if event.source_pages:
+            source = self._owners.get(event.node, {}).get(event.source_pages[0], target)
+            is_same_room = source[0] == target[0]
+            if is_same_room and source != target:
+                requests.append(source)
+        pairs = tuple(pair for pair in requests if pair in self._holdings)
+        if pairs:
             self._writes[event.write] = pairs, event.node
-            for pair in pairs:
-                self._holdings[pair].writes += 1
+        for pair in pairs:
+            self._holdings[pair].writes += 1
 
     def on_write_settled(self, event: trace.WriteSettled) -> None:
         pairs, _ = self._writes.pop(event.write, ((), ""))
@@ -168,23 +178,26 @@ class QuiesceZero(PatientMonitor):
             if holding := self._holdings.get(pair):
                 holding.writes -= 1
                 if holding.due is not None:
-                    self._wait(event.t, pair, holding)
+                    self._restart_clock(event.t, pair, holding)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         if event.cause == "room_in_use" and (holding := self._holdings.get(event.pair)):
-            holding.is_untold = True
+            holding.may_miss_end = True
 
     def on_resulted(self, event: trace.Resulted) -> None:
         holding = self._holdings.get(event.pair)
-        if holding is not None:
-            holding.keeps = holding.keeps if event.ok else ()
-            if event.ok and not holding.holders.difference(holding.keeps):
-                del self._holdings[event.pair]
-            else:
-                self._wait(event.t, event.pair, holding)
+        if holding is None:
+            return
+        if not event.ok:
+            holding.keeps = ()
+        if event.ok and holding.holders.issubset(holding.keeps):
+            del self._holdings[event.pair]
+        else:
+            self._restart_clock(event.t, event.pair, holding)
 
-    def _wait(self, t: float, pair: Pair, holding: _Holding) -> None:
-        holding.since, holding.due = t, self.allow(t, pair)
+    def _restart_clock(self, t: float, pair: Pair, holding: _Holding) -> None:
+        holding.since = t
+        holding.due = self.allow(t, pair)
 
     def lapse(self, deadline: float, pair: Pair) -> None:
         holding = self._holdings.get(pair)
@@ -195,7 +208,7 @@ class QuiesceZero(PatientMonitor):
             if late:
                 self._tally.relax("write_unsettled" if holding.writes else "hindered", pair)
             return
-        bound_s = self.bounds.end_s if holding.is_untold else self.bounds.stall_s
+        bound_s = self.bounds.end_s if holding.may_miss_end else self.bounds.stall_s
         if late and deadline < holding.since + bound_s:
             self._tally.relax("end_not_reported", pair)
             holding.due = self.allow(deadline, pair)
@@ -233,31 +246,31 @@ class BoundedMaps(TimedMonitor):
         """Select openings, announcements and ends. Another attempt can replace an announced one
         without a poll change.
         """
-        if step.fact == OPENING or step.poll_before == step.poll_after:
-            return not step.is_foreign and (step.fact == OPENING or step.poll_after == "Announced")
-        return not GONE.isdisjoint(step[2:4]) and step[2:4] != ("Retired", "Absent")
+        stays_announced = step.poll_after == "Announced" and not step.changes_poll
+        if step.fact == OPENING or stays_announced:
+            return not step.is_foreign
+        return step.creates_or_clears
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        before, after = event.poll_before, event.poll_after
+        before = event.poll_before
+        after = event.poll_after
         if event.fact == OPENING:
             self._ownerless[event.node].pop(event.incarnation.room, None)
         elif before == after:  # another attempt may take the place of an ownerless one all the same
             known = self._ownerless[event.node].get(event.incarnation.room)
             if known is not None and known[0] != event.incarnation.pair:
-                self._orphan(event)
+                self._track_ownerless(event)
             elif known is not None and "RenewDeadline" in event.actions:
                 self._renewed.add((event.node, *known))
         elif after in GONE:
             self._ownerless[event.node].pop(event.incarnation.room, None)
         elif before in GONE:
-            self._orphan(event)
+            self._track_ownerless(event)
 
-    def _orphan(self, event: trace.Stepped) -> None:
-        rooms, pair, most = (
-            self._ownerless[event.node],
-            event.incarnation.pair,
-            self.bounds.ownerless_rooms,
-        )
+    def _track_ownerless(self, event: trace.Stepped) -> None:
+        rooms = self._ownerless[event.node]
+        pair = event.incarnation.pair
+        most = self.bounds.ownerless_rooms
         self._tally.count(pair)
         rooms[pair[0]] = (pair, event.t)
         self.expect(event.t + self.bounds.ownerless_s, (event.node, pair, event.t))

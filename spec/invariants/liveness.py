@@ -31,18 +31,24 @@ there (L7).
 
 
 class _Ending:
-    """An admitted request that has not ended everywhere; pending: node -> has it opened the room
-    there?
+    """An admitted request that has not ended everywhere.
+
+    pending: the ranks on which it has not ended, and whether each has opened the room.
+    since_t: the time from which its overall limit counts.
+    renewed: a timeout was renewed since the last deadline.
+    resulted: the client has its response.
     """
 
     __slots__ = ("admitted_t", "pending", "ranks", "renewed", "resulted", "router", "since_t")
 
     def __init__(self, event: trace.Admitted) -> None:
-        self.admitted_t = self.since_t = event.t
+        self.admitted_t = event.t
+        self.since_t = event.t
         self.router = event.node
         self.ranks = (*event.prefill, *event.decode)
         self.pending = dict.fromkeys(self.ranks, False)
-        self.resulted = self.renewed = False
+        self.resulted = False
+        self.renewed = False
 
 
 class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
@@ -81,57 +87,55 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         return self.cut_off_until(ending.ranks, from_router=True)
 
     def _is_stalled(self, nodes: Collection[str], t: float) -> bool:
-        """Is the engine of one of these ranks paused for too long? One that has restarted since is
-        not.
-        """
-        return any(
-            covers(engine, node)
-            and self.stopped_at(node) < stalled_t - self.bounds.engine_stall_s
-            and stalled_t < t
-            for (engine, _), stalled_t in self._stalls.items()
-            for node in nodes
-        )
+        """Whether the scheduler of one of these ranks has been paused for too long."""
+        for (engine, _), stalled_t in self._stalls.items():
+            paused_t = stalled_t - self.bounds.engine_stall_s
+            for node in nodes:
+                has_restarted = self.stopped_at(node) >= paused_t
+                if stalled_t < t and covers(engine, node) and not has_restarted:
+                    return True
+        return False
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._tally.count(event.pair)
-        ending = self._endings[event.pair] = _Ending(event)
+        ending = _Ending(event)
+        self._endings[event.pair] = ending
         self.expect(event.t + self.bounds.end_s, (event.pair, ending))
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        before, after = step[2:4]
-        if after in LIVE_POLLS:
-            return before not in LIVE_POLLS or step.fact in RENEWALS
-        return before != after and before not in TERMINAL_POLLS and ends(step)
+        if step.is_live:
+            return not step.was_live or step.fact in RENEWALS
+        return step.changes_poll and step.poll_before not in TERMINAL_POLLS and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = (
-            self.request_of(event.node, event.incarnation)
-            if self._requests
-            else event.incarnation.pair
-        )
-        opened, ending = event.poll_after in LIVE_POLLS, self._endings.get(pair)
+        pair = event.incarnation.pair
+        if self._requests:
+            pair = self.request_of(event.node, event.incarnation)
+        ending = self._endings.get(pair)
         if ending is None or event.node not in ending.pending:
             return
-        if opened:
-            if (
-                self._cut_t
-                and not ending.pending[event.node]
-                and self._cut_until(ending) >= ending.admitted_t
-            ):
-                ending.since_t, ending.renewed = (
-                    event.t,
-                    ending.renewed or event.t > ending.admitted_t + self.bounds.stall_s,
-                )
+        if event.poll_after in LIVE_POLLS:
+            opens_room = not ending.pending[event.node]
+            if opens_room and self._cut_t and self._cut_until(ending) >= ending.admitted_t:
+                # A fault may have held the request back, and the rank's timeouts start only now.
+                ending.since_t = event.t
+                if event.t > ending.admitted_t + self.bounds.stall_s:
+                    ending.renewed = True
             ending.pending[event.node] = True
-            if "RenewDeadline" in event.actions:
-                has_written = event.fact == "ProgressMade" and event.poll_after == "Transferring"
-                renewers = [event.node] if event.fact == "ProgressMade" else ending.pending
-                ending.renewed |= has_written or not self._is_stalled(renewers, event.t)
+            if "RenewDeadline" in event.actions and self._may_renew(event, ending):
+                ending.renewed = True
         elif ends(event):
             del ending.pending[event.node]
             if not ending.pending and ending.resulted:
                 del self._endings[pair]
+
+    def _may_renew(self, event: trace.Stepped, ending: _Ending) -> bool:
+        """Whether a renewal counts. That of a stalled engine would keep a request for ever."""
+        if event.fact != "ProgressMade":
+            return not self._is_stalled(ending.pending, event.t)
+        has_written = event.poll_after == "Transferring"
+        return has_written or not self._is_stalled([event.node], event.t)
 
     def on_resulted(self, event: trace.Resulted) -> None:
         """Record the client's response. Ranks that never opened the room are excused from
@@ -163,13 +167,13 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         del self._endings[pair]
         age = f"{round(deadline - ending.admitted_t, 6):g} s after admission"
         for node, opened in ending.pending.items():
-            if (ending.resulted and not opened) or self.excuse(node, ending.admitted_t):
-                self._tally.relax(
-                    "never_arrived" if ending.resulted and not opened else "rank_stopped", pair
-                )
-                continue
-            state = "has not ended" if opened else "was never opened"
-            self.violate(deadline, node, pair, f"the room {state} {age}")
+            if ending.resulted and not opened:
+                self._tally.relax("never_arrived", pair)
+            elif self.excuse(node, ending.admitted_t):
+                self._tally.relax("rank_stopped", pair)
+            else:
+                state = "has not ended" if opened else "was never opened"
+                self.violate(deadline, node, pair, f"the room {state} {age}")
         if not ending.resulted:
             self.violate(deadline, ending.router, pair, f"the client has no answer {age}")
 
@@ -188,7 +192,7 @@ class Recover(RequestMonitor, TimedMonitor):
     def begin(self) -> None:
         self._healed = False
         self._pending: dict[Pair, tuple[trace.Admitted, float]] = {}
-        # with the time of admission, if that was after the heal
+        # The requests that generate tokens, with their admission time; -inf if before the heal.
         self._decoding: dict[tuple[str, Pair], float] = {}
         self._behind: set[Pair] = set()
 
@@ -198,9 +202,9 @@ class Recover(RequestMonitor, TimedMonitor):
     def on_admitted(self, event: trace.Admitted) -> None:
         if self._healed:
             self._tally.count(event.pair)
-            self._wait(event.t, event)
+            self._restart_clock(event.t, event)
 
-    def _wait(self, t: float, admitted: trace.Admitted) -> None:
+    def _restart_clock(self, t: float, admitted: trace.Admitted) -> None:
         self._pending[admitted.pair] = admitted, t
         self._behind.discard(admitted.pair)
         self.expect(t + self.bounds.recover_s, admitted)
@@ -212,7 +216,7 @@ class Recover(RequestMonitor, TimedMonitor):
     def _served(self, t: float, node: str, admitted_t: float) -> None:
         for admitted, _ in list(self._pending.values()):
             if admitted_t <= admitted.t and node in (*admitted.prefill, *admitted.decode):
-                self._wait(t, admitted)
+                self._restart_clock(t, admitted)
 
     def on_computed(self, event: trace.Computed) -> None:
         if self._pending:
@@ -239,40 +243,42 @@ class Recover(RequestMonitor, TimedMonitor):
         self._behind.discard(event.pair)
         if admitted is None or event.ok:
             return
-        is_queued = since > max(admitted.t, event.t - self.bounds.recover_s) or self._is_behind(
-            admitted
-        )
-        if is_queued and event.t - admitted.t >= self.bounds.limit_s > 0:
+        has_queue_moved = since > max(admitted.t, event.t - self.bounds.recover_s)
+        is_queued = has_queue_moved or self._is_behind(admitted)
+        reached_time_limit = 0 < self.bounds.limit_s <= event.t - admitted.t
+        if is_queued and reached_time_limit:
             self._tally.exempt("overload", event.pair)
         else:
             text = f"request {event.rid}, admitted after the faults, failed: {event.cause}"
             self.violate(event.t, event.node, event.pair, text)
 
     def _is_behind(self, admitted: trace.Admitted) -> bool:
-        """Is one of its decode ranks generating for an earlier request?"""
+        """Whether one of its decode ranks generates tokens for an earlier request."""
         return any(
             node in admitted.decode and t < admitted.t for (node, _), t in self._decoding.items()
         )
 
     def lapse(self, deadline: float, expected: trace.Admitted) -> None:
         admitted, since = self._pending.get(expected.pair, (None, 0.0))
-        if admitted is expected and (
-            since + self.bounds.recover_s > deadline or self._is_behind(expected)
-        ):
+        if admitted is not expected:
+            return
+        current_deadline = since + self.bounds.recover_s
+        if current_deadline > deadline or self._is_behind(expected):
             self._tally.relax("queued", expected.pair)
-        if admitted is expected and since + self.bounds.recover_s == deadline:
-            if self._is_behind(expected):
-                self._behind.add(expected.pair)
-            else:
-                self._unanswered(deadline, expected)
+        if current_deadline != deadline:
+            return
+        if self._is_behind(expected):
+            self._behind.add(expected.pair)
+        else:
+            self._report_unanswered(deadline, expected)
 
     def finish(self, t: float) -> None:
         """Also report requests that still wait behind a generation which never ended."""
         super().finish(t)
         for pair in sorted(self._behind & self._pending.keys()):
-            self._unanswered(t, self._pending[pair][0])
+            self._report_unanswered(t, self._pending[pair][0])
 
-    def _unanswered(self, t: float, admitted: trace.Admitted) -> None:
+    def _report_unanswered(self, t: float, admitted: trace.Admitted) -> None:
         del self._pending[admitted.pair]
         text = (
             f"request {admitted.rid}, admitted after the faults, "
@@ -282,7 +288,7 @@ class Recover(RequestMonitor, TimedMonitor):
 
 
 class ReaperFree(Monitor):
-    """L5. On Surveyed: overdue is 0."""
+    """L5. An idle node (Surveyed) has no expired entry that it has not removed."""
 
     invariant = "L5"
 
@@ -295,7 +301,7 @@ class ReaperFree(Monitor):
 
 
 class NonBlocking(Monitor):
-    """L6. On Stalled: blocked_s is at most ``step_s``."""
+    """L6. No scheduler step is blocked on a peer (Stalled) for longer than ``step_s``."""
 
     invariant = "L6"
 
@@ -344,25 +350,22 @@ class HonestTimer(RequestMonitor, MortalMonitor):
         """Record that prefill now knows where to write."""
         pair = self.request_of(event.node, event.incarnation)
         self._addressed.remember((event.node, pair), None)
-        self._let_go(pair, event.node)
+        self._stop_waiting(pair, event.node)
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        is_ours = step.role == "receiver" or step.fact == "DeadlineReached"
-        return (
-            is_ours and step.poll_before != step.poll_after and not LIVE_POLLS.isdisjoint(step[2:4])
-        )
+        if step.role != "receiver" and step.fact != "DeadlineReached":
+            return False
+        return step.changes_poll and (step.was_live or step.is_live)
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if event.fact == "DeadlineReached":
-            self._judge(event)
+            self._check_timeout(event)
         if event.role != "receiver":
             return
-        pair = (
-            self.request_of(event.node, event.incarnation)
-            if self._requests
-            else event.incarnation.pair
-        )
+        pair = event.incarnation.pair
+        if self._requests:
+            pair = self.request_of(event.node, event.incarnation)
         after = event.poll_after
         if after in LIVE_POLLS:
             self._opened_t.setdefault((event.node, pair), event.t)
@@ -370,12 +373,12 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             if (event.node, pair) not in self._addressed:
                 self._holding.setdefault(pair, {}).setdefault(event.node, event.t)
             return
-        self._let_go(pair, event.node)
+        self._stop_waiting(pair, event.node)
         if after not in LIVE_POLLS:
             self._addressed.pop((event.node, pair), None)
             self._opened_t.pop((event.node, pair), None)
 
-    def _judge(self, event: trace.Stepped) -> None:
+    def _check_timeout(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
         self._tally.count(pair)
         if event.role == "receiver":
@@ -398,7 +401,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             else:
                 self._tally.exempt("paused_or_cut_off" if waiting else "just_found", pair)
 
-    def _let_go(self, pair: Pair, node: str) -> None:
+    def _stop_waiting(self, pair: Pair, node: str) -> None:
         holding = self._holding.get(pair)
         if holding is not None:
             holding.pop(node, None)
@@ -409,7 +412,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
         """Forget the requests of a stopped node."""
         super().on_node_stopped(event)
         for pair in [pair for pair, nodes in self._holding.items() if event.node in nodes]:
-            self._let_go(pair, event.node)
+            self._stop_waiting(pair, event.node)
         for table in (self._addressed, self._opened_t):
             for key in [key for key in table if key[0] == event.node]:
                 del table[key]

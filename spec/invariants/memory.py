@@ -18,19 +18,18 @@ Owners = dict[Pair, tuple[int, ...]]
 
 
 def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:
-    """Remove pages from their owners. The common case, a pair returning all its pages, looks up no
-    single page.
-    """
+    """Remove pages from whichever requests own them."""
+    # A request usually returns all its pages, and then no single page is looked up.
     held = owners.get(pair)
     if held is pages or held == pages:
         del owners[pair]
         return
-    for each, theirs in list(owners.items()):
-        left = tuple([page for page in theirs if page not in pages])
-        if not left:
-            del owners[each]
-        elif len(left) < len(theirs):
-            owners[each] = left
+    for owner, owned in list(owners.items()):
+        kept = tuple([page for page in owned if page not in pages])
+        if not kept:
+            del owners[owner]
+        elif len(kept) < len(owned):
+            owners[owner] = kept
 
 
 def _forget(pools: dict[Place, Any], node: str) -> None:
@@ -40,16 +39,14 @@ def _forget(pools: dict[Place, Any], node: str) -> None:
 
 
 def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
-    """The pages of this node and pool that a write may read or fill until it settles."""
+    """Return the pages of this node and pool that a write may read or fill until it settles."""
     if pool == "aux":
         return () if write.row is None or node != write.target else (write.row,)
-    return (
-        write.target_pages
-        if node == write.target
-        else write.source_pages
-        if node == write.node
-        else ()
-    )
+    if node == write.target:
+        return write.target_pages
+    if node == write.node:
+        return write.source_pages
+    return ()
 
 
 class PageLifetime(Monitor):
@@ -83,56 +80,56 @@ class PageLifetime(Monitor):
         self._is_routed = True
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        place, pair = (event.node, event.pool), event.incarnation.pair
+        place = (event.node, event.pool)
+        pair = event.incarnation.pair
         self._tally.count(pair)
         if self._writes:
-            self._judge_handover(event, place, pair)
+            self._check_allocation(event, place, pair)
         owners = self._owners[place]
         owners[pair] = owners.get(pair, ()) + event.pages
 
-    def _judge_handover(self, event: trace.Reserved, place: Place, pair: Pair) -> None:
-        out = self._under_way(place, set(event.pages))
-        if out:
-            page = next(
-                page for page in event.pages if any(page in pages for pages in out.values())
-            )
-            write = self._writes[min(number for number, pages in out.items() if page in pages)]
-            text = (
-                f"{event.pool} page {page} went to {said(pair)} while write {write.write} of "
-                f"{write.node} for {said(write.incarnation.pair)} was not settled"
-            )
-            self.violate(event.t, event.node, pair, text)
+    def _check_allocation(self, event: trace.Reserved, place: Place, pair: Pair) -> None:
+        touched = self._writes_touching(place, set(event.pages))
+        if not touched:
+            return
+        busy_pages = set().union(*touched.values())
+        page = next(page for page in event.pages if page in busy_pages)
+        oldest = min(number for number, pages in touched.items() if page in pages)
+        write = self._writes[oldest]
+        text = (
+            f"{event.pool} page {page} went to {said(pair)} while write {write.write} of "
+            f"{write.node} for {said(write.incarnation.pair)} was not settled"
+        )
+        self.violate(event.t, event.node, pair, text)
 
-    def _under_way(self, place: Place, pages: set[int]) -> dict[int, tuple[int, ...]]:
-        """Writes that are not settled and touch one of these pages, with all that they
-        touch there.
-        """
-        return {
-            number: touched
-            for number, write in self._writes.items()
-            if not pages.isdisjoint(touched := _touched(write, *place))
-        }
+    def _writes_touching(self, place: Place, pages: set[int]) -> dict[int, tuple[int, ...]]:
+        """Return the unsettled writes that touch one of these pages, each with its pages here."""
+        found = {}
+        for number, write in self._writes.items():
+            touched = _touched(write, *place)
+            if not pages.isdisjoint(touched):
+                found[number] = touched
+        return found
 
     def on_released(self, event: trace.Released) -> None:
         _take_back(self._owners[event.node, event.pool], event.incarnation.pair, event.pages)
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
         is_fenced = bool(self._fenced) and (event.target, event.incarnation) in self._fenced
-        if is_fenced or event.incarnation.epoch <= self._ended.get(event.target, -1):
+        is_target_dead = event.incarnation.epoch <= self._ended.get(event.target, -1)
+        if is_fenced or is_target_dead:
             event = event._replace(target_pages=(), row=None)
         self._writes[event.write] = event
         if event.source_pages and self._is_routed:
-            self._judge_source(event)
+            self._check_source(event)
         elif event.source_pages:
             self._tally.relax("no_router", event.incarnation.pair)
 
-    def _judge_source(self, event: trace.WritePosted) -> None:
+    def _check_source(self, event: trace.WritePosted) -> None:
         """Only room numbers are compared, because the two sides may count attempts differently."""
-        owners, room, page = (
-            self._owners.get((event.node, "kv"), {}),
-            event.incarnation.room,
-            event.source_pages[0],
-        )
+        owners = self._owners.get((event.node, "kv"), {})
+        room = event.incarnation.room
+        page = event.source_pages[0]
         if page in owners.get(event.incarnation.pair, ()):
             return
         holders = [pair for pair, pages in owners.items() if page in pages]
@@ -147,7 +144,8 @@ class PageLifetime(Monitor):
         """Report a write that lands on a page which was allocated to another pair after the write's
         own.
         """
-        pair, pages = event.incarnation.pair, None
+        pair = event.incarnation.pair
+        pages = None
         for owner, theirs in reversed(self._owners[event.node, "kv"].items()):
             if owner == pair:
                 return
@@ -190,10 +188,10 @@ class PageLifetime(Monitor):
         """Forget a stopped node's memory, and every write from or to it that does not survive."""
         node = event.node
         self._ended[node] = event.epoch
-        for number, write in (
-            self._writes.items() if self._paused_t.get(engine_of(node)) == event.t else ()
-        ):
-            if write.node == node:  # it reads the old process's memory
+        is_only_paused = self._paused_t.get(engine_of(node)) == event.t
+        for number, write in self._writes.items():
+            if is_only_paused and write.node == node:
+                # The write reads the old process's memory, and not the pages of its successor.
                 self._surviving.add(number)
                 self._writes[number] = write._replace(source_pages=())
         self._writes = {
@@ -234,14 +232,17 @@ class CompleteSuccess(RequestMonitor):
         )
 
     def on_committed(self, event: trace.Committed) -> None:
-        pair, components = event.incarnation.pair, event.components
+        pair = event.incarnation.pair
+        components = event.components
         admitted = self._admitted.get(self.request_of(event.node, event.incarnation))
         if admitted is not None and event.node in admitted.decode:
             components = admitted.writers[admitted.decode.index(event.node)]
         self._tally.count(self.request_of(event.node, event.incarnation))
         if event.contents is None:
             self._tally.relax("pages_not_inspected", pair)
-        wrong = None if event.contents is None else _wrong_page(event.contents, components, pair)
+            wrong = None
+        else:
+            wrong = _wrong_page(event.contents, components, pair)
         if wrong is not None:
             self.violate(event.t, event.node, pair, wrong)
         elif event.row_pair != pair:
@@ -296,37 +297,43 @@ class Conservation(Monitor):
         self._totals: dict[Place, int] = {}
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        place, pages, pair = (event.node, event.pool), event.pages, event.incarnation.pair
-        owned, owners = self._owned[place], self._owners[place]
+        place = (event.node, event.pool)
+        pages = event.pages
+        pair = event.incarnation.pair
+        owned = self._owned[place]
+        owners = self._owners[place]
         self._tally.count(pair)
         before = len(owned)
         owned.update(pages)
         if len(owned) - before != len(pages):
-            self._judge_handover(event, pair, owners)
+            self._check_allocation(event, pair, owners)
         owners[pair] = owners.get(pair, ()) + pages
 
-    def _judge_handover(self, event: trace.Reserved, pair: Pair, owners: Owners) -> None:
-        page = next((page for page in event.pages if _said(owners, page) != "nobody"), None)
+    def _check_allocation(self, event: trace.Reserved, pair: Pair, owners: Owners) -> None:
+        page = next(
+            (page for page in event.pages if _describe_owner(owners, page) != "nobody"), None
+        )
         if page is None:
             text = f"a {event.pool} page was handed out twice in one go"
         else:
-            text = (
-                f"{event.pool} page {page} went to {said(pair)} while {_said(owners, page)} owned "
-                "it"
-            )
+            owner = _describe_owner(owners, page)
+            text = f"{event.pool} page {page} went to {said(pair)} while {owner} owned it"
             _take_back(owners, pair, event.pages)
         self.violate(event.t, event.node, pair, text)
 
     def on_released(self, event: trace.Released) -> None:
-        place, pair, pages = (event.node, event.pool), event.incarnation.pair, event.pages
-        owned, owners = self._owned[place], self._owners[place]
+        place = (event.node, event.pool)
+        pair = event.incarnation.pair
+        pages = event.pages
+        owned = self._owned[place]
+        owners = self._owners[place]
         own = owners.get(pair)
         if own is not pages and own != pages:
             foreign = next((page for page in pages if page not in (own or ())), None)
             if foreign is not None:
                 text = (
                     f"{said(pair)} released {event.pool} page {foreign}, "
-                    f"owned by {_said(owners, foreign)}"
+                    f"owned by {_describe_owner(owners, foreign)}"
                 )
                 self.violate(event.t, event.node, pair, text)
             elif own is None:
@@ -346,8 +353,8 @@ class Conservation(Monitor):
             _forget(pools, event.node)
 
 
-def _said(owners: Owners, page: int) -> str:
-    """The owner of a page, as text. It is slow, and only used to describe a violation."""
+def _describe_owner(owners: Owners, page: int) -> str:
+    """Name the owner of a page. This is slow, and only used to describe a violation."""
     return next((said(pair) for pair, pages in owners.items() if page in pages), "nobody")
 
 

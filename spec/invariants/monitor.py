@@ -1,6 +1,4 @@
-"""The base classes of monitors: handlers found by name, deadlines, bounded history, and excuses for
-dead nodes.
-"""
+"""The base classes of monitors, which provide handlers, deadlines and the history of faults."""
 
 from __future__ import annotations
 
@@ -16,6 +14,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.coverage import Tally
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import nearest
 from kvpoll.spec.trace import (
     EVENTS,
@@ -28,7 +27,6 @@ from kvpoll.spec.trace import (
     Stepped,
     Violated,
     covers,
-    engine_of,
 )
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, Incarnation
 
@@ -74,8 +72,7 @@ REMEMBERED: Final = 16_384
 
 
 class Bounds(NamedTuple):
-    """The time bounds, in seconds, and other parameters of the invariants. See
-    ``Protocol.bounds_of``.
+    """The parameters of the invariants, which ``Protocol.bounds_of`` derives from a profile.
 
     end_s: from admission until a request has ended on every rank (L1).
     propagate_s: until a failure has reached the other side (L2), or a wrong peer is detected (S6).
@@ -119,27 +116,37 @@ class Bounds(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """Where a fault acts: on these targets (see ``covers``), and with a peer only on their links to
-    it.
+    """Where a fault acts.
+
+    targets: the nodes or engines that it acts on (see ``covers``).
+    peer: it acts only on their links to this node; "*" stands for all links.
     """
 
     targets: tuple[str, ...]
     peer: str = "*"
 
     def hits(self, nodes: Collection[str]) -> bool:
-        """Does it act on a request that needs these nodes, and the router?"""
-        ends = [self.targets] if self.peer in ("*", "R") else [self.targets, (self.peer,)]
-        return all(any(covers(target, node) for target in end for node in nodes) for end in ends)
+        """Whether the fault acts on a request that needs these nodes and the router."""
+        if not any(covers(target, node) for target in self.targets for node in nodes):
+            return False
+        return self.includes_router or any(covers(self.peer, node) for node in nodes)
+
+    @property
+    def includes_router(self) -> bool:
+        """Whether the fault acts on the targets' links to the router."""
+        return self.peer in ("*", "R")
 
 
 def with_servers(ranks: Collection[str]) -> set[str]:
-    """These ranks, and the bootstrap servers of those that belong to prefill."""
-    return {*ranks, *("B" + engine_of(rank)[1:] for rank in ranks if rank.startswith("P"))}
+    """Return these ranks, and the bootstrap servers of those that belong to prefill."""
+    names = map(NodeName.parse, ranks)
+    return {*ranks, *(name.bootstrap_server for name in names if name.is_prefill)}
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:
-    """Does a prefill compute a prompt before decode has published? Then no router relays failures
-    between the two.
+    """Whether this step shows that prefill computes a prompt before decode has published pages.
+
+    The router then calls the two in turn, and relays no failure between them.
     """
     return fact == "ProgressMade" and poll == "Bootstrapping"
 
@@ -165,19 +172,42 @@ class Kind(NamedTuple):
     poll_after: str
     is_foreign: bool = False
 
+    @property
+    def changes_poll(self) -> bool:
+        """Whether the room's poll differs after the step."""
+        return self.poll_before != self.poll_after
+
+    @property
+    def was_live(self) -> bool:
+        """Whether the room was open, and had not ended, before the step."""
+        return self.poll_before in LIVE_POLLS
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the room is open, and has not ended, after the step."""
+        return self.poll_after in LIVE_POLLS
+
+    @property
+    def creates_or_clears(self) -> bool:
+        """Whether the step creates or clears a room. The expiry of a tombstone does neither."""
+        if self.poll_before == "Retired" and self.poll_after == "Absent":
+            return False
+        return self.changes_poll and (self.poll_before in GONE or self.poll_after in GONE)
+
 
 _names: Final[Callable[[Stepped], tuple[Any, ...]]] = attrgetter(*Kind._fields[:4])
 
 
 def kind_of(step: Stepped) -> tuple[Any, ...]:
-    """The fields of its ``Kind``."""
-    meant, own = step.fact_incarnation, step.incarnation
-    return _names(step) if meant is own or meant == own else (*_names(step), True)
+    """Return the fields of the step's ``Kind`` as a plain tuple, which is quicker to build."""
+    addressed = step.fact_incarnation
+    if addressed is step.incarnation or addressed == step.incarnation:
+        return _names(step)
+    return (*_names(step), True)
 
 
 class Monitor:
-    """The base class of the checker of one invariant. A subclass's docstring states the invariant
-    exactly.
+    """Checks one invariant, which the docstring of each subclass states exactly.
 
     Define ``on_write_posted(event)`` to handle WritePosted, and so on, set up state in ``begin``,
     and call ``violate``. ``on_stepped`` receives only the kinds of steps that ``heeds`` accepts.
@@ -191,9 +221,7 @@ class Monitor:
     _tally: Tally = Tally()
 
     def __init_subclass__(cls) -> None:
-        """Find the handlers by name. Raises TypeError for one that names no event, which would
-        never run.
-        """
+        """Find the handlers by name. Raises TypeError for a misspelt one, which would not run."""
         super().__init_subclass__()
         names = [name for name in dir(cls) if name.startswith("on_")]
         for name in names:
@@ -206,8 +234,10 @@ class Monitor:
     def __init__(
         self, bounds: Bounds, report: Callable[[Violated], None], wake: Callable[[float], None]
     ) -> None:
-        """report: receives each violation. wake: called with the new ``due`` when it has become
-        earlier.
+        """Store the callbacks, and call ``begin``.
+
+        report: receives each violation.
+        wake: receives the new ``due`` when that has become earlier.
         """
         self.bounds = bounds
         self._report = report
@@ -215,9 +245,7 @@ class Monitor:
         self.begin()
 
     def report_to(self, tally: Tally) -> None:
-        """Report to ``tally`` what is checked and exempted from now on. Only the built-in monitors
-        do.
-        """
+        """Set where a built-in monitor counts what it checks and exempts."""
         self._tally = tally
 
     def begin(self) -> None:
@@ -225,15 +253,15 @@ class Monitor:
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        """Can a step of this kind concern the invariant?"""
+        """Whether ``on_stepped`` wants steps of this kind. The answer is cached."""
         return True
 
     @classmethod
     def hears(cls, event: Any) -> bool:
         """Whether this monitor handles the event."""
-        return type(event) in cls.handles and (
-            type(event) is not Stepped or cls.heeds(Kind(*kind_of(event)))
-        )
+        if type(event) not in cls.handles:
+            return False
+        return type(event) is not Stepped or cls.heeds(Kind(*kind_of(event)))
 
     def violate(self, t: float, node: str, pair: Pair | None, text: str) -> None:
         """Report that the invariant does not hold at ``t`` on ``node``."""
@@ -247,8 +275,7 @@ class Monitor:
 
 
 class TimedMonitor(Monitor, ABC):
-    """A monitor with one constant bound, so that its deadlines come due in the order in which they
-    were made.
+    """A monitor with one constant time bound, so its deadlines form a queue.
 
     A deadline may be met exactly on time: it lapses when time has passed it, or when the trace ends
     on it.
@@ -266,16 +293,12 @@ class TimedMonitor(Monitor, ABC):
             self._wake(deadline)
 
     def expect_sooner(self, deadline: float, expected: Any) -> None:
-        """As ``expect``, from ``lapse``, for a deadline that may come before those that were made
-        earlier.
-        """
+        """Add a deadline that may precede others in the queue. Only ``lapse`` may call this."""
         insort(self._deadlines, (deadline, expected), key=itemgetter(0))
 
     @abstractmethod
     def lapse(self, deadline: float, expected: Any) -> None:
-        """Called when a deadline has passed. Report a violation if ``expected`` has
-        not happened.
-        """
+        """Handle a deadline that has passed, and report it if ``expected`` has not happened."""
 
     def advance(self, t: float) -> None:
         """Let every deadline before ``t`` lapse."""
@@ -306,28 +329,24 @@ class RequestMonitor(Monitor):
             self._requests.remember((event.node, event.incarnation), event.request)
 
     def request_of(self, node: str, incarnation: Incarnation) -> Pair:
-        """The router's (room, attempt) of what a rank calls ``incarnation``.
+        """Return the router's (room, attempt) for what a rank calls ``incarnation``.
 
         The handlers of the most frequent events skip this call while ``_requests`` is empty, for
         speed.
         """
-        return (
-            self._requests.get((node, incarnation), incarnation.pair)
-            if self._requests
-            else incarnation.pair
-        )
+        if not self._requests:
+            return incarnation.pair
+        return self._requests.get((node, incarnation), incarnation.pair)
 
 
 class MortalMonitor(Monitor):
-    """A monitor that tracks which nodes were down, paused or cut off, and when, so that it can
-    excuse them.
-    """
+    """A monitor that tracks when nodes were down, paused or cut off, so that it can excuse them."""
 
     def __init__(self, *arguments: Any) -> None:
         self._pauses: set[tuple[str, str]] = set()
-        # the faults that sever, and when each has ended
+        # By node and fault: what the fault cuts off, and when it ended (inf while it lasts).
         self._cut_t: dict[tuple[str, str], tuple[Cut, float]] = {}
-        self._went_on_t: dict[str, float] = {}
+        self._resumed_t: dict[str, float] = {}
         self._down: set[str] = set()
         self._stopped_at: dict[str, float] = {}
         super().__init__(*arguments)
@@ -351,7 +370,7 @@ class MortalMonitor(Monitor):
         """Record the end of a pause or a cut, after which the node is late with its work."""
         if (event.node, event.fault) in self._pauses:
             self._pauses.discard((event.node, event.fault))
-            self._went_on_t[event.node] = event.t
+            self._resumed_t[event.node] = event.t
         self._cut_t = {
             key: (cut, event.t if key == (event.node, event.fault) else end_t)
             for key, (cut, end_t) in self._cut_t.items()
@@ -359,31 +378,34 @@ class MortalMonitor(Monitor):
         }
 
     def cut_off_until(self, nodes: Collection[str], from_router: bool = False) -> float:
-        """When a fault has last cut these nodes off from each other, or from the router: inf if it
-        still does.
+        """Return when the last fault ended that cut these nodes off from each other.
+
+        The result is inf while such a fault lasts, and -inf if there was none.
+
+        from_router: count only the faults that cut them off from the router.
         """
-        cuts = [
-            each for each in self._cut_t.values() if not from_router or each[0].peer in ("*", "R")
-        ]
-        return max([end_t for cut, end_t in cuts if cut.hits(nodes)], default=-math.inf)
+        latest_t = -math.inf
+        for cut, end_t in self._cut_t.values():
+            if (cut.includes_router or not from_router) and cut.hits(nodes):
+                latest_t = max(latest_t, end_t)
+        return latest_t
 
     def on_node_started(self, event: NodeStarted) -> None:
         """Record that a node is up again."""
         self._down.discard(event.node)
 
     def stopped_at(self, node: str) -> float:
-        """The time at which the node last stopped, or -inf."""
+        """Return the time at which the node last stopped, or -inf."""
         return self._stopped_at.get(node, -math.inf)
 
     def stood_still(self, node: str, since: float) -> bool:
-        """Has ``node``, or a rank of it, been paused at or after ``since``?"""
-        paused = [name for name, _ in self._pauses] + [
-            name for name, t in self._went_on_t.items() if t >= since
-        ]
+        """Whether ``node``, or a rank of it, has been paused at or after ``since``."""
+        paused = [name for name, _ in self._pauses]
+        paused += [name for name, t in self._resumed_t.items() if t >= since]
         return any(covers(name, node) or covers(node, name) for name in paused)
 
     def excuse(self, node: str, since: float) -> bool:
-        """Is ``node`` down, or has it died at or after ``since``?"""
+        """Whether ``node`` is down, or has died at or after ``since``."""
         return node in self._down or self.stopped_at(node) >= since
 
 
@@ -392,9 +414,7 @@ Value = TypeVar("Value")
 
 
 class Recent(dict[Key, Value]):
-    """A bounded dictionary. When ``remember`` exceeds the limit, the oldest eighth of the entries
-    is evicted.
-    """
+    """A bounded dictionary, which evicts its oldest eighth when ``remember`` passes the limit."""
 
     def __init__(self, limit: int = REMEMBERED) -> None:
         super().__init__()
@@ -409,9 +429,7 @@ class Recent(dict[Key, Value]):
 
 
 def ends(step: Stepped | Kind) -> bool:
-    """Does this change of poll end the room: Success, Failed, Retired, or Absent once it was
-    opened?
-    """
+    """Whether a change of poll ends the room. Absent ends only a room that was opened."""
     after = step.poll_after
     if after == "Absent":
         return step.poll_before in POLL_NUMBERS

@@ -9,9 +9,15 @@ from typing import Final
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Monitor, MortalMonitor, TimedMonitor
 from kvpoll.spec.invariants.ranks import Meetings
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
 
 UNREGISTERED: Final = "not all of its ranks are registered"
+
+
+def _prefill_numbered_as(node: str) -> str:
+    """Return ``P0`` for ``B0``. Real engines have no number, so the result names none of them."""
+    return f"P{NodeName.parse(node).number}"
 
 
 class MetricTruth(Monitor):
@@ -34,17 +40,15 @@ class MetricTruth(Monitor):
     def on_surveyed(self, event: trace.Surveyed) -> None:
         queues = self._queues[event.node]
         self._tally.count(event.node)
-        wrong = [
-            f"{name} says {value:g}" + (f", counted {queues[name]}" if name in queues else "")
-            for name, value in event.gauges
-            if value or queues.get(name)
-        ]
-        said = {name for name, _ in event.gauges}
-        wrong += [
-            f"{name} not reported, counted {n}"
-            for name, n in queues.items()
-            if n and name not in said
-        ]
+        wrong = []
+        for name, value in event.gauges:
+            if value or queues.get(name):
+                counted = f", counted {queues[name]}" if name in queues else ""
+                wrong.append(f"{name} says {value:g}{counted}")
+        reported = {name for name, _ in event.gauges}
+        for name, length in queues.items():
+            if length and name not in reported:
+                wrong.append(f"{name} not reported, counted {length}")
         if wrong:
             self.violate(event.t, event.node, None, f"on an idle node: {'; '.join(wrong)}")
 
@@ -66,36 +70,34 @@ class HealthTruth(MortalMonitor, TimedMonitor):
     invariant = "O2"
 
     def begin(self) -> None:
-        self._said: dict[str, dict[str, bool]] = {}
-        self._ill: dict[str, tuple[float, str]] = {}
+        self._reports: dict[str, dict[str, bool]] = {}
+        # Since when no request can finish on each engine, and the evidence for that.
+        self._broken: dict[str, tuple[float, str]] = {}
         self._meetings = Meetings()
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
         engine = engine_of(event.node)
         self._tally.count(engine)
-        self._said.setdefault(engine, {})[event.node] = event.healthy
-        since, _ = self._ill.get(engine, (math.inf, ""))
+        self._reports.setdefault(engine, {})[event.node] = event.healthy
+        since, _ = self._broken.get(engine, (math.inf, ""))
         if event.t > since + self.bounds.propagate_s and self._is_healthy(engine):
-            self._judge(event.t, engine)
+            self._report_false_health(event.t, engine)
 
     def _is_healthy(self, engine: str) -> bool:
         """Whether the engine reports healthy. If its processes report separately, all of
         them must.
         """
-        said = self._said.get(engine, {})
-        return bool(said) and all(said.values())
+        reports = self._reports.get(engine, {})
+        return bool(reports) and all(reports.values())
 
-    def _judge(self, t: float, engine: str) -> None:
-        self.violate(
-            t,
-            engine,
-            None,
-            f"says it is healthy, but no request can finish on it: {self._ill[engine][1]}",
-        )
+    def _report_false_health(self, t: float, engine: str) -> None:
+        _, evidence = self._broken[engine]
+        text = f"says it is healthy, but no request can finish on it: {evidence}"
+        self.violate(t, engine, None, text)
 
-    def _seen(self, t: float, engine: str, why: str) -> None:
-        if engine not in self._ill:
-            self._ill[engine] = (t, why)
+    def _record_evidence(self, t: float, engine: str, why: str) -> None:
+        if engine not in self._broken:
+            self._broken[engine] = (t, why)
             self.expect(t + self.bounds.propagate_s, (engine, t))
 
     def lapse(self, deadline: float, expected: tuple[str, float]) -> None:
@@ -104,17 +106,19 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self._tally.relax("paused", engine)
             self.expect(deadline + self.bounds.propagate_s, expected)
             return
-        if self._is_healthy(engine) and self._ill.get(engine, (-1.0, ""))[0] == since:
-            self._judge(deadline, engine)
+        broken_since, _ = self._broken.get(engine, (math.inf, ""))
+        if broken_since == since and self._is_healthy(engine):
+            self._report_false_health(deadline, engine)
 
     def on_loop_stopped(self, event: trace.LoopStopped) -> None:
-        self._seen(
+        self._record_evidence(
             event.t, engine_of(event.node), f"the {event.loop} loop of {event.node} has stopped"
         )
 
     def on_collective_entered(self, event: trace.CollectiveEntered) -> None:
-        if self._meetings.enter(event) is not None:
-            self._seen(
+        mismatch = self._meetings.enter(event)
+        if mismatch is not None:
+            self._record_evidence(
                 event.t, engine_of(event.node), f"the ranks of {event.group} hang in a collective"
             )
 
@@ -122,11 +126,11 @@ class HealthTruth(MortalMonitor, TimedMonitor):
         """Take a bootstrap server's response as evidence about the prefill engine with the same
         number.
         """
-        engine = "P" + event.server[1:]
+        engine = _prefill_numbered_as(event.server)
         if event.status == 200 and event.route in ("GET /route", "PUT /route"):
             self._forget_unregistered(engine)
         elif event.route == "GET /route" and event.status == 503:
-            self._seen(event.t, engine, UNREGISTERED)
+            self._record_evidence(event.t, engine, UNREGISTERED)
         elif event.route == "GET /route" and event.status == 404:
             text = (
                 "answers as if all ranks were registered, "
@@ -135,8 +139,8 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self.violate(event.t, event.server, None, text)
 
     def _forget_unregistered(self, engine: str) -> None:
-        if engine in self._ill and self._ill[engine][1] == UNREGISTERED:
-            del self._ill[engine]
+        if engine in self._broken and self._broken[engine][1] == UNREGISTERED:
+            del self._broken[engine]
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Forget the evidence about a stopped engine. A server's "not registered" lapses when that
@@ -144,7 +148,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
         """
         super().on_node_stopped(event)
         engine = engine_of(event.node)
-        self._forget_unregistered("P" + engine[1:])
-        self._said.pop(engine, None)
-        self._ill.pop(engine, None)
+        self._forget_unregistered(_prefill_numbered_as(engine))
+        self._reports.pop(engine, None)
+        self._broken.pop(engine, None)
         self._meetings.forget(engine)

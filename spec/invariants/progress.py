@@ -21,7 +21,8 @@ from kvpoll.spec.invariants.monitor import (
     TimedMonitor,
     with_servers,
 )
-from kvpoll.spec.trace import Pair, engine_of
+from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.trace import Pair
 
 SLOWING: Final = kinds_with("slows")
 """Kinds of faults under which their target may take any time."""
@@ -41,7 +42,8 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
 
     def allow(self, t: float, pair: Pair) -> float:
         """Start the clock of a request again. Returns its deadline."""
-        due, deadlines = math.ceil(t + self.bounds.stall_s), self._deadlines
+        due = math.ceil(t + self.bounds.stall_s)
+        deadlines = self._deadlines
         if not deadlines:
             self.expect(due, pair)
         elif deadlines[-1] != (due, pair):
@@ -49,41 +51,44 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
         return due
 
     def is_hindered(self, nodes: Collection[str]) -> bool:
-        """Is one of these nodes down, slowed, or cut off from the others?"""
-        return not self._down.isdisjoint(nodes) or any(
-            cut.hits(nodes) for cut in self._faults.values()
-        )
+        """Whether one of these nodes is down, slowed, or cut off from the others."""
+        if not self._down.isdisjoint(nodes):
+            return True
+        return any(cut.hits(nodes) for cut in self._faults.values())
 
     @abstractmethod
     def hindrance_changed(self, t: float, cut: Cut) -> None:
-        """A fault has begun or ended here, or a node has stopped or started."""
+        """Handle the start or end of a fault, or of a node's downtime."""
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
-        targets = (
-            ("*",)
-            if event.kind == HELD_BACK
-            else (event.node,)
-            if event.kind in SLOWING
-            else event.severs
-        )
+        targets = event.severs
+        if event.kind == HELD_BACK:
+            targets = ("*",)
+        elif event.kind in SLOWING:
+            targets = (event.node,)
         if targets:
-            cut = self._faults[event.node, event.fault] = Cut(targets, event.peer)
+            cut = Cut(targets, event.peer)
+            self._faults[event.node, event.fault] = cut
             self.hindrance_changed(event.t, cut)
 
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
-        if cut := self._faults.pop((event.node, event.fault), None):
+        cut = self._faults.pop((event.node, event.fault), None)
+        if cut is not None:
             self.hindrance_changed(event.t, cut)
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
-        """A prefill engine that is not ready may not be listed, which is as if its bootstrap server
-        were down.
-        """
+        """Treat an unready prefill as if its server were down, since it may not be registered."""
+        name = NodeName.parse(event.node)
         key = event.node, "unready"
-        if event.node.startswith("P") and event.healthy == (key in self._faults):
-            cut = Cut(("B" + engine_of(event.node)[1:],))
-            if self._faults.pop(key, None) is None:
-                self._faults[key] = cut
-            self.hindrance_changed(event.t, cut)
+        was_healthy = key not in self._faults
+        if not name.is_prefill or event.healthy == was_healthy:
+            return
+        cut = Cut((name.bootstrap_server,))
+        if event.healthy:
+            del self._faults[key]
+        else:
+            self._faults[key] = cut
+        self.hindrance_changed(event.t, cut)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         self._down.add(event.node)
@@ -96,14 +101,18 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
 
 
 class _Moving:
-    """A request that has not failed or been answered. states: the poll of each rank that has opened
-    it, or "Published" on decode. computed: the prefill ranks that have computed a chunk.
+    """A request that has not failed or been answered.
+
+    states: the poll of each rank that has opened it, or "Published" once decode sent its pages.
+    computed: the prefill ranks that have computed a chunk.
+    due: the deadline for its next step.
     """
 
     __slots__ = ("computed", "decode", "due", "prefill", "rank_count", "states")
 
     def __init__(self, event: trace.Admitted) -> None:
-        self.prefill, self.decode = event.prefill, event.decode
+        self.prefill = event.prefill
+        self.decode = event.decode
         self.rank_count = len(event.prefill) + len(event.decode)
         self.states: dict[str, str] = {}
         self.computed: set[str] = set()
@@ -144,25 +153,21 @@ class NoStall(PatientMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        before, after = step[2:4]
-        if step.fact == OPENING and before in LIVE_POLLS:
+        if step.fact == OPENING and step.was_live:
             return True
-        return before != after and (
-            after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS
-        )
+        return step.changes_poll and (step.was_live or step.is_live or step.poll_after == "Failed")
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = (
-            self.request_of(event.node, event.incarnation)
-            if self._requests
-            else event.incarnation.pair
-        )
+        pair = event.incarnation.pair
+        if self._requests:
+            pair = self.request_of(event.node, event.incarnation)
         poll = event.poll_after
         if event.fact == OPENING and event.poll_before in LIVE_POLLS:
-            # it has taken the room from another request, which is for S12
+            # A request that takes the room from another one is left to S12.
             if REJECTION not in event.actions:
-                for each in [each for each in self._moving if each[0] == pair[0]]:
-                    self._exempt("room_taken", each)
+                in_same_room = [other for other in self._moving if other[0] == pair[0]]
+                for other in in_same_room:
+                    self._exempt("room_taken", other)
         elif poll not in LIVE_POLLS and poll != "Success":
             self._moving.pop(pair, None)
         elif (moving := self._moving.get(pair)) is not None:
@@ -180,7 +185,8 @@ class NoStall(PatientMonitor):
         pair = self.request_of(event.node, event.incarnation)
         moving = self._moving.get(pair)
         if moving is not None and moving.states.get(event.node) == "WaitingForInput":
-            moving.states[event.node], moving.due = "Published", self.allow(event.t, pair)
+            moving.states[event.node] = "Published"
+            moving.due = self.allow(event.t, pair)
 
     def on_computed(self, event: trace.Computed) -> None:
         pair = self.request_of(event.node, event.incarnation)
@@ -190,12 +196,9 @@ class NoStall(PatientMonitor):
             moving.due = self.allow(event.t, pair)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        for pair in [
-            pair
-            for pair, each in self._moving.items()
-            if event.node in (*each.prefill, *each.decode)
-        ]:
-            self._exempt("rank_stopped", pair)
+        for pair, moving in list(self._moving.items()):
+            if event.node in (*moving.prefill, *moving.decode):
+                self._exempt("rank_stopped", pair)
         super().on_node_stopped(event)
 
     def hindrance_changed(self, t: float, cut: Cut) -> None:
@@ -205,20 +208,20 @@ class NoStall(PatientMonitor):
 
     def lapse(self, deadline: float, pair: Pair) -> None:
         moving = self._moving.get(pair)
-        if moving is None or moving.due != deadline or (stall := _stall_of(moving)) is None:
+        if moving is None or moving.due != deadline:
+            return
+        stall = _stall_of(moving)
+        if stall is None:
             return
         if self.is_hindered(moving.needs):
             self._tally.relax("hindered", pair)
-        else:
-            self.violate(
-                deadline, stall[0], pair, f"no progress for {self.bounds.stall_s:g} s: {stall[1]}"
-            )
+            return
+        node, reason = stall
+        self.violate(deadline, node, pair, f"no progress for {self.bounds.stall_s:g} s: {reason}")
 
 
 def _stall_of(moving: _Moving) -> tuple[str, str] | None:
-    """The rank that waits only for a message, and for which; None if the request waits for
-    something else.
-    """
+    """Return the rank that waits only for a message, and what it lacks; None if no rank does."""
     states = moving.states
     if any(node not in states for node in (*moving.prefill, *moving.decode)):
         return None

@@ -45,18 +45,22 @@ class Propagate(RequestMonitor, TimedMonitor):
     invariant = "L2"
 
     def begin(self) -> None:
+        # The ranks that each request was admitted to, and the roles of those on which it is live.
         self._admitted: Recent[Pair, tuple[str, ...]] = Recent()
         self._holders: dict[Pair, dict[str, str]] = {}
+        # The ranks on which each request has failed, by role.
         self._failed: Recent[Pair, dict[str, set[str]]] = Recent()
-        self._noticed_t: dict[int, float] = {}  # by room: when its last loss will be noticed
-        self._owed: dict[tuple[Pair, str], float] = {}
+        # When a heartbeat will reveal the last lost message of each room.
+        self._noticed_t: dict[int, float] = {}
+        # By when each rank must have ended a request that has failed on the other side.
+        self._due_t: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], Cut] = {}
+        # The decode ranks that have not found prefill yet, and the requests that failed on one.
         self._searching: dict[Pair, set[str]] = {}
-        # on a decode rank that had not found prefill
         self._failed_early: Recent[Pair, None] = Recent()
-        # with the decode ranks that prefill can reach
+        # The requests that went to prefill first, with the decode ranks that prefill can reach.
         self._unrelayed: Recent[Pair, set[str]] = Recent()
-        # by a drain; with the extended deadlines
+        # The requests that a draining decode has rejected, with prefill's extended deadlines.
         self._rejected: Recent[Pair, dict[str, float]] = Recent()
 
     def on_admitted(self, event: trace.Admitted) -> None:
@@ -65,27 +69,21 @@ class Propagate(RequestMonitor, TimedMonitor):
         if event.pair in self._failed:  # The router has given the decode leg to another replica.
             self._failed[event.pair].pop("receiver", None)
             for node in event.prefill:
-                self._owed.pop((event.pair, node), None)
+                self._due_t.pop((event.pair, node), None)
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        before, after = step[2:4]
-        if before in LIVE_POLLS and after in LIVE_POLLS:
-            return (step.role == "receiver" and before != after) or step.fact in (
-                "ProgressMade",
-                "MetadataSent",
-            )
-        return before != after and (
-            before in LIVE_POLLS or after in LIVE_POLLS or after == "Failed"
-        )
+        if step.was_live and step.is_live:
+            decode_moves = step.role == "receiver" and step.changes_poll
+            return decode_moves or step.fact in ("ProgressMade", "MetadataSent")
+        return step.changes_poll and (step.was_live or step.is_live or step.poll_after == "Failed")
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        before, after = event.poll_before, event.poll_after
-        pair = (
-            self.request_of(event.node, event.incarnation)
-            if self._requests
-            else event.incarnation.pair
-        )
+        before = event.poll_before
+        after = event.poll_after
+        pair = event.incarnation.pair
+        if self._requests:
+            pair = self.request_of(event.node, event.incarnation)
         if after in LIVE_POLLS:
             if before not in LIVE_POLLS:
                 self._open(event, pair)
@@ -95,7 +93,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         if after == "Failed":
             self._fail(event, pair)
         if before in LIVE_POLLS:
-            self._let_go(pair, event.node)
+            self._remove_holder(pair, event.node)
 
     def _progress(self, event: trace.Stepped, pair: Pair) -> None:
         if event.role == "receiver" and event.poll_after != "Bootstrapping":
@@ -105,14 +103,14 @@ class Propagate(RequestMonitor, TimedMonitor):
             is_published = not self.bounds.has_clock and event.fact == "MetadataSent"
             if (is_found or is_published) and pair in self._unrelayed:
                 self._unrelayed[pair].add(event.node)
-                for node in [
-                    node for node in self._holders.get(pair, ()) if (pair, node) in self._owed
-                ]:
-                    self._owe(event.t, pair, node)
+                for node in self._holders.get(pair, ()):
+                    if (pair, node) in self._due_t:
+                        self._start_clock(event.t, pair, node)
         elif shows_prefill_first(event.fact, event.poll_after) and pair not in self._unrelayed:
             self._unrelayed.remember(pair, set())
 
     def _is_out_of_reach(self, pair: Pair, node: str) -> bool:
+        """Whether no router relays the failure, and the two sides are not connected yet."""
         if pair not in self._unrelayed:
             return False
         if self._holders.get(pair, {}).get(node) == "receiver":
@@ -124,10 +122,10 @@ class Propagate(RequestMonitor, TimedMonitor):
         if event.role == "receiver":
             self._searching.setdefault(pair, set()).add(event.node)
         if pair in self._failed and any(role != event.role for role in self._failed[pair]):
-            self._owe(event.t, pair, event.node)
+            self._start_clock(event.t, pair, event.node)
 
-    def _let_go(self, pair: Pair, node: str) -> None:
-        self._owed.pop((pair, node), None)
+    def _remove_holder(self, pair: Pair, node: str) -> None:
+        self._due_t.pop((pair, node), None)
         holders = self._holders.get(pair, {})
         holders.pop(node, None)
         if not holders:
@@ -152,36 +150,33 @@ class Propagate(RequestMonitor, TimedMonitor):
             return
         failed[event.role] = {event.node}
         for node, role in self._holders.get(pair, {}).items():
-            if role != event.role and (pair, node) not in self._owed:
-                self._owe(event.t, pair, node)
+            if role != event.role and (pair, node) not in self._due_t:
+                self._start_clock(event.t, pair, node)
 
-    def _owe(self, t: float, pair: Pair, node: str) -> None:
+    def _start_clock(self, t: float, pair: Pair, node: str) -> None:
         if pair in self._rejected:
             self._rejected[pair].pop(node, None)
         deadline = t + self.bounds.propagate_s
-        self._owed[pair, node] = deadline
+        self._due_t[pair, node] = deadline
         self.expect(deadline, (pair, node))
 
     def lapse(self, deadline: float, expected: tuple[Pair, str]) -> None:
         """Report the rank that still holds the pair, unless the link is down."""
-        if self._owed.get(expected) != deadline:
+        if self._due_t.get(expected) != deadline:
             return
         pair, node = expected
-        if self._is_out_of_reach(pair, node) or any(
-            cut.hits(self._ranks(pair)) for cut in self._severing.values()
-        ):
-            self._tally.relax(
-                "prefill_first" if self._is_out_of_reach(pair, node) else "cut_off", pair
-            )
-            self._owed[expected] = math.inf
+        is_out_of_reach = self._is_out_of_reach(pair, node)
+        is_cut_off = any(cut.hits(self._ranks(pair)) for cut in self._severing.values())
+        if is_out_of_reach or is_cut_off:
+            self._tally.relax("prefill_first" if is_out_of_reach else "cut_off", pair)
+            self._due_t[expected] = math.inf
             return
-        if (
-            deadline
-            < (noticed_t := self._noticed_t.get(pair[0], -math.inf)) + self.bounds.propagate_s
-        ):
+        room, _ = pair
+        noticed_t = self._noticed_t.get(room, -math.inf)
+        if deadline < noticed_t + self.bounds.propagate_s:
             self._tally.relax("message_lost", pair)
-            self._owed[expected] = later = min(noticed_t, deadline) + self.bounds.propagate_s
-            self.expect_sooner(later, expected)
+            self._due_t[expected] = min(noticed_t, deadline) + self.bounds.propagate_s
+            self.expect_sooner(self._due_t[expected], expected)
             return
         if pair in self._rejected and self._holders[pair][node] == "sender":
             end_t = self._rejected[pair].setdefault(node, deadline + self.bounds.failover_s)
@@ -189,10 +184,10 @@ class Propagate(RequestMonitor, TimedMonitor):
                 self._tally.relax("failover", pair)
                 # The queue of deadlines stays in order only if none lies more than propagate_s
                 # ahead.
-                self._owed[expected] = min(end_t, deadline + self.bounds.propagate_s)
-                self.expect_sooner(self._owed[expected], expected)
+                self._due_t[expected] = min(end_t, deadline + self.bounds.propagate_s)
+                self.expect_sooner(self._due_t[expected], expected)
                 return
-        del self._owed[expected]
+        del self._due_t[expected]
         failed = ", ".join(sorted(set().union(*self._failed.get(pair, {}).values())))
         text = f"still live {self.bounds.propagate_s:g} s after it could know that {failed} failed"
         self.violate(deadline, node, pair, text)
@@ -204,19 +199,16 @@ class Propagate(RequestMonitor, TimedMonitor):
         return ranks.union(*self._failed.get(pair, {}).values())
 
     def on_lost(self, event: trace.Lost) -> None:
-        """Extend the deadline after a lost message. One without a room may have been the heartbeat
-        or its response.
-        """
-        since, room = (
-            event.t - self.bounds.propagate_s,
-            self.request_of(event.node, event.incarnation)[0],
-        )
-        # when it has doubled
-        if not room or (room not in self._noticed_t and len(self._noticed_t).bit_count() == 1):
-            self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
-        self._noticed_t |= dict.fromkeys(
-            [room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s
-        )
+        """Extend the deadline after a lost message."""
+        room, _ = self.request_of(event.node, event.incarnation)
+        # Old entries are dropped whenever the size is a power of two, which keeps that cheap.
+        has_doubled = room not in self._noticed_t and len(self._noticed_t).bit_count() == 1
+        if has_doubled or not room:
+            oldest_t = event.t - self.bounds.propagate_s
+            self._noticed_t = {known: t for known, t in self._noticed_t.items() if t >= oldest_t}
+        # A message without a room may be the heartbeat that would have revealed the other losses.
+        rooms = [room] if room else list(self._noticed_t)
+        self._noticed_t |= dict.fromkeys(rooms, event.t + self.bounds.heartbeat_s)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.severs:
@@ -224,34 +216,39 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
         """Restart the clock of the requests that the fault had cut off."""
-        cut = self._severing.pop((event.node, event.fault), Cut(()))
-        for pair, node in [each for each in self._owed if cut.hits(self._ranks(each[0]))]:
-            self._tally.relax("cut_off", pair)
-            self._owe(event.t, pair, node)
+        cut = self._severing.pop((event.node, event.fault), None)
+        if cut is None:
+            return
+        for pair, node in list(self._due_t):
+            if cut.hits(self._ranks(pair)):
+                self._tally.relax("cut_off", pair)
+                self._start_clock(event.t, pair, node)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         """Restart the clock, because a restarted rank must first learn of the failure."""
-        self._start_again(event)
+        self._restart_clocks(event)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Drop what a stopped node was expected to do, and the failures that only it knew of."""
-        self._start_again(event)
+        self._restart_clocks(event)
         node = event.node
         for pair in [pair for pair, holders in self._holders.items() if node in holders]:
-            self._let_go(pair, node)
+            self._remove_holder(pair, node)
         for pair, failed in self._failed.items():
             for role in [role for role, nodes in failed.items() if nodes == {node}]:
                 del failed[role]
-                self._forgive(pair, role)
+                self._cancel_deadlines(pair, role)
             for nodes in failed.values():
                 nodes.discard(node)
 
-    def _start_again(self, event: trace.NodeStarted | trace.NodeStopped) -> None:
-        for pair, node in [each for each in self._owed if event.node in self._ranks(each[0])]:
-            self._tally.relax("rank_restarted", pair)
-            self._owe(event.t, pair, node)
+    def _restart_clocks(self, event: trace.NodeStarted | trace.NodeStopped) -> None:
+        for pair, node in list(self._due_t):
+            if event.node in self._ranks(pair):
+                self._tally.relax("rank_restarted", pair)
+                self._start_clock(event.t, pair, node)
 
-    def _forgive(self, pair: Pair, failed_role: str) -> None:
+    def _cancel_deadlines(self, pair: Pair, failed_role: str) -> None:
         for node, role in self._holders.get(pair, {}).items():
-            if role != failed_role and self._owed.pop((pair, node), None) is not None:
+            if role != failed_role and (pair, node) in self._due_t:
+                del self._due_t[pair, node]
                 self._tally.exempt("only_witness_stopped", pair)

@@ -29,17 +29,19 @@ needed.
 
 
 class _Waiting:
-    """An admitted request; decode: its decode ranks that have not come to an end. astray: the other
-    prefill ranks that they have addressed.
+    """An admitted request that has not ended on every decode rank.
+
+    decode: the decode ranks on which it has not ended.
+    wrong_peers: the prefill ranks, other than its own, that they have addressed.
     """
 
-    __slots__ = ("admitted_t", "astray", "decode", "prefill")
+    __slots__ = ("admitted_t", "decode", "prefill", "wrong_peers")
 
     def __init__(self, event: trace.Admitted) -> None:
         self.admitted_t = event.t
         self.prefill = event.prefill
         self.decode = set(event.decode)
-        self.astray: set[str] = set()
+        self.wrong_peers: set[str] = set()
 
 
 class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
@@ -69,31 +71,29 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def heeds(step: Kind) -> bool:
         if step.role == "sender":
             return step.fact == "DestinationRegistered"
-        return step.poll_before != step.poll_after and ends(step)
+        return step.changes_poll and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if event.role == "receiver":
-            self._strike(self.request_of(event.node, event.incarnation), event.node)
+            self._record_end(self.request_of(event.node, event.incarnation), event.node)
         elif _accepts(event):
-            self._judge(event)
+            self._check_peer(event)
 
     def on_addressed(self, event: trace.Addressed) -> None:
         waiting = self._waiting.get(self.request_of(event.node, event.incarnation))
         if waiting is not None and event.peer not in waiting.prefill:
-            waiting.astray.add(event.peer)
+            waiting.wrong_peers.add(event.peer)
 
-    def _strike(self, pair: Pair, node: str) -> None:
+    def _record_end(self, pair: Pair, node: str) -> None:
         waiting = self._waiting.get(pair)
         if waiting is not None:
             waiting.decode.discard(node)
             if not waiting.decode:
                 del self._waiting[pair]
 
-    def _judge(self, event: trace.Stepped) -> None:
-        pair, meant = (
-            self.request_of(event.node, event.fact_incarnation),
-            event.fact_incarnation.epoch,
-        )
+    def _check_peer(self, event: trace.Stepped) -> None:
+        pair = self.request_of(event.node, event.fact_incarnation)
+        meant = event.fact_incarnation.epoch
         waiting = self._waiting.get(pair)
         if waiting is None:
             return
@@ -101,8 +101,8 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         # (sglang#36029).
         epoch = max(event.incarnation.epoch, self._epochs.get(event.node, 0))
         if event.node not in waiting.prefill:
-            # they are of another request with this room
-            if self._requests and event.node not in waiting.astray:
+            # If its own decode ranks did not send the pages, another request in the room did.
+            if self._requests and event.node not in waiting.wrong_peers:
                 self._tally.relax("room_shared", pair)
                 return
             mistake = f"{event.node} took the pages"
@@ -115,9 +115,8 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
-        later = (
-            min(self.cut_off_until((*waiting.prefill, *left)), deadline) + self.bounds.propagate_s
-        )
+        reachable_t = self.cut_off_until((*waiting.prefill, *left))
+        later = min(reachable_t, deadline) + self.bounds.propagate_s
         if len(left) < len(waiting.decode):
             self._tally.relax("rank_stopped", pair)
         if left and later > deadline:
@@ -134,6 +133,7 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
 
 
 def _accepts(event: trace.Stepped) -> bool:
+    """Whether the sender has kept decode's pages, and has not refused or ignored them."""
     if event.poll_before != event.poll_after or event.lease_before != event.lease_after:
         return True
     return event.poll_after in TAKEN and not event.actions
@@ -158,7 +158,9 @@ class Meetings:
         kind, shape, node, count = first
         if count + 1 < event.ranks:
             self._entered[key] = kind, shape, node, count + 1
-        return None if kind == event.kind and shape == event.shape else first[:3]
+        if kind == event.kind and shape == event.shape:
+            return None
+        return kind, shape, node
 
     def forget(self, engine: str) -> None:
         """Forget the open collectives of an engine that has stopped."""
@@ -168,8 +170,10 @@ class Meetings:
 
 
 class _History:
-    """The decisions of one agreement group, and each rank's position in them; None once the rank
-    has diverged.
+    """The recent decisions of one agreement group.
+
+    first: the number of the oldest decision that is kept.
+    position: the number of each rank's next decision, or None once the rank has diverged.
     """
 
     def __init__(self) -> None:
@@ -207,9 +211,10 @@ class RankAgreement(Monitor):
             return
         first = self._meetings.enter(event)
         if first is not None:
+            first_kind, first_shape, first_node = first
             text = (
                 f"collective {event.sequence} of {event.group}: {event.kind} {event.shape} here, "
-                f"{first[0]} {first[1]} on {first[2]}"
+                f"{first_kind} {first_shape} on {first_node}"
             )
             self.violate(event.t, event.node, None, text)
 

@@ -21,7 +21,7 @@ from kvpoll.spec.trace import Pair
 ENDED: Final = ("Success", "Failed")
 """The polls from which a step to Retired adds no failure cause."""
 
-HEARSAY: Final = frozenset({"PeerAborted", "StatusReceived"})
+PEER_FAILURES: Final = frozenset({"PeerAborted", "StatusReceived"})
 """Facts by which a rank learns that another has failed. The resulting cause is not the
 rank's own.
 """
@@ -36,8 +36,12 @@ UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 
 
 class _Running:
-    """The history of one admitted request. failed: node -> its cause. causes: (time, cause) of each
-    original failure.
+    """The history of one admitted request.
+
+    failed: the cause on each rank that has failed it.
+    causes: (time, cause) of each failure that did not just follow from another.
+    is_relayed: the router passes a failure on to the other side.
+    is_shared: another request has used its room, on ranks without attempt numbers.
     """
 
     __slots__ = ("admitted", "causes", "committed", "failed", "is_relayed", "is_shared")
@@ -90,8 +94,12 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def on_assigned(self, event: trace.Assigned) -> None:
         super().on_assigned(event)
-        for attempt in range(event.request[1] + 1) if event.request[1] else ():
-            if (running := self._running.get((event.request[0], attempt))) is not None:
+        room, latest_attempt = event.request
+        if not latest_attempt:
+            return
+        for attempt in range(latest_attempt + 1):
+            running = self._running.get((room, attempt))
+            if running is not None:
                 running.is_shared = True
 
     def on_committed(self, event: trace.Committed) -> None:
@@ -101,68 +109,63 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        is_over = step.poll_after == "Failed" or (
-            step.poll_after == "Retired" and step.poll_before not in ENDED
-        )
-        return (
-            is_over
-            if step.poll_before != step.poll_after
-            else step.fact in (OPENING, "ProgressMade")
-        )
+        if not step.changes_poll:
+            return step.fact in (OPENING, "ProgressMade")
+        if step.poll_after == "Retired":
+            return step.poll_before not in ENDED
+        return step.poll_after == "Failed"
 
     def on_stepped(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
-        if event.poll_after == "Failed" != event.poll_before:
-            running, cause = self._running.get(pair), _head(event.cause)
-            if running is not None:
-                running.failed.setdefault(event.node, event.cause)
-            if (
-                event.fact not in HEARSAY
-                or event.cause in REFUSALS
-                or self._is_news(running, event.incarnation.room, cause)
-            ):
-                self._blame(event.t, pair, cause)
-        elif (
-            event.poll_after == "Retired" != event.poll_before
-            and event.poll_before not in ENDED
-            and event.cause
-        ):
-            self._blame(event.t, pair, event.cause)  # over before its request came
+        entered = event.poll_after if event.poll_after != event.poll_before else None
+        if entered == "Failed":
+            self._record_failure(event, pair)
+        elif entered == "Retired" and event.poll_before not in ENDED and event.cause:
+            # The room has ended before its request came.
+            self._record_cause(event.t, pair, event.cause)
         elif event.fact == OPENING and REJECTION in event.actions:
-            self._blame(event.t, self.request_of(event.node, event.fact_incarnation), "room_in_use")
+            rejected = self.request_of(event.node, event.fact_incarnation)
+            self._record_cause(event.t, rejected, "room_in_use")
         elif shows_prefill_first(event.fact, event.poll_after) and pair in self._running:
             self._running[pair].is_relayed = False
 
-    def _is_news(self, running: _Running | None, room: int, cause: str) -> bool:
-        """Whether a cause that a rank received from a peer counts. room: the rank's, which prefill
-        may have chosen.
-        """
-        if running is None:
-            return False
-        if not running.causes:
-            self._tally.relax("cause_from_peer", running.admitted.pair)
-            return True
+    def _record_failure(self, event: trace.Stepped, pair: Pair) -> None:
+        running = self._running.get(pair)
+        cause = _cause_name(event.cause)
+        if running is not None:
+            running.failed.setdefault(event.node, event.cause)
+        if event.fact not in PEER_FAILURES or event.cause in REFUSALS:
+            self._record_cause(event.t, pair, cause)
+        elif running is not None:
+            self._record_peer_cause(event, running, cause)
+
+    def _record_peer_cause(self, event: trace.Stepped, running: _Running, cause: str) -> None:
+        """Count a peer's cause if the trace has no other, or if it is another attempt's."""
         pair = running.admitted.pair
-        is_inherited = running.is_shared and any(
-            cause in self._causes.get(each, ()) for each in (room, pair[0])
-        )
-        if is_inherited and all(cause != own for _, own in running.causes):
-            self._tally.relax("cause_of_other_attempt", pair)
-        return is_inherited
+        if not running.causes:
+            self._tally.relax("cause_from_peer", pair)
+            self._record_cause(event.t, pair, cause)
+            return
+        # The rank's room differs from the router's if prefill has chosen it.
+        rooms = (event.incarnation.room, pair[0])
+        if running.is_shared and any(cause in self._causes.get(room, ()) for room in rooms):
+            if all(cause != own for _, own in running.causes):
+                self._tally.relax("cause_of_other_attempt", pair)
+            self._record_cause(event.t, pair, cause)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
-        self._blame(event.t, event.pair, event.cause)
+        self._record_cause(event.t, event.pair, event.cause)
         # a draining prefill reports that to decode under another name
         if event.cause == "endpoint_draining":
-            self._blame(event.t, event.pair, "never_opened")
+            self._record_cause(event.t, event.pair, "never_opened")
 
-    def _blame(self, t: float, pair: Pair, cause: str) -> None:
+    def _record_cause(self, t: float, pair: Pair, cause: str) -> None:
         running = self._running.get(pair)
         if running is not None:
             running.causes.append((t, cause))
-        self._note(pair[0], cause)
+        self._remember_for_room(pair[0], cause)
 
-    def _note(self, room: int, cause: str) -> None:
+    def _remember_for_room(self, room: int, cause: str) -> None:
         if self.bounds.reuses_rooms:
             self._causes.remember(room, self._causes.get(room, frozenset()) | {cause})
 
@@ -171,12 +174,14 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         if running is None:
             return
         self._tally.count(event.pair)
-        lie = self._false_success(running) if event.ok else self._false_cause(running, event.cause)
-        if lie:
-            self.violate(event.t, event.node, event.pair, lie)
+        problem = (
+            self._false_success(running) if event.ok else self._false_cause(running, event.cause)
+        )
+        if problem:
+            self.violate(event.t, event.node, event.pair, problem)
         elif not event.ok:
-            # such as the end of a process, which the router passes on to the other side
-            self._note(event.pair[0], _head(event.cause))
+            # The router passes a cause such as a crash on to the other side, which keeps it.
+            self._remember_for_room(event.pair[0], _cause_name(event.cause))
 
     def _false_success(self, running: _Running) -> str | None:
         admitted = running.admitted
@@ -191,7 +196,8 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         return None
 
     def _false_cause(self, running: _Running, told: str | None) -> str | None:
-        admitted, causes = running.admitted, running.causes
+        admitted = running.admitted
+        causes = running.causes
         for node in (*admitted.prefill, *admitted.decode):
             if self.excuse(node, admitted.t):
                 stopped_at = max(admitted.t, self.stopped_at(node))
@@ -202,14 +208,14 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         sent_t = max(first_t, self.cut_off_until((*admitted.prefill, *admitted.decode)))
         is_untimed = self.bounds.pulls or not running.is_relayed
         heard_at = math.inf if is_untimed else sent_t + self.bounds.propagate_s
-        if times := [t for t, cause in causes if cause == _head(told) and t <= heard_at]:
+        if times := [t for t, cause in causes if cause == _cause_name(told) and t <= heard_at]:
             if min(times) > first_t + self.bounds.propagate_s:
                 self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)
             return None
         return f"the client was told {told!r}, but the first cause was {first}"
 
 
-def _head(cause: str | None) -> str:
+def _cause_name(cause: str | None) -> str:
     return str(cause).partition(":")[0]
 
 

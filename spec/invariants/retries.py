@@ -29,9 +29,14 @@ class _RoomHistory:
         self.earlier_ranks: tuple[str, ...] = ()
         self.changed_t = first.t
 
+    @property
+    def all_ranks(self) -> set[str]:
+        """The ranks of all attempts so far."""
+        return {*self.earlier_ranks, *self.latest.prefill, *self.latest.decode}
+
 
 def _without(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
-    return tuple([each for each in nodes if each != node])
+    return tuple([other for other in nodes if other != node])
 
 
 class RoomRecovers(HealthyRequests):
@@ -67,13 +72,11 @@ class RoomRecovers(HealthyRequests):
         return event.pair[1] > 0
 
     def needs(self, event: trace.Admitted) -> Collection[str]:
+        ranks = [*event.prefill, *event.decode]
         history = self._rooms.get(event.pair[0])
-        earlier = (
-            (*history.earlier_ranks, *history.latest.prefill, *history.latest.decode)
-            if history
-            else ()
-        )
-        return with_servers((*event.prefill, *event.decode, *earlier))
+        if history is not None:
+            ranks += history.all_ranks
+        return with_servers(ranks)
 
     def room_exemption(self, event: trace.Admitted) -> str | None:
         history = self._rooms.get(event.pair[0])
@@ -87,24 +90,24 @@ class RoomRecovers(HealthyRequests):
     def on_admitted(self, event: trace.Admitted) -> None:
         super().on_admitted(event)
         if self._isolates:
-            history, earlier = _RoomHistory(event), self._rooms.pop(event.pair[0], None)
+            history = _RoomHistory(event)
+            earlier = self._rooms.pop(event.pair[0], None)
             if earlier is not None:
                 history.holders = earlier.holders
-                history.earlier_ranks = (
-                    *{*earlier.earlier_ranks, *earlier.latest.prefill, *earlier.latest.decode},
-                )
+                history.earlier_ranks = tuple(earlier.all_ranks)
             self._rooms.remember(event.pair[0], history)
         elif not self._was_disturbed:
             self._used_since_heal.add(event.pair[0])
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        return step.fact == OPENING or (step.poll_before in POLL_NUMBERS) != (
-            step.poll_after in POLL_NUMBERS
-        )
+        was_open = step.poll_before in POLL_NUMBERS
+        is_open = step.poll_after in POLL_NUMBERS
+        return step.fact == OPENING or was_open != is_open
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        node, meant = event.node, event.fact_incarnation
+        node = event.node
+        meant = event.fact_incarnation
         pair = self.request_of(node, meant) if self._requests else meant.pair
         history = self._rooms.get(pair[0])
         if history is None:

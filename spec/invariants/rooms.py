@@ -65,22 +65,22 @@ class StickyTerminal(Monitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        before, after = step.poll_before, step.poll_after
-        goes_back = POLL_NUMBERS.get(after, 9) < POLL_NUMBERS.get(before, 0)
-        return before != after and (
-            before in TERMINAL_POLLS or after in TERMINAL_POLLS or goes_back
-        )
+        before = step.poll_before
+        after = step.poll_after
+        if before in TERMINAL_POLLS or after in TERMINAL_POLLS:
+            return step.changes_poll
+        return step.was_live and step.is_live and POLL_NUMBERS[after] < POLL_NUMBERS[before]
 
     def on_stepped(self, event: Stepped) -> None:
         self._tally.count(event.incarnation.pair)
         if event.poll_before in TERMINAL_POLLS:
-            self._judge_ended(event)
+            self._check_ended(event)
         elif event.poll_after in TERMINAL_POLLS:
             self._ended.remember((event.node, event.incarnation.room), event.incarnation.pair)
         else:
             self._report_step(event)
 
-    def _judge_ended(self, event: Stepped) -> None:
+    def _check_ended(self, event: Stepped) -> None:
         pair = event.incarnation.pair
         ended = self._ended.pop((event.node, pair[0]), None)
         if event.poll_after not in POLL_NUMBERS:
@@ -112,23 +112,19 @@ class NoResurrection(Monitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        is_forgotten = step[2:4] == ("Retired", "Absent")
-        return (
-            step.poll_before != step.poll_after
-            and not GONE.isdisjoint(step[2:4])
-            and not is_forgotten
-        )
+        return step.creates_or_clears
 
     def on_stepped(self, event: Stepped) -> None:
         after = event.poll_after
         if after not in GONE:
-            self._judge(event)
+            self._check_not_cleared(event)
         elif after == "Retired" or event.poll_before in POLL_NUMBERS:
             self._tally.count(event.incarnation.pair)
             self._cleared[event.node].remember(event.incarnation.pair, None)
 
-    def _judge(self, event: Stepped) -> None:
-        pair, after = event.incarnation.pair, event.poll_after
+    def _check_not_cleared(self, event: Stepped) -> None:
+        pair = event.incarnation.pair
+        after = event.poll_after
         if pair in self._cleared.get(event.node, ()):
             text = f"{event.fact} brought a cleared room back as {after}"
             self.violate(event.t, event.node, pair, text)
@@ -168,8 +164,7 @@ class RoomUnique(Monitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        is_moved = (step.poll_before in LIVE_POLLS) != (step.poll_after in LIVE_POLLS)
-        return is_moved or step.fact in (OPENING, RIVALRY)
+        return step.was_live != step.is_live or step.fact in (OPENING, RIVALRY)
 
     def on_stepped(self, event: Stepped) -> None:
         was_live = event.poll_before in LIVE_POLLS
@@ -181,22 +176,27 @@ class RoomUnique(Monitor):
         elif not was_live:
             self._live[event.node][event.incarnation.room] = event.incarnation.pair
         elif event.fact == RIVALRY and REJECTION not in event.actions:
-            rival, own = event.fact_incarnation[:2], event.incarnation.pair
+            rival = event.fact_incarnation.pair
+            own = event.incarnation.pair
             if rival != own:
                 self._report_two(event, rival, own)
 
     def _open(self, event: Stepped, was_live: bool) -> None:
-        own, meant = event.incarnation.pair, event.fact_incarnation[:2]
-        self._tally.count(meant)
+        opened = event.incarnation.pair
+        requested = event.fact_incarnation.pair
+        self._tally.count(requested)
         live = self._live[event.node]
-        present = live.get(own[0])
-        if own != meant and was_live:
+        previous = live.get(event.incarnation.room)
+        if was_live and opened != requested:
             if event.poll_before == event.poll_after and event.lease_before == event.lease_after:
                 return
-            present, own = own, meant
-        live[own[0]] = own
-        if present is not None and present != own:
-            self._report_two(event, own, present)
+            # The new request has changed the state of the request that had the room.
+            previous = opened
+            opened = requested
+        room, _ = opened
+        live[room] = opened
+        if previous is not None and previous != opened:
+            self._report_two(event, second=opened, first=previous)
 
     def _report_two(self, event: Stepped, second: Pair, first: Pair) -> None:
         text = f"{said(second)} was opened while attempt {first[1]} of the room was live"

@@ -43,8 +43,7 @@ class Watch:
         only: Iterable[str] | None = None,
         known: Mapping[str, Invariant] = INVARIANTS,
     ) -> None:
-        """Subscribe to ``stream`` the monitors of all ``known`` invariants, or of the ids in
-        ``only``.
+        """Subscribe the monitors of all ``known`` invariants, or of the ids in ``only``.
 
         bounds: the time limits that they enforce. Raises InvariantError for an unknown id.
         """
@@ -57,16 +56,16 @@ class Watch:
         self.names: dict[Pair, str] = {}
         self._request_ids: Recent[Pair, str] = Recent()
         self._timed: list[Monitor] = []
-        self._steppers: list[tuple[Monitor, Callable[[Stepped], None]]] = []
-        self._told: dict[tuple[Any, ...], list[Callable[[Stepped], None]]] = {}
+        self._step_handlers: list[tuple[Monitor, Callable[[Stepped], None]]] = []
+        self._handlers_by_kind: dict[tuple[Any, ...], list[Callable[[Stepped], None]]] = {}
         self._stream = stream
         self.due = math.inf
-        self._known: dict[str, set[tuple[Pair | None, str]]] = {}
+        self._recorded: dict[str, set[tuple[Pair | None, str]]] = {}
         self._held: list[Violated] | None = None
         for invariant in _chosen(only, known):
             if invariant.monitor is not None:
-                self._place(invariant.id, invariant.monitor(bounds, self._take, self._wake))
-        if self._steppers:
+                self._subscribe(invariant.id, invariant.monitor(bounds, self._record, self._wake))
+        if self._step_handlers:
             stream.subscribe(Stepped, self._step)
         if self.COUNTS_COVERAGE and stream.wants(Admitted):
             stream.subscribe(Admitted, self._note_request_id)
@@ -86,7 +85,7 @@ class Watch:
         built_in = {name: tally.coverage for name, tally in self._tallies.items()}
         return built_in | {name: Coverage(CALLS, calls) for name, calls in self._calls.items()}
 
-    def _place(self, invariant_id: str, monitor: Monitor) -> None:
+    def _subscribe(self, invariant_id: str, monitor: Monitor) -> None:
         self.monitors[invariant_id] = monitor
         if self.COUNTS_COVERAGE and invariant_id in INVARIANTS:
             monitor.report_to(self._tallies.setdefault(invariant_id, RunTally(invariant_id)))
@@ -97,7 +96,7 @@ class Watch:
             if invariant_id not in INVARIANTS:
                 handler = self._counting(invariant_id, handler)
             if event_type is Stepped:
-                self._steppers.append((monitor, handler))
+                self._step_handlers.append((monitor, handler))
             else:
                 self._stream.subscribe(event_type, handler)
 
@@ -112,27 +111,24 @@ class Watch:
         return count_and_call
 
     def heeds(self, *kind: Any) -> bool:
-        """Does a step of this kind concern any monitor?"""
+        """Whether any monitor wants steps of this kind."""
         step = Kind(*kind)
-        return any(monitor.heeds(step) for monitor, _ in self._steppers)
+        return any(monitor.heeds(step) for monitor, _ in self._step_handlers)
 
     def _step(self, event: Stepped) -> None:
         """Pass a step to the monitors that want it. That list is cached for each kind of step."""
-        meant, own = event.fact_incarnation, event.incarnation
-        kind = (
-            event.role,
-            event.fact,
-            event.poll_before,
-            event.poll_after,
-            meant is not own and meant != own,
-        )
+        addressed = event.fact_incarnation
+        is_foreign = addressed is not event.incarnation and addressed != event.incarnation
+        # This runs for every step, so the key is a plain tuple with the fields of a Kind.
+        kind = (event.role, event.fact, event.poll_before, event.poll_after, is_foreign)
         try:
-            told = self._told[kind]
+            handlers = self._handlers_by_kind[kind]
         except KeyError:
-            told = [handler for monitor, handler in self._steppers if monitor.heeds(Kind(*kind))]
-            self._told[kind] = told
-        for judge_it in told:
-            judge_it(event)
+            step = Kind(*kind)
+            handlers = [handler for monitor, handler in self._step_handlers if monitor.heeds(step)]
+            self._handlers_by_kind[kind] = handlers
+        for handler in handlers:
+            handler(event)
 
     def _wake(self, due: float) -> None:
         if due < self.due:
@@ -141,25 +137,26 @@ class Watch:
     def advance(self, t: float) -> None:
         """Check every deadline before ``t``, in seconds. Cheap if there is none."""
         if t > self.due:
-            self._in_order(t, [monitor.advance for monitor in self._timed if monitor.due < t])
+            self._check_deadlines(
+                t, [monitor.advance for monitor in self._timed if monitor.due < t]
+            )
 
     def finish(self, t: float) -> None:
-        """End the trace at ``t``: check the deadlines up to and including it, and ignore later
-        ones.
-        """
-        self._in_order(t, [monitor.finish for monitor in self._timed])
+        """End the trace at ``t``. Deadlines up to and including it are checked."""
+        self._check_deadlines(t, [monitor.finish for monitor in self._timed])
 
-    def _in_order(self, t: float, judges: list[Callable[[float], None]]) -> None:
+    def _check_deadlines(self, t: float, checks: list[Callable[[float], None]]) -> None:
         """Run several monitors' deadline checks, and record their violations in time order."""
-        self._held = []
-        for judge_until in judges:
-            judge_until(t)
-        held, self._held = self._held, None
+        found: list[Violated] = []
+        self._held = found
+        for check in checks:
+            check(t)
+        self._held = None
         self.due = min([monitor.due for monitor in self._timed], default=math.inf)
-        for violated in sorted(held, key=lambda violated: violated.t):
-            self._take(violated)
+        for violated in sorted(found, key=lambda violated: violated.t):
+            self._record(violated)
 
-    def _take(self, violated: Violated) -> None:
+    def _record(self, violated: Violated) -> None:
         if self._held is not None:
             self._held.append(violated)
             return
@@ -170,7 +167,7 @@ class Watch:
             for pair in (violated.pair, *pairs_in(str(violated.text))):
                 if pair is not None and pair in self._request_ids:
                     self.names[pair] = self._request_ids[pair]
-        known = self._known.setdefault(invariant, set())
+        known = self._recorded.setdefault(invariant, set())
         key = (violated.pair, violated.node)
         if key in known or len(known) >= RECORDED:
             return
@@ -184,7 +181,9 @@ def _chosen(only: Iterable[str] | None, known: Mapping[str, Invariant]) -> list[
     if only is None:
         return list(known.values())
     wanted = set(only)
-    for name in sorted(wanted - known.keys()):
+    unknown = wanted - known.keys()
+    if unknown:
+        name = min(unknown)
         raise InvariantError(f"{name!r} is not an invariant{nearest(name.upper(), known)}")
     return [invariant for invariant in known.values() if invariant.id in wanted]
 

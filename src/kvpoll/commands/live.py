@@ -26,6 +26,7 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.outcomes.results import as_object, by_count
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants import PAUSE
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 from kvpoll.staging.cluster.launcher import Launcher, Member
@@ -147,7 +148,7 @@ class Watched(Supervised):
         if "polls" not in stats or member.pid is None:
             return life
         counts = [stats["polls"].get(poll, 0) for poll in POLLS]
-        moved = stats["bytes" if member.node.startswith("P") else "verified"]
+        moved = stats["bytes" if NodeName.parse(member.node).is_prefill else "verified"]
         pages = (
             stats["free"],
             stats["size"] - stats["free"] - stats["quarantined"],

@@ -23,6 +23,7 @@ from kvpoll.commands.screen import Screen
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.inputs.faults import Fault, kinds
 from kvpoll.sim.inputs.topology import Topology
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput, nearest
 
 CLUSTER: Final = "two-pairs"
@@ -141,13 +142,12 @@ def wanted(arguments: argparse.Namespace) -> Prepared:
 def _fault(number: int, deed: dict[str, Any], topology: Topology) -> Fault:
     """Convert a fault of the command line for the injector."""
     target, what = node_of(deed["name"], topology), deed["what"]
-    kind = kinds()[
-        "pause"
-        if what == "stop"
-        else "bootstrap_amnesia"
-        if target.startswith("B")
-        else "rank_crash"
-    ]
+    if what == "stop":
+        kind = kinds()["pause"]
+    elif NodeName.parse(target).is_bootstrap:
+        kind = kinds()["bootstrap_amnesia"]
+    else:
+        kind = kinds()["rank_crash"]
     times = deed.get("at", AT_S), deed.get("for", FOR_S[what])
     return Fault(f"{what}-{number}", kind, target, *times, dict(kind.parameters))
 

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from kvpoll.judge.sglang_trace import Put
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import TERMINAL_POLLS, Incarnation
 from kvpoll.statemachine.machine import Local, Room
 
@@ -90,7 +91,9 @@ class Node:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.role: Literal["sender", "receiver"] = "sender" if name[0] == "P" else "receiver"
+        self.role: Literal["sender", "receiver"] = (
+            "sender" if NodeName.parse(name).is_prefill else "receiver"
+        )
         self.entries: dict[int, Entry] = {}
         self.hears = False
         self.calls = False

@@ -42,7 +42,7 @@ def test_debts_are_forgotten_once_told() -> None:
     watch = judge(events, BOUNDS, ["L1", "L2"])
     assert watch.counts == {"L1": 2, "L2": 1}
     assert vars(watch.monitors["L1"])["_endings"] == {}
-    assert vars(watch.monitors["L2"])["_owed"] == {}
+    assert vars(watch.monitors["L2"])["_due_t"] == {}
 
 
 def test_recent_forgets_its_oldest() -> None:
