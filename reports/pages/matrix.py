@@ -370,6 +370,10 @@ def page(matrix: Mapping[str, Any]) -> str:
         "- `holds in runs`: no violation in the timed simulations.",
         "- `-`: not checked; see the note.",
         "",
+        "Every profile runs in every scenario, also in deployments that its engine does not offer. "
+        "The failover scenarios retry a decode leg in the same room, which SGLang's router never "
+        "does, so a violation there is no fault of SGLang's.",
+        "",
         "| | " + " | ".join(name.replace("sglang-", "") for name in columns) + " |",
         "|---" * (1 + len(columns)) + "|",
     ]
