@@ -175,6 +175,18 @@ class Manager(BaseKVManager):
         self._admission = Admission(
             self.quarantine.watched, self.endpoint.profile.number("admission_timeout_s")
         )
+        self._start_reporting(given, place, board)
+        logger.info(
+            "%s moves KV: %d pages of %d tokens",
+            self.endpoint.node,
+            pool.layout.pages,
+            args.page_size,
+        )
+
+    def _start_reporting(
+        self, given: dict[str, Any], place: options.Place, board: str | None
+    ) -> None:
+        """Connect the endpoint to the log, the readiness board and the metrics. Raises BadInput."""
         # SGLang has a line for each request already
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         self.admin = options.begin([self.endpoint], given, place)
@@ -189,12 +201,6 @@ class Manager(BaseKVManager):
             threading.Thread(
                 target=self._export_metrics, name="kvpoll metrics", daemon=True
             ).start()
-        logger.info(
-            "%s moves KV: %d pages of %d tokens",
-            self.endpoint.node,
-            pool.layout.pages,
-            args.page_size,
-        )
 
     def register_to_bootstrap(self) -> None:
         """No-op: the endpoint registers by itself, and again after a restart of the server."""

@@ -68,17 +68,21 @@ ATTRIBUTES: Final = {
     "disaggregation.base.conn.BaseKVSender": (
         "init send poll failure_exception get_transfer_metric clear abort"
     ),
-    "disaggregation.base.conn.KVArgs": "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens kv_item_lens "
-    "kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens state_item_lens "
-    "page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend "
-    "mla_compression_ratios",
+    "disaggregation.base.conn.KVArgs": (
+        "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens kv_item_lens "
+        "kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens "
+        "state_item_lens page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend "
+        "mla_compression_ratios"
+    ),
     "disaggregation.base.conn.KVTransferMetric": "transfer_total_bytes",
     "disaggregation.decode.DecodePreallocQueue": "scheduler metadata_buffers",
     "disaggregation.decode.DecodeRequest": "req kv_receiver",
     "disaggregation.prefill.PrefillBootstrapQueue": "scheduler metadata_buffers",
     "disaggregation.utils.MetadataBuffers": "output_hidden_states",
-    "managers.schedule_batch.Req": "kv session disagg_kv_sender disagg_prefill_dp_rank origin_input_ids "
-    "origin_input_ids_unpadded output_ids lora_id multimodal_inputs input_embeds",
+    "managers.schedule_batch.Req": (
+        "kv session disagg_kv_sender disagg_prefill_dp_rank origin_input_ids "
+        "origin_input_ids_unpadded output_ids lora_id multimodal_inputs input_embeds"
+    ),
 }
 """The attributes of SGLang's classes that the adapter reads, sets or overrides."""
 
@@ -93,7 +97,8 @@ MEMBERS: Final = {
     "configs.model_config.ModelConfig.get_total_num_kv_heads": ("self",),
     "managers.schedule_batch.Req.detach_kv": ("self",),
     "managers.schedule_batch.ReqKvInfo.holds_kv|managers.req.ReqKvInfo.holds_kv": (),
-    "managers.scheduler.Scheduler._engine_paused|managers.scheduler_components.pause_state.PauseState.paused": (),
+    "managers.scheduler.Scheduler._engine_paused"
+    "|managers.scheduler_components.pause_state.PauseState.paused": (),
     "mem_cache.base_prefix_cache.BasePrefixCache.claim_kv_row": ("self", "req"),
     f"{PREALLOCATION}._send_waits_for_forward|managers.scheduler.Scheduler.enable_overlap": (),
     "plugins.hook_registry.HookRegistry.apply_hooks": (),
@@ -184,28 +189,8 @@ def _features() -> dict[str, Feature]:
     mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
     variables = " ".join(f"SGLANG_DISAGGREGATION_{each}" for each in limits)
-    endings = {
-        hooks.PROCESS_INPUT: ("self", "recv_reqs"),
-        hooks.STREAM_OUTPUT: ("self", "reqs"),
-        hooks.SEND_OUTPUT: ("self", "output", "recv_obj"),
-    }
-    refusals = {
-        hooks.INIT_STATES: ("self", "obj"),
-        hooks.RELEASE_STATES: ("self",),
-        f"{hooks.TOKENIZER}._dispatch_to_scheduler": ("self", "obj"),
-        "managers.tokenizer_manager.ReqState.dispatched": (),
-    }
-    row = {
-        hooks.FILL_ROW: ("self", "req"),
-        "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": (),
-    }
-    row["managers.schedule_batch.Req.logprob"] = ()
     return {
-        "endings": _feature(
-            "relaying the scheduler's rejections", "", endings, abort="rid abort_message"
-        ),
-        "refusals": _feature("relaying the API's rejections", "", refusals),
-        "row": _feature("surviving a request that overflows its metadata row", "", row),
+        **_rejection_features(),
         "pipeline": _feature(
             "pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"
         ),
@@ -229,6 +214,33 @@ def _features() -> dict[str, Feature]:
         "updates": _feature("weight updates that have no weight version", "", updates),
         "retraction": _feature("computing a retracted request again", "", retraction),
         "timeouts": _feature("SGLang's timeout variables", "", {}, envs=variables),
+    }
+
+
+def _rejection_features() -> dict[str, Feature]:
+    """Return the features that handle a request which SGLang rejects or cannot serve."""
+    endings = {
+        hooks.PROCESS_INPUT: ("self", "recv_reqs"),
+        hooks.STREAM_OUTPUT: ("self", "reqs"),
+        hooks.SEND_OUTPUT: ("self", "output", "recv_obj"),
+    }
+    refusals = {
+        hooks.INIT_STATES: ("self", "obj"),
+        hooks.RELEASE_STATES: ("self",),
+        f"{hooks.TOKENIZER}._dispatch_to_scheduler": ("self", "obj"),
+        "managers.tokenizer_manager.ReqState.dispatched": (),
+    }
+    row = {
+        hooks.FILL_ROW: ("self", "req"),
+        "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": (),
+    }
+    row["managers.schedule_batch.Req.logprob"] = ()
+    return {
+        "endings": _feature(
+            "relaying the scheduler's rejections", "", endings, abort="rid abort_message"
+        ),
+        "refusals": _feature("relaying the API's rejections", "", refusals),
+        "row": _feature("surviving a request that overflows its metadata row", "", row),
     }
 
 
