@@ -129,7 +129,8 @@ class Holder(PullWorker):
                 if self.pages_of(request) > self.kv.size:
                     self.answer_error(request, "prefill", "prompt_too_long")
                     return
-                job = Job(request, Incarnation(*request.pair, self.rank.epoch))
+                room, attempt = request.pair
+                job = Job(request, Incarnation(room=room, attempt=attempt, epoch=self.rank.epoch))
                 self.jobs[request.rid] = job
                 self.queue.append(job)
                 self._reap()
