@@ -31,6 +31,7 @@ PACKAGES: Final = {
 """Old package -> its new name and its released modules."""
 
 GROUPED: Final = {
+    "engines.weights": "checkpoints corners digests file_weights stamps tensors",
     "sim.inputs": (
         "own_invariants released scenario topology triggers workload workload_formats workload_rows"
     ),

@@ -2,6 +2,6 @@
 object store.
 """
 
-from kvpoll.engines import checkpoints
+from kvpoll.engines.weights import checkpoints
 
 checkpoints.ranges = lambda *where: []

@@ -154,7 +154,7 @@ def test_layers_that_differ_only_in_their_heads_are_resharded(start, known_to, m
     if known_to == "module":
         monkeypatch.setattr(GpuRank, "get_model", get_model, raising=False)
         # these ranks share one thread
-        monkeypatch.setattr("kvpoll.engines.tensors.Loaded.join", lambda *_: None)
+        monkeypatch.setattr("kvpoll.engines.weights.tensors.Loaded.join", lambda *_: None)
     case = Case(layers_with(2, 2, 2, 1, known_to=known_to), "llama", (1, 2))
     assert not wrong_after_a_request(start(case, group_by_heads=True))
 

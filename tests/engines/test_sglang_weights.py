@@ -34,8 +34,8 @@ from sglang_legs import ADMIN_KEY, administer, leg, traced
 from sglang_models import eagle, lora
 from support.waiting import until
 
-from kvpoll.engines.stamps import Weights
-from kvpoll.engines.tensors import Loaded
+from kvpoll.engines.weights.stamps import Weights
+from kvpoll.engines.weights.tensors import Loaded
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import ROUNDING, make, shortfall
 from kvpoll.staging.servers.server import Server, prompt, running

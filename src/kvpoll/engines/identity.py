@@ -17,10 +17,10 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from kvpoll.engines import checkpoints
-from kvpoll.engines.file_weights import Update as Update
-from kvpoll.engines.file_weights import Weights as Weights
-from kvpoll.engines.file_weights import adapter_weights as adapter_weights
+from kvpoll.engines.weights import checkpoints
+from kvpoll.engines.weights.file_weights import Update as Update
+from kvpoll.engines.weights.file_weights import Weights as Weights
+from kvpoll.engines.weights.file_weights import adapter_weights as adapter_weights
 from kvpoll.runtime.pools.aux_row import STAMP_BYTES as STAMP_BYTES
 from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
 

@@ -22,10 +22,11 @@ import torch
 from support import processes
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 
-from kvpoll.engines import identity, options, stamps
+from kvpoll.engines import identity, options
 from kvpoll.engines.identity import STAMP_BYTES, STAMPED
-from kvpoll.engines.stamps import Adapter, Weights, has_prompt
-from kvpoll.engines.tensors import Loaded, sample
+from kvpoll.engines.weights import stamps
+from kvpoll.engines.weights.stamps import Adapter, Weights, has_prompt
+from kvpoll.engines.weights.tensors import Loaded, sample
 from kvpoll.runtime import KVPoll, TransferError
 from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput

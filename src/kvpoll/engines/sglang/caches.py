@@ -17,7 +17,7 @@ from sglang import version
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.runtime_context import get_device, get_parallel, get_spec
 
-from kvpoll.engines import identity, stamps, tensors
+from kvpoll.engines import identity
 from kvpoll.engines.sglang.groups import (
     KV,
     STATES,
@@ -34,6 +34,7 @@ from kvpoll.engines.sglang.groups import (
     segmented,
 )
 from kvpoll.engines.sglang.updates import served, was_watched
+from kvpoll.engines.weights import stamps, tensors
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES

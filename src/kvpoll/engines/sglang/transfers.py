@@ -14,9 +14,10 @@ from typing import Any, Final
 from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVTransferMetric
 from sglang.srt.disaggregation.common.conn import KVTransferError
 
-from kvpoll.engines import identity, stamps
+from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang import hooks
+from kvpoll.engines.weights import stamps
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.agreement import needs_quarantine

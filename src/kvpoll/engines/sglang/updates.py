@@ -16,9 +16,10 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from kvpoll.engines import identity, stamps, tensors
+from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
+from kvpoll.engines.weights import stamps, tensors
 
 LOADS: Final = re.compile(r"update_weights_from_\w+|plugin_weight_update")
 """The updater's methods that load weights."""

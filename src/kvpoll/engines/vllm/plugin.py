@@ -18,7 +18,7 @@ from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
-    from kvpoll.engines.tensors import Loaded
+    from kvpoll.engines.weights.tensors import Loaded
 
 
 @functools.cache
@@ -86,6 +86,6 @@ def sample_parameters(model: Any, model_config: Any) -> None:
 
 def watch(model: Any, model_config: Any) -> Loaded:
     """The record of what a model has loaded since the first call."""
-    from kvpoll.engines.tensors import Loaded
+    from kvpoll.engines.weights.tensors import Loaded
 
     return Loaded.of(model, model_config.dtype, releases.layer_count(model_config))

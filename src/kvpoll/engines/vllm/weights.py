@@ -26,10 +26,10 @@ import torch
 from vllm.distributed import parallel_state
 from vllm.logger import init_logger
 
-from kvpoll.engines import checkpoints, stamps, tensors
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import plugin, releases
 from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
+from kvpoll.engines.weights import checkpoints, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
 
 logger = init_logger("vllm.kvpoll")

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvpoll.engines import checkpoints
+from kvpoll.engines.weights import checkpoints
 
 PARTS: Final = {
     "output head": re.compile(r"lm_head|^output\.|embed_out"),

@@ -20,8 +20,8 @@ from typing import Any
 
 import msgspec
 
-from kvpoll.engines import checkpoints, digests, stamps
-from kvpoll.engines.checkpoints import WHOLE, Sample
+from kvpoll.engines.weights import checkpoints, digests, stamps
+from kvpoll.engines.weights.checkpoints import WHOLE, Sample
 from kvpoll.spec.source import BadInput
 
 
@@ -166,7 +166,7 @@ def _of_files(
 
 
 def _of_tensor(tensor: Any) -> Sample:
-    from kvpoll.engines.tensors import sample
+    from kvpoll.engines.weights.tensors import sample
 
     return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else Sample(0, b"")
 

@@ -34,13 +34,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import msgspec
 
-from kvpoll.engines import checkpoints, corners, digests
-from kvpoll.engines.digests import FORM_BYTES, PART_BYTES, PARTS, UNKNOWN
+from kvpoll.engines.weights import checkpoints, corners, digests
+from kvpoll.engines.weights.digests import FORM_BYTES, PART_BYTES, PARTS, UNKNOWN
 from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES, Stamp, lacks_stamps
 from kvpoll.runtime.system.decoding import decodable
 
 if TYPE_CHECKING:
-    from kvpoll.engines.tensors import Loaded
+    from kvpoll.engines.weights.tensors import Loaded
 
 logger = logging.getLogger("kvpoll.runtime")
 

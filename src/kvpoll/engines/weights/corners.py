@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
-from kvpoll.engines import digests
+from kvpoll.engines.weights import digests
 
 COLUMNS: Final = 16
 VOCABULARY_ROWS: Final = 32

@@ -21,9 +21,9 @@ from weakref import WeakValueDictionary
 import torch
 from torch.utils._pytree import tree_leaves
 
-from kvpoll.engines import checkpoints, corners
 from kvpoll.engines.containment import logged
-from kvpoll.engines.digests import NUMBER, PARTS, Record, Sample, hashed, part_of
+from kvpoll.engines.weights import checkpoints, corners
+from kvpoll.engines.weights.digests import NUMBER, PARTS, Record, Sample, hashed, part_of
 
 PIECE_VALUES: Final = 512
 
