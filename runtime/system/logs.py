@@ -27,6 +27,8 @@ first ``cause``. Events:
     mappings_refused, mappings_kept        the library cannot unmap a dead peer's GPU memory
     mappings_repeated                      it may map a peer's GPU memory again for each transfer
                                            (``peer``)
+    room_reused                            a room is used again without an attempt number or a
+                                           digest; logged once
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)

@@ -31,7 +31,7 @@ def searched(capsys, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("half", "found"), [("tuning", 20), ("held_out", 25)])
+@pytest.mark.parametrize(("half", "found"), [("tuning", 91), ("held_out", 39)])
 def test_a_fitting_race_is_among_the_first_five(searched, half, found):
     """The held-out count is the figure in reports/diagnosis.md."""
     missed = {}

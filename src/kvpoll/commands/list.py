@@ -133,7 +133,7 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     if as_json:
         screen.json(answer | {"nearest": [race.as_json() for race in nearest_races]})
     elif logs.is_empty:
-        if words and not literal:
+        if words and not ranking.matches:
             screen.say("Found no log file and no known transfer error in these words.")
         _show_ranking(ranking, words, screen)
         _show_total(len(ranking.matches), len(races), words, profile, screen)
