@@ -79,7 +79,7 @@ UNKNOWN: Final = Report(BOOTSTRAPPING)
 
 
 def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
-    """May a group reuse the pages of a request, given ``pages_free`` of each of its ranks?
+    """Return whether a group may reuse a request's pages, given each rank's ``pages_free``.
 
     The ranks of a group share one page allocator, so a page that one rank still holds is not free
     on any of them.
@@ -88,7 +88,7 @@ def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
 
 
 def needs_quarantine(was_given_pages: bool, was_dropped: bool) -> bool:
-    """Must a scheduler keep the pages of a request until they are ``free_in_group``?
+    """Return whether a scheduler must keep a request's pages until they are ``free_in_group``.
 
     The answer has to be the same on all ranks, so it depends on the scheduler's own calls and never
     on a transfer.
@@ -117,7 +117,7 @@ class Ballot:
         self.merged: dict[str, Report] = {}
 
     def vector(self) -> list[int]:
-        """This rank's polls for the current queue."""
+        """Return this rank's polls for the current queue."""
         return [self.mine[rid].poll for rid in self.queue]
 
     def count(self, vectors: Sequence[Sequence[int]]) -> None:
@@ -179,7 +179,7 @@ class Ring(NamedTuple):
     decisions: stage 0's decisions, in order.
     queue: stage 0's bootstrap queue when it decided (for by_position).
     candidates: requests that every stage so far found ready.
-    agreed: the closed result of the round before.
+    agreed: the requests that all stages found ready in the previous round.
     dropped: what the previous stage has dropped from its bootstrap queue.
     """
 
@@ -228,7 +228,7 @@ def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
 
 
 def uses_ring(profile: Profile, stages: int) -> bool:
-    """Do pipeline stages agree by a ring, as before PP0 decided for all (sglang#27028)?"""
+    """Return whether pipeline stages agree by a ring (sglang#27028), not through stage 0."""
     return (
         stages > 1 and not stage0_decides_by_id(profile) and not stage0_decides_by_position(profile)
     )
@@ -248,7 +248,7 @@ def watched_states(profile: Profile, stages: int) -> tuple[str, ...]:
 def stage0_decisions(
     reports: Mapping[str, Report], queue: Sequence[str], agreed: Sequence[str] | None
 ) -> list[Decision]:
-    """What stage 0 applies to its bootstrap queue.
+    """Return what stage 0 applies to its bootstrap queue.
 
     ``agreed`` is None where stage 0 decides from reports that cover every stage; else it is the
     closed result of the ring, and stage 0 drops by its own failures alone (sglang#26912).
@@ -285,5 +285,5 @@ def tightest(budgets: Iterable[Memory]) -> Memory:
 
 
 def fits(needed_pages: int, memory: Memory) -> bool:
-    """May the next request be given pages, a row and a slot?"""
+    """Return whether the next request can get its pages, an aux row and a batch slot."""
     return needed_pages <= memory.pages and memory.rows >= 1 and memory.slots >= 1

@@ -19,7 +19,7 @@ KNOWN: Final[dict[str, set[str]]] = {}
 
 
 def _decided(decision: str, answer: str) -> Callable[[Profile], bool]:
-    """A function that returns whether a profile gives this answer to the decision."""
+    """Build a predicate that tests whether a profile gives this answer to the decision."""
     KNOWN.setdefault(decision, set()).add(answer)
     return lambda profile: profile.values[decision] == answer
 
@@ -80,7 +80,7 @@ _is_alive = _decided("health", "process_alive")
 
 
 def awaits_prefill(profile: Profile) -> bool:
-    """Does the router use prefill's response? If not, it is not sent."""
+    """Return whether the router uses prefill's response. If not, it is not sent."""
     cells = profile.roles["router"].cells.items()
     return any(
         not row.end for (_, fact), rows in cells if fact == "PrefillAnswered" for row in rows
@@ -88,14 +88,14 @@ def awaits_prefill(profile: Profile) -> bool:
 
 
 def waits_for_http(profile: Profile, route: str) -> bool:
-    """Does the scheduler block until this HTTP request is answered? It never blocks on a POST."""
+    """Return whether the scheduler blocks on this HTTP request. It never blocks on a POST."""
     return _blocks(profile) and not route.startswith("POST")
 
 
 def reports_healthy(
     profile: Profile, process_alive: bool, registered: bool, loops_running: bool
 ) -> bool:
-    """The result of an engine's health check."""
+    """Return the result of an engine's health check."""
     return process_alive and (_is_alive(profile) or (registered and loops_running))
 
 
@@ -178,7 +178,7 @@ _checks_dp_rank = _decided("dp_conflict", "fails_at_once")
 
 
 def known_rank(profile: Profile, replica: int, dp_attention: bool) -> int:
-    """The rank number that a prefill process believes it has."""
+    """Return the rank number that a prefill process believes it has."""
     return 0 if _is_attention_rank(profile) and not dp_attention else replica
 
 
@@ -190,7 +190,7 @@ def conflict(
     rank: int,
     named: int | None = None,
 ) -> str | None:
-    """Why decode will not find a request that runs on ``rank``, or None (sglang#22901).
+    """Return why decode will not find a request that runs on ``rank``, or None (sglang#22901).
 
     named: the rank that the router has named to both sides, if it has.
     """
@@ -209,7 +209,7 @@ def conflict(
 
 
 def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:
-    """Must prefill register each request's DP rank at the bootstrap server?"""
+    """Return whether prefill must register each request's DP rank at the bootstrap server."""
     return dp_size > 1 and not (follows_room and derives_dp_rank(profile))
 
 

@@ -28,7 +28,7 @@ class CompactPages(Sequence[int]):
 
     @abstractmethod
     def join(self, parts: Sequence[Pages]) -> Pages:
-        """The pages of all parts, in order."""
+        """Return the pages of all parts, in order."""
 
     @abstractmethod
     def split(self, firsts: Sequence[int]) -> list[Pages]:
@@ -50,6 +50,7 @@ class Group(NamedTuple):
     """One group of a rank.
 
     first: the number of its first page.
+    pages: how many pages it has.
     layers: its layer ids, where those are modelled.
     optional_layers: those of them that the other side may lack.
     """
@@ -70,7 +71,7 @@ class Span(NamedTuple):
 
 
 def partners(prefill: Sequence[Group], decode: Sequence[Group]) -> list[int | None]:
-    """For each group of prefill, the index of decode's group that it fills, or None."""
+    """Return, for each prefill group, the index of the decode group that it fills, or None."""
     prefill_keys = _keys(prefill, decode)
     decode_keys = _keys(decode, prefill)
     return [decode_keys.index(key) if key in decode_keys else None for key in prefill_keys]

@@ -52,6 +52,16 @@ smaller machines in ``roles.py`` use the same interpreter, without identity or l
 complete the protocol: *attempt* decides which attempt a message or call is about, and *ending* who
 must still learn that a request has ended.
 
+Terms
+-----
+* An *attempt* is one try at a room, such as a retry. An *epoch* identifies one run of a process.
+* A *leg* is the copy of a request that the router sends to one side.
+* An *aux row* is a request's metadata buffer, with its first token and token counts.
+* A failed write has *settled* once none of its bytes can move any more.
+* Codes such as S1, L2 and R3 name the invariants in ``spec/invariants/catalogue.py``.
+* The *explorer* is the model checker. It calls the methods named ``settle`` to normalize a state,
+  and leaves out the attributes in ``FORGETTABLE``.
+
 What is elsewhere
 -----------------
 
@@ -283,7 +293,7 @@ class Machine:
         raise error
 
     def _row(self, key: tuple[str, str], state: Any, detail: Any) -> Row | None:
-        """The first row of a cell whose guards hold."""
+        """Return the first row of a cell whose guards hold."""
         for row in self.role.cells.get(key, ()):
             try:
                 if not row.guards or holds(row, state, detail, self.profile):
@@ -324,7 +334,7 @@ class RoomMachine(Machine):
         self._memo: dict[tuple[int, str, Any], tuple[Local, Actions, Change]] = {}
 
     def absent(self, incarnation: Incarnation) -> Room:
-        """The room before anything is known of it, in a process of the incarnation's epoch."""
+        """Return an empty room for this incarnation, in the state Absent."""
         room: Room = _new(Room, (incarnation, ABSENT))
         return room
 
@@ -381,7 +391,7 @@ class RoomMachine(Machine):
         return Room(own, local._replace(expected=0, arrived=0, outstanding=0, last=False, asked=0))
 
     def is_ahead(self, room: Room, incarnation: Incarnation) -> bool:
-        """Is this a later attempt at a room whose current attempt has not ended?
+        """Return whether this is a later attempt at a room whose current attempt has not ended.
 
         Decode may start the next attempt before prefill has cleared the last one. A step would drop
         its messages, and both sides would wait for their timeouts, so the rank keeps them for
@@ -455,7 +465,7 @@ class RoomMachine(Machine):
 
 
 def _misfit(row: Row, fact: str, detail: Any) -> BadInput:
-    """The error for a row whose guard or update needs a detail that its fact lacks."""
+    """Return the error for a row whose guard or update needs a detail that its fact lacks."""
     return BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})")
 
 
@@ -482,7 +492,7 @@ OF_THE_FACT: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 def _argument(words: tuple[str, ...], detail: Any) -> Any:
-    """The argument of an action: the word in its brackets, or a tuple of several."""
+    """Return the argument of an action: the word in its brackets, or a tuple of several."""
     values = tuple([OF_THE_FACT[word](detail) if word in OF_THE_FACT else word for word in words])
     if not values:
         return None

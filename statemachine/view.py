@@ -58,12 +58,12 @@ class View:
 
     @property
     def state(self) -> str:
-        """The name of the current state; for a room, its poll."""
+        """Return the name of the current state; for a room, its poll."""
         return str(self.model.state)
 
     @property
     def lease(self) -> str | None:
-        """Name of the memory state; None for a role that holds no pages."""
+        """Return the lease's state, or None for a role that holds no pages."""
         return str(self.local.lease) if self.table.role.leases else None
 
     def offer(self, fact: str, detail: Any = None) -> Actions:
@@ -110,7 +110,7 @@ def as_transitions(
     machine_class: Callable[..., transitions.Machine] | None = None,
     **callbacks: Callable[..., Any],
 ) -> View:
-    """One machine of ``role`` under ``profile`` as a ``transitions`` machine.
+    """Build the machine of ``role`` under ``profile`` with the ``transitions`` library.
 
     model: object to carry the triggers; its methods ``on_enter_<State>`` are called, as the library
         promises.
@@ -157,8 +157,9 @@ def _library_machine() -> type[transitions.Machine]:
 
 
 def _transitions(view: View) -> Iterator[dict[str, Any]]:
-    """The transitions of the library for each state and fact. Their guards are only shown in
-    diagrams.
+    """Yield the transitions of the library for each state and fact.
+
+    Their guards are only shown in diagrams.
 
     A fact that changes no state under this profile gets one too, so that the library knows its
     name.

@@ -58,7 +58,7 @@ def observe(detail: Any, name: str) -> bool:
 
 
 def holds(row: Row, state: Any, detail: Any, profile: Profile) -> bool:
-    """Do all guards of the row hold?"""
+    """Return whether all guards of the row hold."""
     for guard in row.guards:
         name = guard.removeprefix("not ")
         must_hold = name == guard
@@ -225,11 +225,11 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "clear_doubts": lambda state, _: type(state)(state.state),
     "note_unplaced": lambda state, _: state._replace(unplaced=True),
     # -- rendezvous
-    # Another PUT of this series; its answer will be of the server as it is now.
+    # A new PUT goes to the current server, so an earlier restart no longer matters.
     "count_attempt": lambda state, _: state._replace(attempt=state.attempt + 1, replaced=False),
     "first_attempt": lambda state, _: state._replace(attempt=1, replaced=False),
     "reset_attempts": lambda state, _: state._replace(attempt=0, replaced=False),
-    # A PUT goes to the server as it is now; one that is exhausted no longer counts them.
+    # As ``count_attempt``, but an exhausted registration no longer counts its PUTs.
     "await_new_server": lambda state, _: state._replace(replaced=False),
     "mark_replaced": lambda state, _: state._replace(replaced=True),
     "list_rank": _list_rank,

@@ -41,6 +41,8 @@ class DecodeEndings(Endings):
     """The ending machines of one decode rank.
 
     rejected: by room, the requests that found it in use, with their routes.
+
+    The request that is using such a room is its *holder*.
     """
 
     def __init__(self, rank: Rank, routing: Routing) -> None:
@@ -53,13 +55,13 @@ class DecodeEndings(Endings):
     # -- facts that come with data
 
     def ended(self, fact: str, entry: Entry) -> None:
-        """A request has failed or succeeded."""
+        """Record that a request has failed or succeeded."""
         self.step(fact, entry.incarnation)
         if entry.incarnation in self.states:
             self.ends[entry.incarnation] = End(entry.engine, self.rank.timers.clock_s())
 
     def reject(self, entry: Entry) -> None:
-        """A request has found its room in use."""
+        """Record that a request has found its room in use."""
         own = entry.incarnation
         if self.step_requests("LookUp", "DecodeRejected", own):
             self.rejected.setdefault(own.room, {})[own] = ()
@@ -67,13 +69,13 @@ class DecodeEndings(Endings):
             self.routing.finder.find(entry)
 
     def looked_up(self, own: Incarnation, routes: Sequence[PeerRank]) -> None:
-        """The lookup for a rejected request has ended; without routes, it has failed."""
+        """Record a rejected request's lookup result. No routes means that it failed."""
         if own in self.rejected.get(own.room, ()):
             self.rejected[own.room][own] = routes
             self._step_rejected("PrefillFound" if routes else "LookupRefused", own)
 
     def holder_changed(self, number: int) -> None:
-        """The request that holds a room has found its prefill ranks, or has changed its poll."""
+        """Recheck a room's rejected requests after its holder's routes or poll have changed."""
         for own in list(self.rejected.get(number, ())):
             self._step_rejected("HolderChanged", own)
 
@@ -89,7 +91,7 @@ class DecodeEndings(Endings):
                 del self.rejected[own.room]
 
     def answered(self, own: Incarnation, index: int) -> None:
-        """The prefill rank with this index knows that a request has ended."""
+        """Record that the prefill rank with this index knows that a request has ended."""
         end = self.ends.get(own)
         if end is not None:
             self.ends[own] = end._replace(answered=end.answered | 1 << index)
@@ -112,7 +114,7 @@ class DecodeEndings(Endings):
         return is_sought
 
     def holds_drain(self) -> bool:
-        """Must a drain wait, because prefill is about to be notified of a request?"""
+        """Return whether a drain must wait until prefill is notified of an ended request."""
         return any(
             self.step_requests("HoldDrain", "DrainChecked", own) for own in list(self.states)
         )
@@ -189,17 +191,17 @@ class DecodeEndingGuards(EndingGuards):
 
     @property
     def renews_timeouts(self) -> bool:
-        """Does the profile have keep-alives?"""
+        """The profile has keep-alives."""
         return self.rank.renewal_s > 0
 
     @property
     def is_retry(self) -> bool:
-        """Has the room been used before, with an engine that gives no attempt numbers?"""
+        """The room has been used before, and the engine gives no attempt numbers."""
         return self.own.attempt > 0 and self.own.room in self.rank.numbers
 
     @property
     def waits_for_memory(self) -> bool:
-        """Is the request set up, but not published?"""
+        """The request's lookup has finished, but its pages are not published yet."""
         rank = self.rank
         entry = self.rank.entries.get(self.own.pair)
         return (
@@ -211,44 +213,40 @@ class DecodeEndingGuards(EndingGuards):
 
     @property
     def is_retired(self) -> bool:
-        """Is only a tombstone left in the request's room?"""
+        """Only a tombstone is left in the request's room."""
         return self.room.local.poll == "Retired"
 
     # -- prefill's ranks
 
     @property
     def knows_peer(self) -> bool:
-        """Does this rank know a rank of the other side that has the request?"""
+        """This rank has found the request's prefill ranks."""
         return self.room.local.contacted != 0
 
     @property
     def has_dummy_peer(self) -> bool:
-        """Does a prefill rank write nothing? Its group would keep the KV if it lacked
-        the metadata.
-        """
+        """A prefill rank writes nothing, but its group keeps the KV until it gets metadata."""
         return any(route.dummy for route in self._routes)
 
     @property
     def all_have_answered(self) -> bool:
-        """Do all prefill ranks know that the request has ended?"""
+        """All prefill ranks know that the request has ended."""
         unanswered = self.room.local.contacted & ~self._end.answered
         return unanswered == 0
 
     @property
     def peer_is_silent(self) -> bool:
-        """Has a prefill rank missed its last heartbeat?"""
+        """A prefill rank has missed its last heartbeat."""
         return not all(map(self.rank.answers, self._routes))
 
     @property
     def has_successor(self) -> bool:
-        """Would an abort also go to the successor of a prefill rank?"""
+        """An abort would also go to the successor of a prefill rank."""
         return any(self.rank.peers.has_successor(route.node, route.epoch) for route in self._routes)
 
     @property
     def could_harm_holder(self) -> bool:
-        """Could a prefill rank serve the live request that holds the room? It may not have heard of
-        that yet.
-        """
+        """This request's abort could reach a prefill rank that serves the room's live holder."""
         serving = {route.node for route in self.rank.others(self.room)}
         routes = self.endings.rejected.get(self.own.room, {}).get(self.own, ())
         may_share_a_rank = not serving or any(route.node in serving for route in routes)
@@ -258,35 +256,33 @@ class DecodeEndingGuards(EndingGuards):
 
     @property
     def lookup_runs(self) -> bool:
-        """Does a lookup wait for prefill's bootstrap server?"""
+        """A lookup is waiting for prefill's bootstrap server."""
         return self.endings.routing.finder.is_asking(self._end.engine)
 
     @property
     def first_lookup_runs(self) -> bool:
-        """Does a lookup wait that has not failed yet?"""
+        """A query to prefill's bootstrap server is in flight, and is not a retry."""
         return self._end.engine in self.endings.routing.finder.first_calls
 
     @property
     def awaits_dp_rank(self) -> bool:
-        """Does a lookup wait for a DP rank that prefill has not registered?"""
+        """A lookup is waiting for a DP rank that prefill has not registered."""
         return self.endings.routing.finder.is_querying(self._end.engine)
 
     @property
     def just_ended(self) -> bool:
-        """Has the request ended less than ``reuse_wait_s`` ago?"""
+        """The request ended less than ``reuse_wait_s`` ago."""
         age_s = self.rank.timers.clock_s() - self._end.ended_s
         return age_s < self.rank.host.profile.number("reuse_wait_s")
 
     @property
     def prefill_may_remember(self) -> bool:
-        """Would prefill still keep an abort that it had got when the request ended?"""
+        """Prefill would still remember an abort that it received when the request ended."""
         return self._end.age_s < remembered_s(self.rank.host.profile)
 
     @property
     def prefill_may_hold(self) -> bool:
-        """Could prefill's timeout still be running? It starts later for a request that had no DP
-        rank.
-        """
+        """Prefill's timeout may still run. It starts later for a request without a DP rank."""
         if self.endings.states.get(self.own, OPEN).unplaced:
             return self.prefill_may_remember
         return self._end.age_s < self.rank.host.profile.number("bootstrap_timeout_s")

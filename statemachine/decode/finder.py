@@ -78,13 +78,13 @@ class PeerRank(NamedTuple):
 
 
 class Owner(Protocol):
-    """Decides on the lookups for requests that have ended (``endings.py``)."""
+    """Decides whether to continue the lookups of ended requests (``endings.py``)."""
 
     def is_sought(self, own: Incarnation) -> bool:
-        """Should such a lookup go on?"""
+        """Return whether the lookup for an ended request should continue."""
 
     def looked_up(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
-        """The lookup for a rejected request has ended; without routes, it has failed."""
+        """Record a rejected request's lookup result. No routes means that it failed."""
 
 
 class Finder:
@@ -131,21 +131,21 @@ class Finder:
         self._found: dict[str, dict[int, tuple[tuple[PeerRank, ...], str | None]]] = {}
 
     def searches(self) -> int:
-        """How many searches are under way."""
+        """Count the lookups in progress."""
         tables: tuple[dict[Any, Any], ...] = (self._asking, self._unanswered, self._fetching)
         return sum(len(waiting) for table in tables for waiting in table.values())
 
     def is_asking(self, engine: str) -> bool:
-        """Does a lookup wait for this engine's topology, a DP rank or an endpoint?"""
+        """Return whether a lookup waits for this engine's topology, DP ranks or endpoints."""
         is_fetching = any(is_of(node, engine) for node, _ in self._fetching)
         return self.is_querying(engine) or engine in self._asking or is_fetching
 
     def is_querying(self, engine: str) -> bool:
-        """Does a lookup wait for a DP rank that this engine has not registered?"""
+        """Return whether this engine has a repeated DP rank query of at most ``PATIENT_ROOMS``."""
         return 0 < self._queried.get(engine, 0) <= PATIENT_ROOMS
 
     def mapping(self, engine: str) -> Mapping:
-        """The ranks that this rank contacts in a prefill engine whose topology is known."""
+        """Return the ranks that this rank contacts in a prefill engine whose topology is known."""
         plan = self.host.plan(engine)
         config = self.rank.config
         known = self._mappings.get(plan)

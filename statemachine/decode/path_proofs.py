@@ -45,7 +45,7 @@ Samples = TypeVar("Samples")
 def next_step(
     answer: str | None, holds_pages: bool = True
 ) -> Literal["complete", "sample", "send", "fail"]:
-    """What prefill does with an offer after decode's answer.
+    """Return what prefill does with an offer after decode's answer.
 
     holds_pages: it has not withdrawn the offer.
     """
@@ -105,10 +105,10 @@ class Path(Protocol[Samples_contra]):
     def on_proved(self, reason: str) -> None: ...
 
     def on_unread(self, reason: str) -> None:
-        """An offer is read neither here nor through the detour."""
+        """Report that an offer is read neither through this path nor through its detour."""
 
     def on_failed(self, error: Exception) -> None:
-        """The path is avoided for a while, so the connection can be closed."""
+        """Handle the path's failure. It is avoided for a while, so its connection may close."""
 
 
 class Silent(Exception):
@@ -135,13 +135,13 @@ class Proof(Generic[Samples]):
         self._differed: dict[Hashable, None] = {}
 
     def takes_detour(self) -> bool:
-        """Whether a new offer goes to the detour instead. Any thread may ask."""
+        """Return whether a new offer goes to the detour instead. Any thread may ask."""
         return self._facts.has_detour and self._is_avoided()
 
     def answer(
         self, regions: Set[int], shortest: int, samples: Samples | None, offer: Hashable
     ) -> str | None:
-        """The answer to an offer from these regions, or None if it is read.
+        """Return the answer to an offer from these regions, or None if it is read.
 
         shortest: its shortest range, in bytes.
         offer: is equal only for the repetitions of one offer.
@@ -166,15 +166,15 @@ class Proof(Generic[Samples]):
         return self._unread(self._failure)
 
     def may_continue(self) -> bool:
-        """Whether a read that has begun may start its next part."""
+        """Return whether a read that has begun may start its next part."""
         return bool(self._proved)
 
     def disconnected(self) -> None:
-        """The connection has broken. The next one can get other mappings."""
+        """Discard the proof after a broken connection. The next one can get other mappings."""
         self._proved = frozenset()
 
     def closed(self) -> None:
-        """The connection is closed, and no read is running."""
+        """Release the claim, once the connection is closed and no read is running."""
         self.disconnected()
         if self._has_claim and self._facts.claim is not None:
             self._has_claim = False

@@ -27,7 +27,7 @@ Read = TypeVar("Read", bound=Hashable)
 
 
 def frees_source(is_offer: bool, may_move: bool) -> bool:
-    """Whether prefill may reuse the pages of a failed write or offer.
+    """Return whether prefill may reuse the pages of a failed write or offer.
 
     may_move: bytes may still be in flight.
 
@@ -73,7 +73,7 @@ class Reads(Generic[Read]):
             self.rooms[own] = _Room(generation)
 
     def refusal(self, own: Incarnation) -> str | None:
-        """Why an offer for this room would be refused now, or None."""
+        """Return why an offer for this room would be refused now, or None."""
         room = self.rooms.get(own)
         if room is None or room.is_stopped:
             return REVOKED

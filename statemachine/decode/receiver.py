@@ -81,7 +81,7 @@ class Receiver(Rank):
     rowless: published pages that wait for an aux row.
     is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them
         back.
-    generations: where the transport has them.
+    generations: the transport's generations (``ranks/fence.py``), or None if it has none.
     ungranted: published rooms whose writers must ask first, and have not.
     in_use: pages that the device may still access, with the function that reports when it is done.
     """
@@ -289,7 +289,7 @@ class Receiver(Rank):
             self.receive_goodbye(message)
 
     def receive_status(self, message: Status) -> None:
-        """A prefill rank reports how its part of a room has ended."""
+        """Handle a prefill rank's report that its part of a transfer has succeeded or failed."""
         own = message.addressed
         index = message.bit
         outcome = message.outcome
@@ -321,7 +321,7 @@ class Receiver(Rank):
         )
 
     def receive_ack(self, message: AbortAck) -> None:
-        """Take a prefill instance's word that it has no write of this room left."""
+        """Handle a prefill instance's report that none of its writes to this room is running."""
         own = message.addressed
         self.endings.answered(own, message.bit)
         routes = [route for route in self._routes_of(own) if route.bit == message.bit]
@@ -573,7 +573,7 @@ class Receiver(Rank):
             self.deliver("WritesRefused", own, mask)
 
     def _may_be_reading(self, routes: Iterable[PeerRank], confirmed: int = 0) -> bool:
-        """Could a read from one of these ranks be running?
+        """Return whether a read from one of these ranks could be running.
 
         confirmed: the mask of those that have reported Success.
         """

@@ -107,14 +107,14 @@ class DpTable:
         return rank
 
     def _age_s(self, key: Hashable, now_s: float) -> float:
-        """How long ago an entry was filed; infinite if there is none."""
+        """Return how long ago an entry was filed; infinite if there is none."""
         if key not in self.filed:
             return math.inf
         return now_s - self.filed[key].expiry_s + self._timeout_s
 
     @property
     def next_expiry_s(self) -> float | None:
-        """When the oldest entry expires; None without entries."""
+        """Return when the oldest entry expires; None without entries."""
         return next((filed.expiry_s for filed in self.filed.values()), None)
 
     def expire(self, now_s: float) -> None:

@@ -39,7 +39,7 @@ class QuickRetries:
         return self._retry_later(peer, is_first=True)
 
     def _delay_s(self, peer: PeerInstance) -> float:
-        """How soon to retry; 0 if there is nothing left to find out."""
+        """Return how soon to retry; 0 if there is nothing left to find out."""
         is_undecided = not peer.is_replaced and peer.state.state != "Lost" and not self.rank.stopped
         return self.rank.host.profile.number("heartbeat_retry_s") if is_undecided else 0.0
 
@@ -79,7 +79,10 @@ class ServerWatch:
 
     @property
     def is_down(self) -> bool:
-        """Has the server missed enough checks in a row to count as lost? Any thread."""
+        """Return whether the server has missed enough checks to count as lost.
+
+        Any thread may read this.
+        """
         return self.state.state == "Lost"
 
     def answered(self, status: int | str, epoch: int | None) -> None:

@@ -70,7 +70,7 @@ class Serials:
 
 
 def before_first(serial: int) -> int:
-    """The serial that counts as received before the first message that arrives from a process.
+    """Return the serial that counts as received before a process's first message arrives.
 
     If that message is not number 1, one loss is reported. The others may have gone to this
     process's predecessor.

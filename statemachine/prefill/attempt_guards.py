@@ -1,7 +1,8 @@
 """The guards of ``spec/attempts.toml``: what prefill observes of a room and of a message for it.
 
-A *use* is one attempt of one decode replica at a room (``room_uses.py``). No guard changes
-anything.
+A *use* is one attempt of one decode replica at a room (``room_uses.py``). A *guess* fails an
+attempt whose other leg has not arrived in time. Each guard's docstring states when it is true, and
+no guard changes anything.
 """
 
 from __future__ import annotations
@@ -79,12 +80,12 @@ class AttemptGuards:
         return is_same_replica(self.message.node, self.message.sender.epoch, nodes, theirs.epoch)
 
     def _is_comparable(self, use: Use) -> bool:
-        """Do this use and the message take their attempt numbers from the same counter?"""
+        """Return whether this use and the message take attempt numbers from the same counter."""
         return self.may_be_numbered or self._is_from(use.nodes, use.theirs)
 
     @property
     def earlier_cause(self) -> str:
-        """Why the use before a tentative request has ended."""
+        """Return the failure cause of the use that ended before this request arrived."""
         cause = self.message.cause if isinstance(self.message, Abort) else self._former.local.cause
         return cause or "decode_lost"
 
@@ -92,37 +93,37 @@ class AttemptGuards:
 
     @property
     def has_use(self) -> bool:
-        """Is a use paired with the current attempt?"""
+        """A use is paired with the current attempt."""
         return self.current in [use.attempt for use in self._uses]
 
     @property
     def use_has_other_number(self) -> bool:
-        """Is the current attempt paired with a use that decode has given another attempt number?"""
+        """The current attempt is paired with a use that has another attempt number on decode."""
         return any(use.attempt == self.current != use.theirs.attempt for use in self._uses)
 
     @property
     def awaits_failover(self) -> bool:
-        """Is the abort of a draining decode held for the room?"""
+        """The abort of a draining decode is being held for this room."""
         return self.number in self.attempts.failovers.waiting
 
     @property
     def is_orphan(self) -> bool:
-        """Has the current attempt failed without a use?"""
+        """The current attempt has failed without being paired with a use."""
         return self.room.local.cause is not None and not self.has_use
 
     @property
     def room_is_busy(self) -> bool:
-        """Does a request, or one of its writes, still hold the room?"""
+        """A request, or one of its writes, still holds the room."""
         return self.room is not NO_ROOM and self.room.local.poll not in UNOWNED
 
     @property
     def was_refused(self) -> bool:
-        """Has the engine declined the request?"""
+        """Prefill's engine has declined the request."""
         return self.room.local.cause in REFUSALS
 
     @property
     def request_is_idle(self) -> bool:
-        """Does the request only wait for decode?"""
+        """The request is waiting for decode, and its prompt is not being computed."""
         entry = self.rank.entries.get((self.number, self.current))
         return (
             self.room.local.poll == "Bootstrapping" and entry is not None and not entry.is_computing
@@ -130,19 +131,17 @@ class AttemptGuards:
 
     @property
     def is_first_attempt(self) -> bool:
-        """Has the room had no other attempt?"""
+        """The room has had no other attempt."""
         return self.current == 0
 
     @property
     def is_recent(self) -> bool:
-        """Was the last ``NoteTime`` less than ``reuse_wait_s`` ago?"""
+        """The action ``NoteTime`` last ran less than ``reuse_wait_s`` ago."""
         return self._noted_within(1)
 
     @property
     def follows_guess(self) -> bool:
-        """Has a wait run out so recently that this may be the other leg of the attempt that it
-        failed?
-        """
+        """A guess has recently failed an attempt, and this may be that attempt's other leg."""
         has_guessed = self.attempts.states.get(self.number, UNUSED).guesses > 0
         return has_guessed and self._noted_within(LATE_LEG_WAITS)
 
@@ -152,9 +151,7 @@ class AttemptGuards:
 
     @property
     def announcer_waits(self) -> bool:
-        """Is the room announced by decode ranks that still want it? One that wants no pages may
-        have left.
-        """
+        """The room is announced and not aborted, and no rank that published pages is gone."""
         if self.room.local.poll != "Announced" or self.room.local.cause is not None:
             return False
         for destination in self.attempts.decodes.of(self.room.incarnation):
@@ -166,67 +163,61 @@ class AttemptGuards:
 
     @property
     def rank_drains(self) -> bool:
-        """Does the rank admit no further request?"""
+        """The rank is draining, and admits no new request."""
         return self.rank.is_draining
 
     @property
     def awaits_first_request(self) -> bool:
-        """Has the rank had no request yet, so that it cannot know whether its engine gives attempt
-        numbers?
-        """
+        """No request has come yet to show whether the engine gives attempt numbers."""
         return self.rank.numbers.engine_counts is None
 
     # -- the message
 
     @property
     def names_current(self) -> bool:
-        """Does the message have the number of the current attempt?"""
+        """The message has the number of the current attempt."""
         return self.message.addressed.attempt == self.current
 
     @property
     def names_rejected(self) -> bool:
-        """Does the message have the number of a later attempt that this rank has rejected?"""
+        """The message has the number of a later attempt that this rank has rejected."""
         attempt = self.message.addressed.attempt
         return attempt > self.current and attempt in self.attempts.rejected.get(self.number, ())
 
     @property
     def is_of_rival(self) -> bool:
-        """Is the message the abort of a request that found the room in use on decode?"""
+        """The message aborts a request that found the room in use on decode."""
         return isinstance(self.message, Abort) and self.message.cause == "room_in_use"
 
     @property
     def is_refusal(self) -> bool:
-        """Is the message the abort of a request that decode's engine has declined?"""
+        """The message aborts a request that decode's engine has declined."""
         return isinstance(self.message, Abort) and self.message.cause in (DECLINED, *REFUSALS)
 
     @property
     def may_fail_over(self) -> bool:
-        """Is the message the abort of a draining decode, which has not yet waited for another
-        replica?
-        """
+        """The message is a draining decode's abort, and has not yet been held for a failover."""
         return is_drain_rejection(self.message) and self.attempts.failovers.overdue is None
 
     @property
     def has_failed_over(self) -> bool:
-        """Is the message the abort of a draining decode, whose leg another replica has taken during
-        the wait?
-        """
+        """Another replica took the request over while this draining decode's abort was held."""
         leg = self.attempts.failovers.overdue
         return leg is not None and leg.is_taken_over
 
     @property
     def is_ahead(self) -> bool:
-        """Does the message have a later number, while the room is busy?"""
+        """The message has a later attempt number, and the room is still busy."""
         return self.rank.machine.is_ahead(self.room, self.message.addressed)
 
     @property
     def names_deleted_room(self) -> bool:
-        """Does the message have the number of an attempt whose tombstone has expired?"""
+        """The message has the number of an attempt whose tombstone has expired."""
         return self.rank.numbers.is_forgotten(self.message.addressed)
 
     @property
     def is_later_use(self) -> bool:
-        """Were all requests of the deleted room paired, and none of them with the message's use?"""
+        """All requests of the deleted room were paired, and none with the message's use."""
         uses = self.attempts.deleted.get(self.number)
         if not self.may_be_new or not uses:
             return False
@@ -234,25 +225,23 @@ class AttemptGuards:
 
     @property
     def may_be_new(self) -> bool:
-        """Could the message belong to a request that has not arrived, whatever its number?"""
+        """The message could belong to a request that has not arrived, whatever its number."""
         return not self.attempts.admits_first and not self.rank.numbers.engine_counts
 
     @property
     def may_be_numbered(self) -> bool:
-        """Could the room's next request come with an attempt number?"""
+        """The room's next request could come with an attempt number."""
         return self.number not in self.rank.numbers and self.rank.numbers.engine_counts is not False
 
     @property
     def is_superseded(self) -> bool:
-        """Is a later attempt known: of the same replica, or of any if the engine may give the
-        numbers?
-        """
+        """A later attempt is known from this replica, or any if the engine may number them."""
         attempt = self.message.sender.attempt
         return any(use.theirs.attempt > attempt and self._is_comparable(use) for use in self._uses)
 
     @property
     def follows_announcer(self) -> bool:
-        """Does the message's use supersede that of the current attempt?"""
+        """The message's use supersedes the use that is paired with the current attempt."""
         attempt = self.message.sender.attempt
         earlier = [
             use
@@ -263,9 +252,7 @@ class AttemptGuards:
 
     @property
     def is_duplicate(self) -> bool:
-        """Is the message from a second replica, where a retry's request would have been
-        here first?
-        """
+        """A second replica sent the message, and a retry would have reached prefill first."""
         is_other_replica = not any(
             self._is_from(use.nodes, use.theirs)
             for use in self._uses
@@ -277,19 +264,17 @@ class AttemptGuards:
 
     @property
     def cannot_be_earlier(self) -> bool:
-        """Has this use sent a keep-alive while the current request was live?"""
+        """This use has sent a keep-alive while the current request was live."""
         return self._waiters.get(self.message.node) == self.message.sender
 
     @property
     def cannot_be_retry(self) -> bool:
-        """Does the engine still hold the ended request, would a retry be here first, or has this
-        use waited for it?
-        """
+        """The room is still busy, a retry would reach prefill first, or this use has waited."""
         return self.room_is_busy or self.attempts.admits_first or self.cannot_be_earlier
 
     @property
     def another_replica_waits(self) -> bool:
-        """Does another decode replica, which has not aborted, wait for memory for this request?"""
+        """Another decode replica waits for memory for this request, and has not aborted."""
         return any(
             not self._is_from((node,), theirs) and room_uses.find(self._uses, node, theirs) is None
             for node, theirs in self._waiters.items()
@@ -302,12 +287,12 @@ class AttemptGuards:
 
     @property
     def is_of_current(self) -> bool:
-        """Is the message's use paired with the current attempt?"""
+        """The message's use is paired with the current attempt."""
         return self._paired_attempt == self.current
 
     @property
     def aborts_last_success(self) -> bool:
-        """Is the message's use paired with the last request, and has that succeeded here?"""
+        """The message's use is paired with the last request, which has succeeded here."""
         own, local = self.room if self.room.local.owned else self._former
         return (
             self._paired_attempt == own.attempt

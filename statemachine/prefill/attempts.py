@@ -59,14 +59,14 @@ class Attempts:
             self.conflicts = ConflictRelay(rank, backlog, decodes)
 
     def takes_announced(self, number: int) -> bool:
-        """Would a request without an attempt number get the attempt that decode has announced?"""
+        """Return whether an unnumbered request would get the attempt that decode announced."""
         _, actions = self.rank.host.machines.attempt.decide(
             self._state(number), "RequestArrived", AttemptGuards(self, number)
         )
         return ("TakeAnnounced", None) in actions
 
     def opened(self, own: Incarnation, is_rejected: bool) -> None:
-        """A request has opened its room, or has found it in use."""
+        """Record that a request has opened its room, or has found it in use."""
         number = own.room
         is_numbered = own.room not in self.rank.numbers
         if not is_rejected:

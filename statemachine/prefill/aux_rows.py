@@ -179,7 +179,7 @@ class AuxRows:
         return write
 
     def cancel(self, own: Incarnation) -> None:
-        """A request has failed: its writes that still wait are never posted."""
+        """Cancel a failed request's writes that still wait for a row."""
         for user in list(self.waiting):
             while (user, own) in self.waiting.get(user, ()):
                 self._take(user, own)

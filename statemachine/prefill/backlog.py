@@ -24,8 +24,8 @@ class Backlog:
     announced: for each room number, the units of quota that each peer has used.
     announced_s: when the first message for each of those rooms arrived.
 
-    A room that is over is kept only so that its request fails at once if it still comes. It gives
-    way to a new one.
+    An announced room is *over* once it is aborted, has expired or has lost its decode. It is kept
+    only so that a late request fails at once, and is evicted when the quota is needed.
     """
 
     def __init__(self) -> None:

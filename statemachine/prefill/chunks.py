@@ -51,7 +51,7 @@ class Chunks:
 
     @property
     def is_quiet(self) -> bool:
-        """Does no chunk wait, and is no write outstanding?"""
+        """Return whether no chunk is queued and no write is outstanding."""
         return not self._writes and not self._unsent_chunks
 
     def send(
@@ -99,7 +99,7 @@ class Chunks:
                 )
 
     def receive_write_grant(self, message: WriteGrant) -> None:
-        """A decode rank allows the writes to its pages."""
+        """Handle a decode rank's permission to write to its pages."""
         own = message.addressed
         node = message.node
         entry = self.rank.entries.get(own.pair)
@@ -114,7 +114,7 @@ class Chunks:
             self.stop_waiting(entry, tuple([other for other in asked if other != node]))
 
     def stop_waiting(self, entry: Entry, asked: tuple[str, ...]) -> None:
-        """A request now waits only for the grants of these decode ranks."""
+        """Wait only for the grants of the ranks in ``asked``, and send if there are none."""
         entry.asked = asked
         self._send_computed(entry)
 

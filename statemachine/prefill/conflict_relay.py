@@ -29,8 +29,9 @@ CHECKED_ROOMS: Final = 1024
 
 
 def conflict_key(room: int) -> int:
-    """The number under which the bootstrap server keeps a conflict. It differs from the room's own
-    entry.
+    """Return the number under which the bootstrap server keeps a conflict.
+
+    It differs from the room's own entry.
     """
     return ROOM_MAX + 1 - room
 

@@ -40,19 +40,19 @@ class DecodeRanks:
         self.dropped: Dropped | None = None
 
     def of(self, own: Incarnation) -> Collection[Destination]:
-        """The destinations of a room."""
+        """Return the destinations of a room."""
         known = self.destinations.get(self.rank.key(own))
         return known.values() if known else ()
 
     def instances(self, own: Incarnation) -> list[tuple[str, int]]:
-        """The name and epoch of every decode rank that has sent a message about a room."""
+        """Return the name and epoch of every decode rank that has sent a message about a room."""
         key = self.rank.key(own)
         others = (*self.askers.get(key, {}).values(), *self.waiters.get(key, {}).items())
         publishers = [(destination.node, destination.epoch) for destination in self.of(own)]
         return publishers + [(node, theirs.epoch) for node, theirs in others]
 
     def have_found(self, own: Incarnation) -> bool:
-        """Does a decode rank know that this rank has the request?"""
+        """Return whether a decode rank knows that this rank has the request."""
         return self.rank.key(own) in self.waiters or self.rank.key(own) in self.destinations
 
     def shed(self, own: Incarnation) -> None:

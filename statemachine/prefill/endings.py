@@ -23,7 +23,7 @@ class PrefillEndingGuards(EndingGuards):
 
     @property
     def knows_peer(self) -> bool:
-        """Has a decode rank sent a message about the request?"""
+        """A decode rank has sent a message about the request."""
         return bool(self.decodes.instances(self.own))
 
 

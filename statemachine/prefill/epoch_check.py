@@ -67,8 +67,7 @@ def fail_on_epoch_conflict(decodes: DecodeRanks, message: Metadata) -> bool:
 
 
 def _is_live_sibling(rank: Rank, known: Destination, new: Destination) -> bool:
-    """Are both for the same attempt of one TP group, and is there no sign that ``known`` has
-    restarted?
+    """Return whether both belong to one attempt of one TP group, and ``known`` seems alive.
 
     The ranks of a group may give their engine different names. So they count as one group, unless
     either is known to have a sibling of its own in the other's place.

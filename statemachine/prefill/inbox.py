@@ -90,7 +90,7 @@ class Inbox:
             self._announced(room, message.node, nbytes=0)
 
     def receive_keep_alive(self, message: KeepAlive) -> None:
-        """A decode rank still holds a request. This creates no room."""
+        """Handle decode's report that it still wants a request. This creates no room."""
         rank = self.rank
         node = message.node
         theirs = message.sender
@@ -110,7 +110,7 @@ class Inbox:
             rank.deliver("KeepAliveReceived", own, detail=is_busy, trigger=message)
 
     def _waits_for(self, node: str, own: Incarnation) -> bool:
-        """Does this rank lack the pages, or the grant, of a decode rank that has published?
+        """Return whether a decode rank's published pages, or its grant, have not arrived here.
 
         Then a message was lost and each side waits for the other, so neither may renew its timeout.
         """
@@ -120,8 +120,7 @@ class Inbox:
         return lacks_pages or lacks_grant
 
     def _is_busy_since(self, number: int) -> bool:
-        """Has the engine worked on earlier requests, and admitted none, since this room was
-        announced?
+        """Return whether the engine is busy, and has admitted nothing since the announcement.
 
         Then the request may be waiting in its inbox. An engine that is idle, or admits others, has
         lost it. A request that only waits for decode's pages is no work: it may be waiting for

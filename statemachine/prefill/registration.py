@@ -37,8 +37,8 @@ class Registrar:
     """Drives the registration machine of one sender. ``on_left`` is called when it has
     unregistered.
 
-    unsent, accepted: the requests' DP ranks that the server has not accepted yet, and those that it
-        has, for as long as decode may query them.
+    unsent: the requests' DP ranks that the server has not accepted yet.
+    accepted: those that it has accepted, for as long as decode may query them.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class Registrar:
 
     @property
     def state(self) -> str:
-        """The state of the registration machine."""
+        """Return the state of the registration machine."""
         return self.registration.state
 
     def register(self, fact: str) -> None:

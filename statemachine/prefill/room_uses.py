@@ -42,7 +42,7 @@ def replica_of(node: str) -> str:
 
 
 def is_same_replica(node: str, epoch: int, nodes: Sequence[str], their_epoch: int) -> bool:
-    """Is a decode rank one of ``nodes``, or another rank of their TP group?
+    """Return whether a decode rank is one of ``nodes``, or another rank of their TP group.
 
     Each position in a group belongs to one rank. A second one would get a Success for bytes that
     went elsewhere (S5).

@@ -89,7 +89,7 @@ class Sender(Rank):
 
     @property
     def is_starved(self) -> bool:
-        """Is every aux row held by a failed write that has not settled? Any thread."""
+        """Return whether unsettled failed writes hold all aux rows. Any thread may read this."""
         return self.rows.is_starved
 
     @property
@@ -201,7 +201,7 @@ class Sender(Rank):
             self.registrar.register_dp_rank(own, Placement(dp))
 
     def wanted(self, pair: Pair) -> int:
-        """How many pages decode has published for a request, in the groups that this rank has."""
+        """Count the pages that decode has published for a request, in this rank's groups."""
         return sum(self.wanted_by_group(pair))
 
     def wanted_by_group(self, pair: Pair) -> tuple[int, ...]:

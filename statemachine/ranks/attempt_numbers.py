@@ -1,4 +1,4 @@
-"""Attempt numbers for engines that give none, as vLLM and SGLang do not.
+"""Attempt numbers for engines that give none, such as vLLM and SGLang.
 
 A room number may be used again, so each rank counts its uses. The counts of the two sides can
 differ, so prefill does not compare them: ``prefill/attempts.py`` pairs the attempts.
@@ -14,7 +14,10 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import UNOWNED, Room
 
 ENDED_MAX: Final = 131_072
-"""With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
+"""How many deleted rooms keep their attempt count.
+
+With prefill's default tombstone, this is enough for 870 requests per second on each rank.
+"""
 
 FORGOTTEN_MAX: Final = 16_384
 """How many rooms a rank can recognize after their tombstones, if the other side may not know that
@@ -47,16 +50,16 @@ class AttemptNumbers:
         self._forgotten: OrderedDict[int, tuple[int, str | None]] = OrderedDict()
 
     def __contains__(self, number: int) -> bool:
-        """Does this rank count the uses of this room number, because its engine does not?"""
+        """Return whether this rank numbers the room's attempts, because its engine does not."""
         return number in self._last
 
     @property
     def size(self) -> int:
-        """How many rooms are counted."""
+        """Return how many rooms are counted."""
         return len(self._last)
 
     def unused(self, number: int, room: Room | None) -> int:
-        """The first attempt number that neither a request nor the room has had."""
+        """Return the first attempt number that neither a request nor the room has had."""
         last = self._last.get(number, self._last_forgotten(number))
         # A room that is live without an owner was opened in advance by a defect.
         if room is None or not (room.local.owned or room.local.poll in UNOWNED):
@@ -97,13 +100,14 @@ class AttemptNumbers:
             self.changed(oldest)
 
     def remembers(self, number: int) -> bool:
-        """Is an earlier attempt at this room remembered? Then later ones must be too, as their
-        numbers follow it.
+        """Return whether an earlier attempt at this room is remembered.
+
+        Then later ones must be too, as their numbers follow it.
         """
         return number in self._forgotten
 
     def is_forgotten(self, own: Incarnation) -> bool:
-        """Is this attempt, or a later one, known to have been deleted?"""
+        """Return whether this attempt, or a later one, is known to have been deleted."""
         return own.room in self._forgotten and own.attempt <= self._last_forgotten(own.room)
 
     def _last_forgotten(self, number: int) -> int:
@@ -111,7 +115,7 @@ class AttemptNumbers:
         return attempt
 
     def last_cause(self, number: int) -> str:
-        """The cause with which a late message about a deleted room is answered."""
+        """Return the cause with which a late message about a deleted room is answered."""
         _, cause = self._forgotten.get(number, (-1, None))
         return cause or "room_lost"
 

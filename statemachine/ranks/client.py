@@ -41,7 +41,7 @@ class RankConfig(NamedTuple):
 
     @property
     def all_groups(self) -> tuple[Group, ...]:
-        """The groups of the cache, even if there is only one."""
+        """Return the groups of the cache, even if there is only one."""
         return self.groups or (
             Group(name="", first=0, pages=self.pages, optional=False, layers=self.layers),
         )
@@ -61,7 +61,7 @@ class Entry:
     row: its aux row on decode, or -1.
     chunks: how many were sent.
     unsent: chunks that wait to be computed.
-    progress: the number of completed chunks at the last renewal check.
+    progress: the number of completed writes at the last renewal check.
     is_computing: the engine reports that it is still computing the prompt.
     prefill_dp: the prefill DP rank that the router has named to both sides, if it has.
     asked: the decode ranks whose grant this request waits for; None before it has asked.
@@ -100,10 +100,13 @@ class Client(Protocol):
     """Receives a rank's events, in its thread. Endpoints and simulated engines implement it."""
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
-        """A room has changed its poll state, or a request was rejected ("Failed")."""
+        """Handle a room's new poll state. A rejected request is reported as "Failed"."""
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
-        """The rank now holds these pages. It is about to publish them, or to write from them."""
+        """Record that the rank now holds these pages.
+
+        It is about to publish them, or to write from them.
+        """
 
     def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
         """Take pages back from the rank.
@@ -118,10 +121,10 @@ class Client(Protocol):
         """Return whether the aux row, which prefill has just filled, shows the expected prompt."""
 
     def committed(self, entry: Entry) -> None:
-        """The engine starts to decode from the pages of a request."""
+        """Record that the engine starts to decode from the pages of a request."""
 
     def setup_finished(self, entry: Entry) -> None:
-        """The lookup of a request's prefill ranks has ended, successfully or not."""
+        """Handle the end of a request's lookup, whether it has succeeded or not."""
 
     def health_changed(self) -> None:
-        """``Rank.can_serve`` may have changed."""
+        """Handle a possible change of ``Rank.can_serve``."""

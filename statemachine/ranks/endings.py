@@ -27,17 +27,17 @@ class EndingGuards:
 
     @property
     def room(self) -> Room:
-        """The room with the request's number. For a rejected request it is the holder's."""
+        """Return the room with the request's number. For a rejected request it is the holder's."""
         return self.rank.rooms.get(self.own.room) or Room(self.own, ABSENT)
 
     @property
     def searches_late(self) -> bool:
-        """Does the profile notify a peer that was not known when the request ended?"""
+        """The profile notifies a peer that was not known when the request ended."""
         return decisions.searches_late(self.rank.host.profile)
 
     @property
     def peer_may_wait(self) -> bool:
-        """Has the request failed in a way that the other side may not know of?"""
+        """The request has failed in a way that the other side may not know of."""
         return decisions.tells_failure(self.rank.host.profile, self.room.local)
 
 
@@ -77,7 +77,7 @@ class Endings(ABC):
         return [action for action, _ in actions]
 
     def forget(self, own: Incarnation) -> None:
-        """The room of a request is deleted, or belongs to a later attempt."""
+        """Drop a request whose room is deleted, or belongs to a later attempt."""
         self.states.pop(own, None)
 
     @abstractmethod

@@ -77,7 +77,7 @@ def decode_timers(profile: Profile) -> dict[str, float]:
 
 
 def remembered_s(profile: Profile) -> float:
-    """How long prefill may remember a room that decode has stopped renewing."""
+    """Return how long prefill may remember a room that decode has stopped renewing."""
     timers = prefill_timers(profile)
     tombstone_s = timers.pop("tombstone")
     return tombstone_s + max(timers.values())

@@ -64,7 +64,7 @@ class Generations:
     requests.
 
     exposed: the generation of each room whose pages may be written.
-    has_failed: the host's last attempt to open or close one did.
+    has_failed: the host's last attempt to open or close a generation has failed.
     on_fenced: is called with each room whose generation has been closed.
     quarantined: the exposed rooms that need a fence.
     """
@@ -87,7 +87,7 @@ class Generations:
 
     @property
     def will_free_pages(self) -> bool:
-        """Whether quarantined pages wait for a fence that is expected to work."""
+        """Return whether quarantined pages wait for a fence that is expected to work."""
         return bool(self.quarantined) and not self.has_failed
 
     def expose(self, own: Incarnation) -> int:
@@ -95,7 +95,7 @@ class Generations:
         return self.exposed.setdefault(own, self.current)
 
     def withdraw(self, own: Incarnation) -> None:
-        """Nothing is written to a room any more."""
+        """Record that nothing is written to a room any more."""
         self.quarantined.discard(own)
         self._live.discard(own)
         generation = self.exposed.pop(own, None)
@@ -103,7 +103,7 @@ class Generations:
             self.advance()
 
     def note_failure(self, own: Incarnation) -> None:
-        """A request has failed, so it no longer keeps its generation open."""
+        """Record that a request has failed, so it no longer keeps its generation open."""
         self._live.discard(own)
 
     def replace(self) -> None:
@@ -168,9 +168,9 @@ class Dropped:
         put_newest(self._instances, (node, theirs.epoch), None, DROPPED_MAX)
 
     def has(self, node: str, theirs: Incarnation) -> bool:
-        """Would an acknowledgement of this room's abort be untrue?"""
+        """Return whether a write to this room was dropped, which forbids an AbortAck."""
         return (node, theirs) in self._rooms
 
     def concerns(self, node: str, epoch: int) -> bool:
-        """Would a Goodbye to this instance be untrue?"""
+        """Return whether a write to this instance was dropped, which forbids a Goodbye."""
         return (node, epoch) in self._instances

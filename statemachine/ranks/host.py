@@ -98,7 +98,7 @@ class Listing(NamedTuple):
 
     @staticmethod
     def of(listed: Listing | int) -> Listing:
-        """The listing in a server's answer. A simulated server gives only the epoch."""
+        """Return the listing in a server's answer. A simulated server gives only the epoch."""
         return listed if isinstance(listed, Listing) else Listing(listed)
 
 
@@ -151,11 +151,11 @@ class Lengths(Protocol):
 
     @property
     def page_tokens(self) -> int:
-        """Tokens that a page holds."""
+        """Return the number of tokens in a page."""
 
     @property
     def chunk_tokens(self) -> int:
-        """Tokens that prefill computes at once; a multiple of ``page_tokens``."""
+        """Return how many tokens prefill computes at once, a multiple of ``page_tokens``."""
 
 
 class Timers(Protocol):
@@ -173,7 +173,10 @@ class Timers(Protocol):
         """Restart the named timer of a room if it is running. Returns whether it was."""
 
     def clock_s(self) -> float:
-        """The time by which the age of a request is measured. The host decides when it advances."""
+        """Return the time by which the age of a request is measured.
+
+        The host decides when it advances.
+        """
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         """Call ``function`` at this interval until it returns False, unless that is being done
@@ -189,10 +192,10 @@ class Timers(Protocol):
         """
 
     def armed(self) -> int:
-        """How many timers run."""
+        """Return how many timers run."""
 
     def overdue(self) -> int:
-        """How many timers should have fired and have not (L5)."""
+        """Return how many timers should have fired and have not (L5)."""
 
     def jump(self, offset_s: float) -> None:
         """Apply a jump of the wall clock, for profiles whose timeouts use it."""
@@ -203,20 +206,21 @@ class Clock(Protocol):
 
     @property
     def now(self) -> float:
-        """The time, on a clock that only moves forward."""
+        """Return the time, on a clock that only moves forward."""
 
     def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
         """Call ``function`` after a delay, such as a computation or a scheduler's pause."""
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else
-        is in flight.
+        """Schedule a retry or an expiry, as ``after`` does.
+
+        A host without a clock calls it when nothing else is in flight.
         """
 
     def timers(
         self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
     ) -> Timers:
-        """The deadlines of a rank, by name, and how long each runs."""
+        """Create a rank's timers, given the duration of each by name."""
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         """Multiply a delay by a random factor in this range. A rank has no randomness itself."""
@@ -229,10 +233,13 @@ class Tracer(Protocol):
 
     @property
     def now(self) -> float:
-        """The time, on a clock that only moves forward."""
+        """Return the time, on a clock that only moves forward."""
 
     def wants(self, event_type: type[Any], /) -> object:
-        """True if this type of event has a subscriber. Per-request events are created only then."""
+        """Return True if this type of event has a subscriber.
+
+        Per-request events are created only then.
+        """
 
     def emit(self, event: Any) -> None:
         """Send an event to the invariant monitors and the trace."""
@@ -253,7 +260,10 @@ class Tracer(Protocol):
         """Return a room's failure cause, followed by its reason if the host has kept one."""
 
     def true_epoch(self, engine: str) -> int:
-        """An engine's actual epoch, as far as this host can know it. Used only for the trace."""
+        """Return an engine's actual epoch, as far as this host can know it.
+
+        Used only for the trace.
+        """
 
 
 class Network(Protocol):
@@ -284,8 +294,7 @@ class Prober(Protocol):
         """Send a single heartbeat to a peer that is not watched."""
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """Has this host observed that the peer's process is gone, and its last write with it? False
-        if it cannot tell.
+        """Return whether the peer's process and its last write are known to have ended.
 
         fence: also deny the peer access to this rank's memory from now on; that it has none is as
             good as its exit.
@@ -314,7 +323,10 @@ class Writes(Protocol):
         """
 
     def problem(self, destination: Destination) -> str | None:
-        """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
+        """Return why this process cannot write to a destination's memory, or None.
+
+        Nothing is sent.
+        """
 
     def abandon(self, node: str, own: Incarnation) -> None:
         """Cancel a failed room's writes. Each is still reported to ``Writer.write_ended``."""
@@ -328,12 +340,15 @@ class Guard(Protocol):
 
     @property
     def write_guard(self) -> str:
-        """How pages come back from a silent writer: "generations", "grants" (``fence.py``), or ""
-        if the transport refuses writes or proves exits.
+        """Return how pages come back from a silent writer: "generations", "grants"
+        (``fence.py``), or "" if the transport refuses writes or proves exits.
         """
 
     def path_to(self, peer: str, epoch: int) -> Path:
-        """The data path from a prefill instance that has been looked up. It never changes."""
+        """Return the data path from a prefill instance that has been looked up.
+
+        It never changes.
+        """
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Reject all further writes to a room. Returns False if that cannot be guaranteed."""
@@ -367,7 +382,7 @@ class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
 
     @property
     def topology(self) -> Lengths:
-        """Sizes that all ranks agree on."""
+        """Return the page and chunk sizes, which all ranks share."""
 
 
 def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0) -> str:
@@ -386,7 +401,7 @@ def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0)
 
 @functools.lru_cache(maxsize=4096)
 def replica_names(engine: str, sizes: Sizes, dp: int) -> tuple[str, ...]:
-    """Every rank of one data-parallel replica, stage by stage."""
+    """Return every rank of one data-parallel replica, stage by stage."""
     return tuple(
         rank_name(engine, sizes, dp, pp, tp, cp)
         for pp in range(sizes.pp)
@@ -415,5 +430,5 @@ def contacts(
 
 
 def unique_index(sizes: Sizes, pp: int, tp: int, cp: int = 0) -> int:
-    """The bit by which decode ranks count a prefill rank (SGLang's ``prefill_unique_rank``)."""
+    """Return a prefill rank's bit in decode's masks (SGLang's ``prefill_unique_rank``)."""
     return tp * sizes.pp * sizes.cp + pp * sizes.cp + cp

@@ -50,12 +50,15 @@ class Destination(NamedTuple):
 
     @property
     def epoch(self) -> int:
-        """The epoch of the decode rank that published it."""
+        """Return the epoch of the decode rank that published it."""
         return self.incarnation.epoch
 
     @property
     def all_groups(self) -> tuple[Group, ...]:
-        """The groups of decode's cache, even if there is only one. Its size is then not known."""
+        """Return the groups of decode's cache, even if there is only one.
+
+        Its size is then not known.
+        """
         return self.groups or (Group(name="", first=0, pages=0),)
 
 
@@ -162,9 +165,9 @@ class AnyMessage(Protocol):
 
     @property
     def addressed(self) -> Incarnation:
-        """The room that it is about."""
+        """Return the room that the message is about."""
 
 
 def trace_name(message: AnyMessage) -> str:
-    """The name of a message in traces, faults and hooks."""
+    """Return the name of a message in traces, faults and hooks."""
     return f"Status {message.outcome}" if type(message) is Status else type(message).__name__

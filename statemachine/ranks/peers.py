@@ -31,19 +31,19 @@ class Owner(Protocol):
     host: Host
 
     def suspect(self, name: str, epoch: int | None = None) -> None:
-        """An instance is lost."""
+        """Fail the requests of an instance that has stopped answering."""
 
     def declare_dead(self, name: str, epoch: int) -> None:
-        """An instance is replaced or has ended."""
+        """Fail the requests of an instance that is replaced or has ended."""
 
     def restored(self, name: str) -> None:
-        """Messages to a peer may have been lost, and can be sent again now."""
+        """Send again the messages to a peer that may have been lost."""
 
     def rerouted(self, name: str) -> None:
-        """A peer has a successor."""
+        """Drop cached routes to a peer that has a successor."""
 
     def concerns(self, name: str, epoch: int) -> bool:
-        """Does a room still need this instance?"""
+        """Return whether a room still needs this instance."""
 
 
 class PeerTable:
@@ -71,14 +71,14 @@ class PeerTable:
     # -- questions
 
     def find(self, name: str, epoch: int) -> PeerInstance | None:
-        """The instance, whether it is watched or remembered."""
+        """Return the instance, whether it is watched or remembered."""
         instances = self.watched.get(name)
         if instances is not None and epoch in instances:
             return instances[epoch]
         return self._former.get((name, epoch)) or self._former.get((name, epoch))
 
     def instances(self, name: str = "") -> tuple[PeerInstance, ...]:
-        """The watched instances: all, or those of the engine or rank of that name."""
+        """Return the watched instances: all, or those of the engine or rank of that name."""
         if name not in self._instances:
             named = [
                 by_epoch
@@ -91,7 +91,7 @@ class PeerTable:
         return self._instances[name]
 
     def names_of(self, own_name: str) -> tuple[str, ...]:
-        """This rank's names for a peer that calls itself ``own_name``."""
+        """Return this rank's names for a peer that calls itself ``own_name``."""
         return self._aliases.get(own_name) or (own_name,)
 
     def is_quiet(self, name: str, epoch: int) -> bool:
@@ -106,7 +106,7 @@ class PeerTable:
         )
 
     def recipients(self, name: str, epoch: int, with_successor: bool) -> list[int]:
-        """The epochs of the instances to which an abort for this instance is sent.
+        """Return the epochs of the instances to which an abort for this instance is sent.
 
         It goes to the instance itself while that may read it. If the instance is lost or replaced,
         the router may have given the request to its successor, which would wait for it in vain.
@@ -125,7 +125,7 @@ class PeerTable:
         return epochs
 
     def has_successor(self, name: str, epoch: int) -> bool:
-        """Would an abort for this instance also go to a successor?"""
+        """Return whether an abort for this instance would also go to a successor."""
         return any(other != epoch for other in self.recipients(name, epoch, with_successor=True))
 
     # -- observations
@@ -215,7 +215,7 @@ class PeerTable:
         return peer
 
     def missed(self, peer: PeerInstance, is_refused: bool) -> None:
-        """A heartbeat was not answered.
+        """Record that a heartbeat was not answered.
 
         is_refused: the connection is closed, which a mere pause does not cause.
         """
@@ -247,7 +247,7 @@ class PeerTable:
             self.rank.rerouted(name)
 
     def ended(self, name: str, epoch: int) -> None:
-        """An instance of a rank, or all ranks of an engine, said Goodbye or were seen to exit."""
+        """Record that a rank, or every rank of an engine, sent Goodbye or was seen to exit."""
         known = self.find(name, epoch)
         if known is not None:
             candidates = [known]
@@ -261,7 +261,7 @@ class PeerTable:
                 self._forget(peer)
 
     def restored(self, name: str) -> None:
-        """Messages to or from a peer were lost, and the link works again."""
+        """Record that messages to or from a peer were lost, and the link works again."""
         self.rank.host.mark(self.rank.node, "link_restored")
         self.rank.host.log("link_restored", peer=name)
         self.rank.restored(name)

@@ -35,7 +35,7 @@ class Quarantine:
 
     @property
     def exhausts_a_group(self) -> bool:
-        """Are all pages of a cache group Quarantined?"""
+        """Return whether all pages of some cache group are Quarantined."""
         return min(self._usable) <= 0
 
     def add(self, number: int, lease: Lease, pages: Pages, peers: set[Instance]) -> None:

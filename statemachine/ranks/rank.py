@@ -52,7 +52,7 @@ _ROOM_ONLY: Final[Callable[[Incarnation], tuple[int, ...]]] = itemgetter(slice(0
 
 
 class Rank(ABC):
-    """The base of ``Sender`` and ``Receiver``. One thread calls its methods, unless they say so.
+    """The base of ``Sender`` and ``Receiver``. Methods run in one thread, unless noted.
 
     In this package ``own`` is this rank's incarnation of a room, ``theirs`` is the peer's,
     ``number`` is a room number, and ``pair`` is (room number, attempt).
@@ -132,7 +132,7 @@ class Rank(ABC):
         return room, attempt
 
     def upcoming(self, number: int) -> int:
-        """The attempt that the next request for a room gets, if its engine gives none."""
+        """Return the attempt that the next request for a room gets, if its engine gives none."""
         room = self.rooms.get(number)
         if room is not None and not self.tracks_attempts and room.local.poll != "Announced":
             room = None  # Such a profile counts only its own requests.
@@ -218,12 +218,12 @@ class Rank(ABC):
 
     @property
     def is_quiet(self) -> bool:
-        """Is no write of this rank outstanding?"""
+        """Return whether this rank has no write outstanding."""
         return True
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the engine is paused or hung.
+        """Return whether the engine is paused or hung.
 
         Its rank then neither sends nor answers keep-alives, so that its requests time out and the
         other side gets its memory back.
@@ -234,15 +234,15 @@ class Rank(ABC):
 
     @property
     def is_drained(self) -> bool:
-        """Is every request released, with its pages free?"""
+        """Return whether a drain has finished: every request is released, and its pages free."""
         return self.is_draining and self.is_quiet and not self.entries and not self.held
 
     @abstractmethod
     def can_serve(self) -> bool:
-        """Could a new request finish on this rank, apart from a drain?"""
+        """Return whether a new request could finish on this rank, ignoring any drain."""
 
     def poll(self, entry: Entry) -> Poll:
-        """The state of a request's room; "Absent" if the room belongs to another request."""
+        """Return the state of a request's room; "Absent" if the room belongs to another request."""
         own = entry.incarnation
         room = self.rooms.get(own.room)
         if room is None:
@@ -265,7 +265,7 @@ class Rank(ABC):
         return report if local.cause is None else Report(report.poll, local.cause)
 
     def kept(self) -> dict[str, int]:
-        """The size of every per-request table. All are 0 on an idle rank (R1)."""
+        """Return the size of every per-request table. All are 0 on an idle rank (R1)."""
         return {
             "rooms": len(self.rooms),
             "former": len(self.former),
@@ -284,7 +284,7 @@ class Rank(ABC):
         """Handle a control message from another rank."""
 
     def receive_goodbye(self, message: Goodbye) -> None:
-        """A peer has drained and will not write again."""
+        """Record that a peer has drained and will not write again."""
         self.host.log("peer_left", peer=message.node)
         self.peers.ended(message.node, message.sender_epoch)
 
@@ -388,7 +388,7 @@ class Rank(ABC):
         self.quarantine = quarantine if quarantine.rooms else None
 
     def forget_number(self, last: Incarnation) -> None:
-        """No room of this number is left, so a later request may get the same attempt number."""
+        """Let the attempt count of a deleted room expire."""
         self.host.explain(last, "")
         expires_later = self.numbers.forget(last.room, self.timers.clock_s())
         if expires_later:
@@ -431,7 +431,7 @@ class Rank(ABC):
                 self.numbers.remember(own, local.cause)
 
     def answers(self, other: Counterpart) -> bool:
-        """Has this peer answered its last heartbeat?"""
+        """Return whether this peer has answered its last heartbeat."""
         peer = self.peers.find(other.node, other.epoch)
         return peer is not None and not peer.state.misses
 
@@ -515,10 +515,10 @@ class Rank(ABC):
 
     @abstractmethod
     def others(self, room: Room) -> Iterable[Counterpart]:
-        """The ranks of the other side that take part in a room."""
+        """Return the ranks of the other side that take part in a room."""
 
     def is_owed(self, room: Room) -> bool:
-        """May this rank have to repeat a Retired room's end unasked? Only decode ever does."""
+        """Return whether a Retired room's last message may need resending. Only decode's do."""
         return False
 
     def index(self, room: Room) -> None:
@@ -533,14 +533,14 @@ class Rank(ABC):
             room_index.add(self.owed_rooms, others, number)
 
     def unindex(self, others: Iterable[Counterpart], number: int) -> None:
-        """These ranks no longer take part in a room."""
+        """Record that these ranks no longer take part in a room."""
         if self.open_rooms:
             room_index.discard(self.open_rooms, others, number)
         if self.owed_rooms:
             room_index.discard(self.owed_rooms, others, number)
 
     def nodes_of(self, name: str, epoch: int | None) -> list[str]:
-        """The peer of that name, or else the ranks of that engine which have rooms here."""
+        """Return the peer of that name, or else the ranks of that engine which have rooms here."""
         is_rank = name in self.peers.watched or NodeName.parse(name).engine != name
         if is_rank or (epoch is not None and self.peers.find(name, epoch)):
             return [name]
@@ -578,11 +578,11 @@ class Rank(ABC):
             function(room)
 
     def concerns(self, name: str, epoch: int) -> bool:
-        """Does an open or owed room involve this instance?"""
+        """Return whether an open or owed room involves this instance."""
         return any(self.rooms_of(name, epoch))
 
     def suspect(self, name: str, epoch: int | None = None) -> None:
-        """A peer is lost: its requests fail. It may still write."""
+        """Fail the requests of a lost peer. It may still write."""
         self.for_rooms(name, epoch, lambda room: self.deliver("PeerSuspected", room.incarnation))
 
     def refuse_peer(self, peer: PeerInstance, problem: Problem) -> None:
@@ -597,10 +597,10 @@ class Rank(ABC):
 
     @abstractmethod
     def declare_dead(self, name: str, epoch: int) -> None:
-        """An instance is replaced or has ended."""
+        """Fail the requests of an instance that is replaced or has ended."""
 
     def restored(self, name: str) -> None:
-        """The link to an engine or rank is back: send again what may have been lost."""
+        """Send again what may have been lost, now that the link to an engine or rank is back."""
         self.for_rooms(name, None, self.repair, with_owed=True)
 
     @abstractmethod

@@ -15,11 +15,11 @@ class Counterpart(Protocol):
 
     @property
     def node(self) -> str:
-        """Its name."""
+        """Return the rank's name."""
 
     @property
     def epoch(self) -> int:
-        """Its process instance."""
+        """Return the epoch of the rank's process."""
 
 
 def add(index: RoomIndex, others: Iterable[Counterpart], number: int) -> None:

@@ -25,6 +25,7 @@ class Timers:
 
     All timers of one name have the same duration, so they expire in the order in which they were
     armed. Each name therefore needs only one pending call of the host, whose time is in ``_rings``.
+    To *ring* here means to fire, and has nothing to do with a pipeline's ring.
     """
 
     def __init__(
@@ -111,7 +112,7 @@ class Timers:
         self._due[name].pop(incarnation, None)
 
     def due_s(self, pair: tuple[int, int], name: str) -> float | None:
-        """When the named timer of this room fires, or None if it is not running."""
+        """Return when the named timer of this room fires, or None if it is not running."""
         for incarnation, due_s in self._due.get(name, {}).items():
             if incarnation.pair == pair:
                 return due_s

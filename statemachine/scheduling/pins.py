@@ -19,7 +19,7 @@ class FailedLoads(Generic[Load, Block]):
     """A decode rank's record of its failed loads.
 
     pinned: the blocks of each failed load that are not free yet.
-    pin, unpin: the blocks for its next report to the scheduler.
+    pin, unpin: the blocks that its next report asks the scheduler to pin, and to unpin.
     """
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Pins(Generic[Load, Block]):
 
     @property
     def has_work(self) -> bool:
-        """Must the engine go on stepping? Ranks can report only in a step."""
+        """Return whether the engine must keep stepping. Ranks can report only in a step."""
         return self.count > 0 or bool(self.to_pin)
 
     def add(self, pin: Iterable[Block], unpin: Iterable[Block]) -> None:
@@ -84,7 +84,7 @@ class Pins(Generic[Load, Block]):
             self.count -= 1
 
     def finished(self, loads: set[Load], failed: set[Load]) -> set[Load]:
-        """The loads whose blocks the engine may free now, given those that have just finished.
+        """Return the loads whose blocks the engine may free, given those that just finished.
 
         While a pin is missing, no failed load is among them.
         """

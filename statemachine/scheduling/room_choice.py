@@ -51,11 +51,11 @@ class RoomChoice:
         return is_first
 
     def has_claimed(self, room: int, rid: str) -> bool:
-        """Decode: is it this request that loads from the room?"""
+        """On decode: return whether this request holds the room's claim."""
         return self.claims.get(room) == rid
 
     def finish(self, room: int, rid: str) -> None:
-        """Decode: a request has ended. If the room was its own, no other can have it."""
+        """On decode: record a request's end. A room that it claimed cannot be claimed again."""
         if self.has_claimed(room, rid):
             del self.claims[room]
             put_newest(self.used, room, None, KNOWN_MAX)
@@ -81,7 +81,7 @@ class Arrival(NamedTuple):
 
     @property
     def transfer(self) -> tuple[int, float]:
-        """The same for all requests that compete for one set of transfer parameters."""
+        """Return a key shared by all requests that compete for the same transfer parameters."""
         if self.room:
             return self.room, 0
         return 0, self.call
@@ -101,7 +101,7 @@ class RoomOwners:
         self._first: dict[tuple[int, float], tuple[Arrival, int]] = {}
 
     def place(self, arrival: Arrival, named: int | None, ranks: int) -> tuple[int | None, bool]:
-        """The rank that a request must go to (None: any), and whether it may ask for the transfer.
+        """Return a request's DP rank (None for any), and whether it may ask for the transfer.
 
         named: the rank that the router has chosen, if any.
         ranks: how many there are now.

@@ -36,7 +36,10 @@ class Verdict(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """Whether it cannot change any more. Only then may a dropped request's pages be reused."""
+        """Return whether the verdict can no longer change.
+
+        Only then may a dropped request's pages be reused.
+        """
         return self.is_quiet or self.poll == SUCCESS
 
 
@@ -104,7 +107,7 @@ class Verdicts(Generic[Key, Part]):
         return Verdict(poll=least.poll, is_quiet=is_quiet, cause=least.cause)
 
     def changes(self, merged: Mapping[Key, Verdict]) -> tuple[tuple[Key, Verdict], ...]:
-        """On stage 0: those of the merged verdicts that have to go down the pipeline."""
+        """On stage 0: return the changed verdicts, which must be sent down the pipeline."""
         changed = []
         for key, verdict in merged.items():
             last = self.open[key].verdict or UNDECIDED
