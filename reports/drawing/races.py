@@ -9,6 +9,7 @@ them. Nothing in a figure is typed in by hand but the choice of the request to f
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 import sys
 from collections.abc import Callable
@@ -26,7 +27,7 @@ from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import Protocol, load
-from kvpoll.spec.trace import Admitted, Violated
+from kvpoll.spec.trace import Admitted, Violated, is_of
 
 Progress = Callable[[str], None]
 
@@ -37,6 +38,8 @@ class Figure:
     below.
 
     hidden: the control messages that play no part in the race. "HTTP" hides all HTTP requests.
+    hidden_nodes: the nodes or engines that play no part in it.
+    until_s: when the figure ends, if only consequences follow.
     """
 
     scenario: str
@@ -44,6 +47,8 @@ class Figure:
     rid: str
     gauge: str | None = None
     hidden: tuple[str, ...] = ()
+    hidden_nodes: tuple[str, ...] = ()
+    until_s: float = math.inf
 
 
 PIPELINE_ROUTINE = ("HTTP", "StageStatus", "AbortAck")
@@ -73,12 +78,19 @@ FIGURES = (
     Figure(
         "sglang-21299",
         ("before-sglang-21299", "after-sglang-21299"),
-        "r7",
-        "num_decode_prealloc_queue_reqs",
-        hidden=("Metadata", "Status Success"),
+        "r6",
+        hidden=("HTTP", "Metadata", "Status Success"),
+        hidden_nodes=("P0",),
+        until_s=1.71,
     ),
     Figure("sglang-29725", ("sglang-0.5.23", "reference"), ""),
-    Figure("bootstrap-double-put", ("sglang-0.5.23", "reference"), "r0"),
+    Figure(
+        "bootstrap-double-put",
+        ("sglang-0.5.23", "reference"),
+        "r0",
+        hidden=("Abort", "AbortAck", "Error", "Metadata", "Status Success", "FirstToken"),
+        until_s=22.1,
+    ),
 )
 
 LATENESS_S = (0.0, 0.5, 1, 2, 3, 5, 7, 9, 11, 12, 13, 14, 15, 16, 18, 20, 25, 30, 40, 50, 60)
@@ -130,10 +142,22 @@ def _heading(label: str) -> str:
 
 def _events_of_race(events: list[Any], figure: Figure, expectation: Expectation) -> list[Any]:
     """Leave out the hidden messages, and the violations that merely follow from the race."""
+
+    def is_hidden(node: str) -> bool:
+        return any(is_of(node, hidden) for hidden in figure.hidden_nodes)
+
     names = {event.pair: event.rid for event in events if isinstance(event, Admitted)}
     kept: list[Any] = []
     reported = set()
     for event in events:
+        if event.t > figure.until_s or is_hidden(event.node):
+            continue
+        if any(is_hidden(getattr(event, field, "")) for field in ("to", "peer")):
+            continue
+        if isinstance(event, Admitted):
+            shown_ranks = tuple(rank for rank in event.prefill if not is_hidden(rank))
+            kept.append(msgspec.structs.replace(event, prefill=shown_ranks))
+            continue
         if isinstance(event, Violated):
             # A request that hangs does so on every rank. Once is enough.
             subject = (event.invariant, event.pair or event.node)

@@ -48,12 +48,17 @@ def tables(protocol: Protocol) -> dict[str, str]:
         name: getattr(AttemptGuards, name, None) or getattr(DecodeEndingGuards, name)
         for name in OBSERVED
     }
-    guards |= {name: str(each.__doc__).replace("``", "`") for name, each in observed.items()}
+    guards |= {
+        name: " ".join(str(each.__doc__).split()).replace("``", "`")
+        for name, each in observed.items()
+    }
     messages = words["message"] | {
         AUX_ROW: "Only for `message_field`: the aux row that prefill's last write fills."
     }
     messages |= {
-        name: TYPES[name.partition(" ")[0]].__doc__ for name in FIELDS if name not in messages
+        name: " ".join(str(TYPES[name.partition(" ")[0]].__doc__).split())
+        for name in FIELDS
+        if name not in messages
     }
     return {
         "roles": markdown(("Role", "States", "Leases", "Facts"), _roles(protocol)),
