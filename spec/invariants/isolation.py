@@ -25,7 +25,7 @@ OF_REQUESTS: Final = frozenset(kinds_with("per_request"))
 other request.
 """
 
-OF_ARRIVALS: Final = (DRAIN, "dp_override")
+OF_ARRIVALS: Final = kinds_with("spares_admitted")
 """Kinds of faults that act only on the requests which are admitted meanwhile."""
 
 OVERLOADED: Final = "too_many_rooms"
