@@ -104,7 +104,7 @@ class DeviceWork:
         return cls(query)
 
     def __call__(self) -> bool:
-        """Whether the work has finished. Raises what the device raises."""
+        """Return whether the work has finished. Raises what the device raises."""
         if self.is_over:
             return True
         result = self.query()
@@ -117,7 +117,7 @@ class DeviceWork:
         return self.is_over
 
     def has_ended(self) -> bool:
-        """Whether the work has finished or failed."""
+        """Return whether the work has finished or failed."""
         try:
             return self()
         except BaseException:  # the rank reports this as the transfer's failure

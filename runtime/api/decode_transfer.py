@@ -106,7 +106,7 @@ class DecodeTransfer(Transfer):
         self._call_rank(self._rank.commit)
 
     def abort(self, cause: str | BaseException = "aborted") -> None:
-        """As ``Transfer.abort``, but a no-op after ``commit``."""
+        """Abort as ``Transfer.abort`` does. After ``commit`` it has no effect."""
         if not self._is_committed:
             super().abort(cause)
 

@@ -16,7 +16,7 @@ class Handled:
 
     __slots__ = ("__dict__", "__weakref__", "_kept")
 
-    # the endpoint's instance in a handle, and None in that instance, whose constructor sets it
+    # In a handle, this is the endpoint's instance. That instance's constructor sets it to None.
     _kept: Self | None
     _handle: weakref.ref[Self] | None = None
     _is_released = False

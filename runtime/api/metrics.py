@@ -77,7 +77,7 @@ class Measured(Owner, Protocol):
     violations: list[Violated]
 
     def last_status(self) -> health.Status:
-        """The status of the rank, without waiting for its thread."""
+        """Return the status of the rank, without waiting for its thread."""
 
 
 class OwnMetric(NamedTuple):
@@ -122,7 +122,7 @@ class EndpointMetrics(Collector):
     ``Counter`` and ``Histogram`` would write to the engine's files whatever their registry, and add
     to its series of the same name.
 
-    latencies_ms: those of the latest successful transfers, until ``metrics_export`` takes them.
+    latencies_ms: the latencies of recent successful transfers, until ``metrics_export`` takes them.
     uncompared: for each part of the weights, how many transfers were used without comparing it.
     """
 
@@ -139,8 +139,9 @@ class EndpointMetrics(Collector):
 
     @cached_property
     def registry(self) -> CollectorRegistry:
-        """A registry with just these metrics. Registering reads them, so it is made on
-        first use.
+        """Return a registry of only these metrics.
+
+        It is made on first use, because registering reads them.
         """
         registry = CollectorRegistry(auto_describe=True)
         registry.register(self)
@@ -313,7 +314,7 @@ class EndpointMetrics(Collector):
 
 
 def labels_of(node: str, label: str, key: str) -> dict[str, str]:
-    """The labels of one value of ``EndpointMetrics.own``."""
+    """Return the labels of one value of ``EndpointMetrics.own``."""
     return {"node": node, label: key} if label else {"node": node}
 
 

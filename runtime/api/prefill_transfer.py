@@ -27,7 +27,7 @@ class PrefillTransfer(Transfer):
 
     @property
     def wanted(self) -> int | None:
-        """How many pages decode has asked for, or None before WaitingForInput.
+        """Return how many pages decode has asked for, or None before WaitingForInput.
 
         It is 0 if decode has the whole prompt cached, or needs no pages from this rank (MLA). An
         engine that sees a number may ``send``.
@@ -37,7 +37,7 @@ class PrefillTransfer(Transfer):
 
     @property
     def wanted_by_group(self) -> dict[str, int] | None:
-        """The same as ``wanted``, by the name of the cache group.
+        """Return how many pages decode has asked for in each cache group, by the group's name.
 
         A group that decode lacks has 0. Groups without a name are summed under "".
         """

@@ -3,6 +3,9 @@
 An engine's call is posted to that thread. What the rank reports there is collected in
 ``Transfer.pending``, and is published between two steps of the rank. So an engine never sees half a
 step, and callbacks never run inside one.
+
+In this module, to *publish* means to make a change visible to the engine. It is unrelated to
+``DecodeTransfer.publish``, which sends destination pages to prefill.
 """
 
 from __future__ import annotations
@@ -105,11 +108,11 @@ class RankClient:
 
     @property
     def transfers(self) -> dict[Pair, Transfer]:
-        """The transfers that are not over, by (room, attempt)."""
+        """Return the transfers that are not over, by (room, attempt)."""
         return {pair: transfer._for_engine() for pair, transfer in self._admitted.copy().items()}
 
     def is_running(self) -> bool:
-        """Whether the endpoint's thread still carries out calls from this process."""
+        """Return whether the endpoint's thread still carries out calls from this process."""
         return not self._has_ended and os.getpid() == self._process
 
     def note_dropped(self, transfer: Transfer) -> None:
@@ -130,7 +133,7 @@ class RankClient:
             self.host.loop.post(function, *arguments)
 
     def do_later(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
-        """As ``do``, after a delay."""
+        """Run a function in the endpoint's thread after a delay."""
         self.do(self.host.loop.after, delay_s, function, *arguments)
 
     def refuse_own_thread(self, what: str) -> None:
@@ -297,8 +300,8 @@ class RankClient:
     def _adopt_poll(self, transfer: Transfer) -> None:
         """Give a transfer the state of the room that it has joined.
 
-        Under a defect, a request can join a room that is already open. The room's poll does not
-        change then, so the rank reports nothing.
+        Under a profile that reproduces an engine's bug, a request can join a room that is already
+        open. The room's poll does not change then, so the rank reports nothing.
         """
         pair = transfer.pending.pair
         entry = self.rank.entries.get(pair)

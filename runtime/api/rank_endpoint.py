@@ -121,7 +121,7 @@ class Endpoint(RankClient, ABC):
 
     @abstractmethod
     def _engine_name(self) -> str:
-        """The name under which peers know this engine."""
+        """Return the name under which peers know this engine."""
 
     @abstractmethod
     def _make_rank(
@@ -141,7 +141,7 @@ class Endpoint(RankClient, ABC):
         return Loop(self._plane)
 
     def _servers(self) -> dict[str, str]:
-        """The bootstrap addresses of the engines that are known from the start."""
+        """Return the bootstrap addresses of the engines that are known from the start."""
         return {self.name: self.settings.bootstrap} if self.settings.bootstrap else {}
 
     def _build(self, undo: ExitStack) -> None:
@@ -232,7 +232,7 @@ class Endpoint(RankClient, ABC):
         self.host.start()
 
     def _info(self) -> RankInfo | None:
-        """This rank's registration, or None on decode."""
+        """Return this rank's registration, or None on decode."""
         return None
 
     def _token(self) -> str | None:

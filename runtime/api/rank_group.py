@@ -108,7 +108,7 @@ class RankGroup(Generic[T]):
         self._requests: dict[str, _Request[T]] = {}
 
     def __len__(self) -> int:
-        """How many requests are not free yet."""
+        """Return how many requests are not free yet."""
         return len(self._requests)
 
     def add(self, rid: str, transfer: T) -> T:

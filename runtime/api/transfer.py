@@ -57,7 +57,7 @@ class Owner(Protocol):
     callback_errors: int
 
     def is_running(self) -> bool:
-        """Whether the endpoint's thread still carries out calls from this process."""
+        """Return whether the endpoint's thread still carries out calls from this process."""
 
     def note_dropped(self, transfer: Transfer) -> None:
         """Record that nobody will release a transfer."""
@@ -74,7 +74,7 @@ class Owner(Protocol):
         """Run a function in the endpoint's thread."""
 
     def do_later(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
-        """As ``do``, after a delay."""
+        """Run a function in the endpoint's thread after a delay."""
 
     def contained(
         self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]
@@ -120,8 +120,8 @@ class Transfer(Handled):
       are back. The engine may still be computing then. For a transfer that never took a page, see
       ``Settings.on_pages_free``.
 
-    Neither is called for pages that are in use when the endpoint closes; after ``close``,
-    ``release`` calls them.
+    Neither page callback is called for pages that are in use when the endpoint closes. After
+    ``close``, the page callbacks run in the thread that calls ``release``.
 
     Callbacks run in the endpoint's thread and must not block. A coroutine runs as a task of the
     event loop in which ``admit`` was called. Pass callbacks to ``admit``, so that no event is
@@ -130,7 +130,7 @@ class Transfer(Handled):
     """
 
     _has_filler = False  # ``_given`` counts a page that is not the engine's
-    # the engine has checked the poll, or is about to, and has not counted its pages yet
+    # True during ``_take``, when the engine may have checked the poll but not yet counted pages.
     _is_giving = False
     _engine_has_released = False  # the engine itself has called ``release``
     _has_reported_end = False  # ``on_poll`` has got Success or Failed
@@ -166,11 +166,11 @@ class Transfer(Handled):
         self.was_exposed = False
         self.given_up_as: str | None = None
         self._shown = ADMITTED
-        # the engine counts these, and the endpoint's thread those that are returned
+        # The engine's thread counts the pages given. The endpoint's thread counts those returned.
         self._given = 0
         self._is_released = False
         self._was_refused = False
-        # a signal handler may abort what its thread is about to send
+        # The lock is reentrant, because a signal handler may abort while its thread is in ``send``.
         self._call_lock = threading.RLock()
         self._waiters: list[Callable[[], None]] = []
         self._on_free_once = threading.Lock()  # taken once, and never waited for
@@ -195,7 +195,7 @@ class Transfer(Handled):
 
     @property
     def rid(self) -> str:
-        """The engine's request id, for logs; by default "room/attempt"."""
+        """Return the engine's request id, for logs; by default "room/attempt"."""
         return self._rid or f"{self.room}/{self.pair[1]}"
 
     @rid.setter
@@ -210,8 +210,9 @@ class Transfer(Handled):
 
     @property
     def failure(self) -> str | None:
-        """The first failure cause, as "cause" or "cause: details". None unless the state
-        is Failed.
+        """Return the first failure cause, as "cause" or "cause: details".
+
+        It is None unless the state is Failed.
         """
         return self._shown.cause
 
@@ -242,7 +243,7 @@ class Transfer(Handled):
 
     @property
     def pages_free(self) -> bool:
-        """Whether the transport and the peer are done with the pages given so far.
+        """Return whether the transport and the peer are done with the pages given so far.
 
         It is true if none were given. The engine or its device may still use them: see
         ``pages_reusable``.
@@ -251,7 +252,7 @@ class Transfer(Handled):
 
     @property
     def pages_reusable(self) -> bool:
-        """Whether the request's pages may go to another request. Once true, it stays true.
+        """Return whether the request's pages may go to another request. Once true, it stays true.
 
         The engine has called ``release``, no transfer can read or write the pages, and every
         ``after`` has happened.
@@ -264,17 +265,22 @@ class Transfer(Handled):
 
     @property
     def is_finished(self) -> bool:
-        """Whether the endpoint's thread has carried out ``release``."""
+        """Return whether the endpoint's thread has carried out ``release``."""
         return self._shown.is_finished
 
     @property
     def is_released(self) -> bool:
-        """Whether the engine has called ``release``, or ``admit`` has refused the transfer."""
+        """Return whether the engine has called ``release``, or ``admit`` has refused the
+        transfer.
+        """
         return self._is_released
 
     @property
     def is_over(self) -> bool:
-        """Whether the transfer is finished and holds no pages. The endpoint then forgets it."""
+        """Return whether the transfer is finished and holds no pages.
+
+        The endpoint then forgets it.
+        """
         return self.is_finished and self.pages_free
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
@@ -437,7 +443,7 @@ class Transfer(Handled):
         self._is_giving = True
         try:
             may_give = self._may_give(what, pages)
-            # the device uses the pages even if the transfer does not take them
+            # The device uses the pages even if the transfer does not take them.
             if work is not None:
                 unfinished = [earlier for earlier in self._device if not earlier.is_over]
                 self._device = (*unfinished, work)
@@ -517,7 +523,7 @@ class Transfer(Handled):
 
     @property
     def pages_out(self) -> int:
-        """How many pages the rank has not returned, whether or not the engine can see that yet."""
+        """Count the pages that the rank still holds. The engine's view may lag behind this."""
         return self._given - self.pending.returned
 
     def give_back(self, count: int) -> None:
@@ -553,7 +559,7 @@ class Transfer(Handled):
         self.pending.new_polls = []
         has_ended = self._shown.poll in ENDED
         if self.on_poll is not None and new_polls:
-            # kept until ``_has_reported_end`` is set, which ``_dropped`` reads
+            # This keeps the handle alive until ``_has_reported_end`` is set for ``_dropped``.
             handle = self._for_engine()
             for poll in new_polls:
                 self._run_callback(self.on_poll, handle, poll)
