@@ -1,6 +1,7 @@
 """Carries out the fences that ``statemachine/ranks/fence.py`` decides on.
 
-It describes the path from each peer, stops reads, and replaces the transport's agents.
+It describes the path from each peer, stops reads, and replaces the transport's agents. An *agent*
+is one instance of the transfer library, and each generation has its own.
 """
 
 from __future__ import annotations

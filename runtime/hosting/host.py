@@ -151,7 +151,7 @@ class Host:
         self.on_command = on_command
         self.on_tick: Callable[[], None] = lambda: None
         self.refusals = Outages(engines_min=1)
-        self._sender = ""  # of the message that the rank is handling
+        self._sender = ""  # The peer whose message the rank is handling.
         self._exit_seen_s: dict[tuple[str, int], float] = {}
         with ExitStack() as undo, loop.defects.collecting():
             self._open_transport(memory, undo)
@@ -416,7 +416,7 @@ class Host:
         self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, wire.Missed(1))
 
     def dropped(self, reason: str, detail: str) -> None:
-        """The rank has refused, at one of its limits, the message that it is handling."""
+        """Count the current message as dropped, because the rank has reached one of its limits."""
         self.plane.drop(reason, detail)
         self.refusals.failed(engine_of(self._sender), has_lasted=True)
 
@@ -527,11 +527,11 @@ class Host:
 
     @property
     def last_answer(self) -> str | None:
-        """The route and status of the latest response of a bootstrap server."""
+        """Return the route and status of the latest response of a bootstrap server."""
         return self.lookups.last_answer
 
     def plan(self, engine: str) -> Plan:
-        """The topology of a prefill engine, once it has been looked up."""
+        """Return the topology of a prefill engine, once it has been looked up."""
         return self.lookups.plans[engine]
 
     # -- writes
@@ -561,12 +561,12 @@ class Host:
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Reject all further bytes for a room, and return whether that is certain to work.
 
-        It is only if this process places the bytes itself, as with tcp.
+        It is certain only if this process places the bytes itself, as with tcp.
         """
         return self._guard.refuse(own)
 
     def path_to(self, peer: str, epoch: int) -> Path:
-        """The data path from a prefill instance, by what it has registered."""
+        """Return the data path from a prefill instance, by what it has registered."""
         return self.data_path(peer, epoch).path
 
     def data_path(self, peer: str, epoch: int) -> DataPath:

@@ -173,7 +173,10 @@ class Lookups:
 
     @property
     def is_bootstrap_down(self) -> bool:
-        """Whether this prefill rank's bootstrap server has stopped answering. Any thread."""
+        """Return whether this prefill rank's bootstrap server has stopped answering.
+
+        Any thread may read this.
+        """
         return self._own_server is not None and self._own_server.is_down
 
     def watch_server(self, engine: str) -> None:
@@ -290,7 +293,7 @@ def listing_of(listed: Endpoint) -> Listing:
 
 
 def server_name(engine: str) -> str:
-    """The bootstrap server of an engine, as traces name it: ``B0`` of ``P0``."""
+    """Return the name of an engine's bootstrap server in traces, such as ``B0`` for ``P0``."""
     return NodeName.parse(engine).bootstrap_server
 
 

@@ -43,8 +43,8 @@ class Loop:
         # This is one tuple, so that another thread never sees a new origin with the old speed.
         self.clock = (clock.now_s() if origin is None else origin, speed)
         self.stopped = False
-        # The plane has a thread of its own. The stand-in on which a test cluster's engine sleeps
-        # has none.
+        # ``Defects`` counts unexpected exceptions, and is unrelated to a profile's defects. It is
+        # shared with the plane's thread. A test cluster's stand-in for the plane has none.
         self.defects: Defects = getattr(plane, "defects", None) or Defects(plane.node)
         self.failed = self.defects.counts
         self._due: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
@@ -52,17 +52,17 @@ class Loop:
         self._order = itertools.count()
         self._soon: deque[tuple[Callable[..., Any], tuple[Any, ...]]] = deque()
         self._posted: deque[tuple[Callable[..., Any], tuple[Any, ...]]] = deque()
-        self._thread: int | None = None  # that of the turn under way
+        self._thread: int | None = None  # The id of the thread that is running ``turn``.
 
     @property
     def now(self) -> float:
-        """The seconds since the origin, which pass ``speed`` times as fast as real ones."""
+        """Return the seconds since the origin, which pass ``speed`` times as fast as real ones."""
         origin, speed = self.clock
         return (clock.now_s() - origin) * speed
 
     @property
     def origin(self) -> float:
-        """The monotonic time at which the trace's time was, or would have been, zero."""
+        """Return the monotonic time at which the trace's time was, or would have been, zero."""
         return self.clock[0]
 
     @origin.setter
@@ -71,7 +71,7 @@ class Loop:
 
     @property
     def speed(self) -> float:
-        """How many seconds of the loop pass in one real second."""
+        """Return how many seconds of the loop pass in one real second."""
         return self.clock[1]
 
     def change_speed(self, at: float, speed: float) -> None:

@@ -41,8 +41,7 @@ class PeerWatch:
     releases: the kvpoll release of each watched peer by its name, or None if it has reported none.
     unsent: the peers to which a message was dropped. Without a channel, no gap in the serial
         numbers reveals that.
-    on_lost: is called with the name and the epoch of a peer that has just missed its last
-        heartbeat.
+    on_lost: is called with the name and the epoch of a peer that has just been declared lost.
     """
 
     def __init__(self, rank: Rank, profile: Profile, loop: Loop, is_decode: bool) -> None:

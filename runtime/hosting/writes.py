@@ -86,7 +86,7 @@ class _Write(NamedTuple):
 
     @property
     def instance(self) -> silences.Instance:
-        """The decode rank that it goes to."""
+        """Return the name and epoch of the decode rank that the write goes to."""
         return self.destination.node, self.destination.epoch
 
 
@@ -99,10 +99,10 @@ class Writes:
     The private tables hold writes by the transport's handle:
 
     _pending: the writes that have neither completed nor failed.
-    _of_room: those by room and attempt.
-    _of_peer: those by connection, where the transport reports signs of life.
+    _of_room: the pending writes by room and attempt.
+    _of_peer: the pending writes by connection, where the transport reports signs of life.
     _unsettled: the writes that have failed, and may still move bytes.
-    _failed_to: those by decode instance.
+    _failed_to: the unsettled writes by decode instance.
     """
 
     rank: Sender
@@ -111,7 +111,10 @@ class Writes:
     def __init__(
         self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False
     ) -> None:
-        """has_all_layers: no other pipeline stage writes the layers that this rank lacks."""
+        """Start with no writes.
+
+        has_all_layers: no other pipeline stage writes the layers that this rank lacks.
+        """
         self.has_all_layers = has_all_layers
         self.host = host
         self.pool = pool
@@ -152,7 +155,7 @@ class Writes:
 
     @property
     def waiting(self) -> int:
-        """Writes that the rank holds back until they get an aux row."""
+        """Count the writes that the rank holds back until they get an aux row."""
         if not hasattr(self, "rank"):  # A decode rank posts no writes.
             return 0
         return self.rank.rows.waiting_count
@@ -201,9 +204,7 @@ class Writes:
             self._drained(handle, write)
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
-        """Settle the writes through a decode rank's generations below this one, which it has
-        closed.
-        """
+        """Settle the writes through the generations under ``below``, which decode has closed."""
         if self.can.agents is not None:
             self.can.agents.generations_closed(node, epoch, below)
 
@@ -541,7 +542,10 @@ def _remove(index: dict[Any, dict[int, _Write]], key: object, handle: int) -> No
 
 
 def _groups_in(layout: bytes) -> tuple[Group, ...]:
-    """The groups of a peer's layout. One that cannot be read has none; ``problem`` reports it."""
+    """Return the groups of a peer's layout.
+
+    One that cannot be read has none; ``problem`` reports it.
+    """
     try:
         return Layout.from_bytes(layout).rank_groups
     except BadInput:
