@@ -74,17 +74,17 @@ class Defect:
 
     @property
     def hooks(self) -> tuple[str, ...]:
-        """The names of the hook classes that the defect needs."""
+        """Return the names of the hook classes that the defect needs."""
         return tuple(self.entry.get("hooks", ()))
 
     @property
     def has_only_hooks(self) -> bool:
-        """Whether the defect has hooks, and changes no table, decision, timeout or limit."""
+        """Return whether the defect has hooks, and changes no table, decision, timeout or limit."""
         return bool(self.hooks) and not self.more and not self.values
 
     @property
     def is_shipped(self) -> bool:
-        """Whether the defect is bundled with kvpoll."""
+        """Return whether the defect is bundled with kvpoll."""
         return Path(self.file).parent == SHIPPED
 
 

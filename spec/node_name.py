@@ -1,11 +1,11 @@
 """The name of a node, parsed. In traces and on the wire a name is a plain string.
 
-    P0, D1              a prefill or decode engine, or its only rank
-    P0/dp1/pp0/tp1      a rank; dimensions of size one are left out
-    B0                  the bootstrap server of P0
-    R                   the router
-    host:port/tp1       a rank of a real engine, whose name does not give its role
-    B:host:port         the bootstrap server of that engine
+P0, D1              a prefill or decode engine, or its only rank
+P0/dp1/pp0/tp1      a rank; dimensions of size one are left out
+B0                  the bootstrap server of P0
+R                   the router
+host:port/tp1       a rank of a real engine, whose name does not give its role
+B:host:port         the bootstrap server of that engine
 """
 
 from __future__ import annotations
@@ -78,48 +78,48 @@ class NodeName:
 
     @property
     def is_prefill(self) -> bool:
-        """Whether this is a prefill engine or one of its ranks."""
+        """Return whether this is a prefill engine or one of its ranks."""
         return self.role == "prefill"
 
     @property
     def is_decode(self) -> bool:
-        """Whether this is a decode engine or one of its ranks."""
+        """Return whether this is a decode engine or one of its ranks."""
         return self.role == "decode"
 
     @property
     def is_bootstrap(self) -> bool:
-        """Whether this is a bootstrap server."""
+        """Return whether this is a bootstrap server."""
         return self.role == "bootstrap"
 
     @property
     def has_tp(self) -> bool:
-        """Whether the name has a TP index, as it does in a TP group of several ranks."""
+        """Return whether the name has a TP index, as it does in a TP group of several ranks."""
         return self.tp_group != self.text
 
     @property
     def engine_number(self) -> int:
-        """``number``, for callers that need one. Raises ValueError if the name has none."""
+        """Return ``number``. Raises ValueError if the name has none."""
         if self.number is None:
             raise ValueError(f"{self.text!r} has no engine number; use a name such as P0 or D1")
         return self.number
 
     @property
     def bootstrap_server(self) -> str:
-        """The name of this prefill engine's bootstrap server: ``B0`` or ``B:host:port``."""
+        """Return the name of this prefill engine's bootstrap server: ``B0`` or ``B:host:port``."""
         if self.is_prefill and self.number is not None:
             return "B" + self.engine[1:]
         return f"B:{self.engine}"
 
     @property
     def served_engine(self) -> str:
-        """The prefill engine of this bootstrap server: ``P0`` or ``host:port``."""
+        """Return the prefill engine of this bootstrap server: ``P0`` or ``host:port``."""
         if self.engine.startswith("B:"):
             return self.engine[2:]
         return "P" + self.engine[1:]
 
     @property
     def position_in_replica(self) -> str:
-        """The position without its DP index: ``pp0/tp1`` for ``P0/dp1/pp0/tp1``."""
+        """Return the position without its DP index: ``pp0/tp1`` for ``P0/dp1/pp0/tp1``."""
         return "/".join(part for part in self.position.split("/") if not part.startswith("dp"))
 
     def sibling(self, tp: int) -> str:

@@ -117,12 +117,14 @@ class Profile:
 
     @property
     def engine_changes(self) -> list[str]:
-        """The settings of ``engine.toml`` in which this profile differs from the reference."""
+        """Return the settings of ``engine.toml`` in which this profile differs from the
+        reference.
+        """
         return [name for name, value in self.engine.items() if self.values[name] != value]
 
     @property
     def hooks(self) -> list[str]:
-        """The names of the hook classes that this profile's defects need."""
+        """Return the names of the hook classes that this profile's defects need."""
         return list(dict.fromkeys(name for defect in self.defects for name in defect.hooks))
 
     def __getitem__(self, decision: str) -> Value:
@@ -184,20 +186,21 @@ class Profile:
 
     @property
     def timeouts_s(self) -> float:
-        """The longest that a request can take, in seconds, if none of its timeouts is renewed."""
+        """Return the longest that a request can take, in seconds, if no timeout is renewed."""
         return sum(
             self.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting")
         )
 
     @property
     def limit_s(self) -> float:
-        """The overall time limit of a request. It is never shorter than ``timeouts_s``."""
+        """Return the overall time limit of a request. It is never shorter than ``timeouts_s``."""
         return max(self.number("request_timeout_s"), self.timeouts_s)
 
     @functools.cached_property
     def digest(self) -> str:
-        """A hash of the tables and values in effect. Comments and defects outside the profile do
-        not change it.
+        """Return a hash of the tables and values in effect.
+
+        Comments and defects outside the profile do not change it.
         """
         rows = [
             (role.name, *key, *(row.behaviour for row in cell))
@@ -235,7 +238,7 @@ class Protocol:
 
     @property
     def roles(self) -> Mapping[str, Role]:
-        """The tables of the reference, by role."""
+        """Return the tables of the reference, by role."""
         return self.profiles[REFERENCE].roles
 
     def profile(self, label: str, adapter: str = "") -> Profile:

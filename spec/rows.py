@@ -58,11 +58,11 @@ class Row(NamedTuple):
 
     @property
     def behaviour(self) -> tuple[object, ...]:
-        """The row's guards and effects, without its comment and origin."""
+        """Return the row's guards and effects, without its comment and origin."""
         return self.guards, self.to, self.end, self.cause, self.updates, self.actions
 
     def does(self, other: Row) -> bool:
-        """Whether both rows have the same guards and effects."""
+        """Return whether both rows have the same guards and effects."""
         return self.behaviour == other.behaviour
 
     def __str__(self) -> str:

@@ -59,8 +59,9 @@ _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     bool: ((bool,), "true or false"),
     tuple: ((list,), "a list of tables ([[...]])"),
 }
-"""Form -> the types that it accepts, and its name in errors. complex: a signed number. tuple: a
-list of tables.
+"""Form -> the types that it accepts, and its name in errors.
+
+``complex`` stands for a signed number, and ``tuple`` for a list of tables.
 """
 
 
@@ -171,7 +172,10 @@ class Source:
 
 
 def _has_form(value: object, form: type) -> bool:
-    """Whether a value has one of the ``_FORMS``. ``object`` leaves the check to the caller."""
+    """Return whether a value has one of the ``_FORMS``.
+
+    ``object`` leaves the check to the caller.
+    """
     if form is object:
         return True
     # A bool is also an int, but `true` is no number in a file.

@@ -50,13 +50,13 @@ class Role:
 
     @functools.cached_property
     def guard_names(self) -> frozenset[str]:
-        """The guards that its rows name, whether negated or not."""
+        """Return the guards that its rows name, whether negated or not."""
         guards = (guard for rows in self.cells.values() for row in rows for guard in row.guards)
         return frozenset(guard.removeprefix("not ") for guard in guards)
 
     @functools.cached_property
     def update_names(self) -> frozenset[str]:
-        """The updates that its rows name."""
+        """Return the updates that its rows name."""
         return frozenset(
             update for rows in self.cells.values() for row in rows for update in row.updates
         )
@@ -163,7 +163,7 @@ def complete_by_ignoring(cells: Cells, states: Iterable[str], fact: str, place: 
 
 
 def always_matches(rows: tuple[Row, ...]) -> bool:
-    """Whether one of the rows has no guards, so that the cell always matches."""
+    """Return whether one of the rows has no guards, so that the cell always matches."""
     return any(not row.guards for row in rows)
 
 

@@ -52,12 +52,14 @@ def engine_of(node: str) -> str:
 
 
 def is_of(node: str, name: str) -> bool:
-    """Whether ``node`` is the process ``name``, or a rank of the engine ``name``."""
+    """Return whether ``node`` is the process ``name``, or a rank of the engine ``name``."""
     return node == name or node.startswith(name + "/")
 
 
 def covers(target: str, node: str) -> bool:
-    """Whether a fault's target includes this node. "*" is every node, and "P0" all its ranks."""
+    """Return whether a fault's target includes this node. "*" is every node, and "P0" all its
+    ranks.
+    """
     return target == "*" or is_of(node, target)
 
 
@@ -66,7 +68,8 @@ class Event(
 ):
     """The base class of all events. An event's name in a trace is the name of its class.
 
-    t: seconds since the start of the trace. node: the process on which it happened.
+    t: seconds since the start of the trace.
+    node: the process on which it happened.
     """
 
     SHARED: ClassVar = True
@@ -76,11 +79,11 @@ class Event(
     node: str
 
     def _replace(self, **changes: Any) -> Self:
-        """A copy of the event with other field values."""
+        """Return a copy of the event with other field values."""
         return msgspec.structs.replace(self, **changes)
 
     def fits(self, pattern: Mapping[str, Any]) -> bool:
-        """Whether the event has every field value in ``pattern``.
+        """Return whether the event has every field value in ``pattern``.
 
         The key "event" matches the class name. A string that ends with * matches as a prefix.
         """
@@ -209,7 +212,10 @@ class Requested(Event, frozen=True):
 
 
 class Answered(Event, frozen=True):
-    """An HTTP request of ``node`` ended. status: the status code, "refused" or "timeout"."""
+    """An HTTP request of ``node`` ended.
+
+    status: the status code, "refused" or "timeout".
+    """
 
     server: str
     route: str
@@ -250,9 +256,10 @@ class WritePosted(Event, frozen=True):
     """A one-sided write was posted: from ``source_pages`` of ``node`` to ``target_pages`` of
     ``target``.
 
-    incarnation: the *decode-side* incarnation whose pages were addressed. ``row`` is the aux row
-    that the write also fills, or None. From here until WriteSettled bytes may be read at the source
-    and placed at the target.
+    incarnation: the *decode-side* incarnation whose pages were addressed.
+    row: the aux row that the write also fills, or None.
+
+    Until WriteSettled, bytes may be read at the source and placed at the target.
     """
 
     write: int
@@ -283,8 +290,7 @@ class WriteSettled(Event, frozen=True):
 
 
 class Fenced(Event, frozen=True):
-    """``node``, which copies incoming data into its pages itself, now rejects all writes to this
-    incarnation.
+    """Decode rank ``node`` has fenced this incarnation's pages against further writes.
 
     No further byte of such a write is placed, whether or not the write has settled.
     """
@@ -295,7 +301,8 @@ class Fenced(Event, frozen=True):
 class Addressed(Event, frozen=True):
     """Decode rank ``node`` published its pages to prefill rank ``peer``.
 
-    peer_epoch: the peer's process epoch as decode knew it. current_epoch: the peer's actual epoch.
+    peer_epoch: the peer's process epoch as decode knew it.
+    current_epoch: the peer's actual epoch.
     """
 
     incarnation: Incarnation
@@ -415,7 +422,7 @@ class Queued(Event, frozen=True):
     entered: str
 
     def delta(self, queue: str) -> int:
-        """The change in the length of ``queue``: -1, 0 or 1."""
+        """Return the change in the length of ``queue``: -1, 0 or 1."""
         return (self.entered == queue) - (self.left == queue)
 
 

@@ -98,7 +98,8 @@ class Incarnation(NamedTuple):
 
     room: the bootstrap room, drawn by the router (1 to ``ROOM_MAX``). Room numbers are reused in
         practice.
-    attempt: how many times this room number has been used before, counted by the router.
+    attempt: how many times this room number has been used before. The router counts this, or else
+        each rank does.
     epoch: the instance of the process that holds the state, from 0. A message carries the epoch of
         its *receiver* as the sender knew it, so that a restarted process recognizes messages for
         its predecessor.
@@ -110,7 +111,7 @@ class Incarnation(NamedTuple):
 
     @property
     def pair(self) -> tuple[int, int]:
-        """(room, attempt), which is the same on the prefill and the decode side."""
+        """Return (room, attempt). The two sides' attempts may differ if each counts its own."""
         return self[:2]
 
 

@@ -14,7 +14,9 @@ trace does not record. For speed, a step that changes no poll returns at once, a
 only by set and dictionary operations. Memory is bounded by the live requests plus ``REMEMBERED``
 entries of history for each monitor (and node) that must recognize late messages.
 
-A *pair* is (room, attempt), which identifies a request on both sides.
+A *pair* is (room, attempt), which identifies a request on both sides. A *numbered* poll is one of
+the five KVPoll states, and not Absent, Announced or Retired. Capitalized words such as Admitted and
+Resulted name trace events. "Without a clock" means in the explorer, which has no time.
 """
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant, Klass

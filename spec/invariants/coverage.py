@@ -25,8 +25,10 @@ CALLS: Final = "events"
 
 
 class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A case that a monitor lets pass. when: its condition. bound: what ends it, or which check
-    applies instead.
+    """A case that a monitor lets pass.
+
+    when: its condition.
+    bound: what ends it, or which check applies instead.
     """
 
     when: str
@@ -51,7 +53,7 @@ class Scope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @cache
 def scopes() -> Mapping[str, Scope]:
-    """The scope of every built-in invariant, by its id."""
+    """Return the scope of every built-in invariant, by its id."""
     text = (Path(__file__).parents[1] / "exemptions.toml").read_text(encoding="utf-8")
     return msgspec.convert(tomllib.loads(text), dict[str, Scope])
 
@@ -82,7 +84,7 @@ class Coverage:
 
 
 def unchecked(coverage: Mapping[str, Coverage]) -> dict[str, str]:
-    """Invariant id -> the reason, for each invariant that checked nothing."""
+    """Return the reason, by invariant id, for each invariant that checked nothing."""
     return {name: _why_unchecked(name, each) for name, each in coverage.items() if not each.checked}
 
 
@@ -100,13 +102,14 @@ def never_called(coverage: Mapping[str, Coverage]) -> list[str]:
 
 
 def coverage_json(coverage: Mapping[str, Coverage]) -> dict[str, Any]:
-    """The keys "coverage" and "unchecked" of a result in JSON."""
+    """Return the keys "coverage" and "unchecked" of a result in JSON."""
     return {"coverage": msgspec.to_builtins(coverage), "unchecked": unchecked(coverage)}
 
 
 def total_of(results: Iterable[Mapping[str, Any]]) -> dict[str, Coverage]:
-    """The sum over results in JSON. An earlier release's have no counts. Raises ValueError for
-    damaged ones.
+    """Sum the coverage of results in JSON.
+
+    Results of earlier releases have no counts. Raises ValueError for a damaged result.
     """
     total: dict[str, Coverage] = {}
     for result in results:
@@ -172,7 +175,7 @@ class RunTally(Tally):
 
     @property
     def coverage(self) -> Coverage:
-        """The counts so far."""
+        """Return the counts so far."""
         checked = self._counted.total - self._exempt.total
         return Coverage(self._unit, checked, dict(self._exempted), dict(self._relaxed))
 
@@ -209,7 +212,7 @@ class SearchTally(Tally):
 
     @property
     def coverage(self) -> Coverage:
-        """The counts so far."""
+        """Return the counts so far."""
         exempted, relaxed = (
             Counter(sorted(each.name for each in kind)) for kind in (self._exempted, self._relaxed)
         )

@@ -44,7 +44,7 @@ class _Outage(NamedTuple):
 
     @property
     def exemption(self) -> str:
-        """The exemption of the requests that it affects."""
+        """Return the exemption of the requests that it affects."""
         return "engine_unready" if self.reason == UNREADY else "own_fault"
 
 
@@ -106,7 +106,7 @@ class HealthyRequests(RequestMonitor):
         """Handle the failure of a healthy request that load does not explain."""
 
     def applies_to(self, event: trace.Admitted) -> bool:
-        """Whether the invariant is about this request. The others count only as load."""
+        """Return whether the invariant is about this request. The others count only as load."""
         return True
 
     def needs(self, event: trace.Admitted) -> Collection[str]:
@@ -125,7 +125,7 @@ class HealthyRequests(RequestMonitor):
             self._tally.exempt(name, pair)
 
     def is_crowded(self, admitted: trace.Admitted) -> bool:
-        """Whether a rank of the request has been over capacity since the admission."""
+        """Return whether a rank of the request has been over capacity since the admission."""
         loads = filter(None, map(self._loads.get, (*admitted.prefill, *admitted.decode)))
         return any(load.full_t >= admitted.t for load in loads)
 
@@ -293,7 +293,10 @@ class HealthyRequests(RequestMonitor):
         return latest_t
 
     def _is_over(self, outage: _Outage, end_t: float, t: float) -> bool:
-        """Whether an outage excuses nothing at ``t``. An engine has ``recover_s`` to get ready."""
+        """Return whether an outage excuses nothing at ``t``.
+
+        An engine has ``recover_s`` to get ready.
+        """
         if outage.reason == UNREADY:
             ready_by_t = self._own_faults_end(engine_of(outage.node)) + self.bounds.recover_s
             end_t = min(end_t, ready_by_t)

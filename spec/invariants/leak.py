@@ -30,8 +30,8 @@ class _Holding:
     holders: the ranks that have KV pages for it.
     writes: the number of its unsettled writes.
     keeps: the ranks that may keep using their pages.
-    since, due: after the client's response, when the clock last started and when it is checked
-        next.
+    since: when the clock last started. It first starts at the client's response.
+    due: when the pages are checked next; None before that response.
     is_hindered: a fault stops the clock.
     failed_in_lookup: decode failed the request before it had found prefill.
     may_miss_end: a rank may never learn that the request has ended.
@@ -62,7 +62,7 @@ class _Holding:
 
     @property
     def needs(self) -> Collection[str]:
-        """Its ranks, and the bootstrap server if decode still has to find prefill there."""
+        """Return the request's ranks, and the bootstrap server if decode failed in its lookup."""
         return with_servers(self.ranks) if self.failed_in_lookup else self.ranks
 
 

@@ -71,7 +71,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
 
     def begin(self) -> None:
         self._endings: dict[Pair, _Ending] = {}
-        # by engine and fault: when renewals must stop
+        # When renewals must stop, by engine and fault.
         self._stalls: dict[tuple[str, str], float] = {}
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
@@ -87,7 +87,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         return self.cut_off_until(ending.ranks, from_router=True)
 
     def _is_stalled(self, nodes: Collection[str], t: float) -> bool:
-        """Whether the scheduler of one of these ranks has been paused for too long."""
+        """Return whether the scheduler of one of these ranks has been paused for too long."""
         for (engine, _), stalled_t in self._stalls.items():
             paused_t = stalled_t - self.bounds.engine_stall_s
             for node in nodes:
@@ -131,7 +131,10 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
                 del self._endings[pair]
 
     def _may_renew(self, event: trace.Stepped, ending: _Ending) -> bool:
-        """Whether a renewal counts. That of a stalled engine would keep a request for ever."""
+        """Return whether a renewal counts.
+
+        A stalled engine's must not, or a request could stay for ever.
+        """
         if event.fact != "ProgressMade":
             return not self._is_stalled(ending.pending, event.t)
         has_written = event.poll_after == "Transferring"
@@ -253,7 +256,7 @@ class Recover(RequestMonitor, TimedMonitor):
             self.violate(event.t, event.node, event.pair, text)
 
     def _is_behind(self, admitted: trace.Admitted) -> bool:
-        """Whether one of its decode ranks generates tokens for an earlier request."""
+        """Return whether one of its decode ranks generates tokens for an earlier request."""
         return any(
             node in admitted.decode and t < admitted.t for (node, _), t in self._decoding.items()
         )
@@ -334,7 +337,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
 
     def begin(self) -> None:
         self._addressed: Recent[tuple[str, Pair], None] = Recent()
-        # since when each receiver waits for memory
+        # When each receiver began to wait for memory.
         self._holding: dict[Pair, dict[str, float]] = {}
         self._opened_t: dict[tuple[str, Pair], float] = {}
         self._ranks: Recent[Pair, tuple[str, ...]] = Recent()

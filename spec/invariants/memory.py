@@ -126,7 +126,10 @@ class PageLifetime(Monitor):
             self._tally.relax("no_router", event.incarnation.pair)
 
     def _check_source(self, event: trace.WritePosted) -> None:
-        """Only room numbers are compared, because the two sides may count attempts differently."""
+        """Report a write whose first source page now belongs to another room.
+
+        Only room numbers are compared, because the two sides may count attempts differently.
+        """
         owners = self._owners.get((event.node, "kv"), {})
         room = event.incarnation.room
         page = event.source_pages[0]

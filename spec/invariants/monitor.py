@@ -126,14 +126,14 @@ class Cut(NamedTuple):
     peer: str = "*"
 
     def hits(self, nodes: Collection[str]) -> bool:
-        """Whether the fault acts on a request that needs these nodes and the router."""
+        """Return whether the fault acts on a request that needs these nodes and the router."""
         if not any(covers(target, node) for target in self.targets for node in nodes):
             return False
         return self.includes_router or any(covers(self.peer, node) for node in nodes)
 
     @property
     def includes_router(self) -> bool:
-        """Whether the fault acts on the targets' links to the router."""
+        """Return whether the fault acts on the targets' links to the router."""
         return self.peer in ("*", "R")
 
 
@@ -144,7 +144,7 @@ def with_servers(ranks: Collection[str]) -> set[str]:
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:
-    """Whether this step shows that prefill computes a prompt before decode has published pages.
+    """Return whether this step shows prefill computing before decode has published pages.
 
     The router then calls the two in turn, and relays no failure between them.
     """
@@ -174,22 +174,25 @@ class Kind(NamedTuple):
 
     @property
     def changes_poll(self) -> bool:
-        """Whether the room's poll differs after the step."""
+        """Return whether the room's poll differs after the step."""
         return self.poll_before != self.poll_after
 
     @property
     def was_live(self) -> bool:
-        """Whether the room was open, and had not ended, before the step."""
+        """Return whether the room was open, and had not ended, before the step."""
         return self.poll_before in LIVE_POLLS
 
     @property
     def is_live(self) -> bool:
-        """Whether the room is open, and has not ended, after the step."""
+        """Return whether the room is open, and has not ended, after the step."""
         return self.poll_after in LIVE_POLLS
 
     @property
     def creates_or_clears(self) -> bool:
-        """Whether the step creates or clears a room. The expiry of a tombstone does neither."""
+        """Return whether the step creates or clears a room.
+
+        The expiry of a tombstone does neither.
+        """
         if self.poll_before == "Retired" and self.poll_after == "Absent":
             return False
         return self.changes_poll and (self.poll_before in GONE or self.poll_after in GONE)
@@ -253,12 +256,12 @@ class Monitor:
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        """Whether ``on_stepped`` wants steps of this kind. The answer is cached."""
+        """Return whether ``on_stepped`` wants steps of this kind. The answer is cached."""
         return True
 
     @classmethod
     def hears(cls, event: Any) -> bool:
-        """Whether this monitor handles the event."""
+        """Return whether this monitor handles the event."""
         if type(event) not in cls.handles:
             return False
         return type(event) is not Stepped or cls.heeds(Kind(*kind_of(event)))
@@ -399,13 +402,13 @@ class MortalMonitor(Monitor):
         return self._stopped_at.get(node, -math.inf)
 
     def stood_still(self, node: str, since: float) -> bool:
-        """Whether ``node``, or a rank of it, has been paused at or after ``since``."""
+        """Return whether ``node``, or a rank of it, has been paused at or after ``since``."""
         paused = [name for name, _ in self._pauses]
         paused += [name for name, t in self._resumed_t.items() if t >= since]
         return any(covers(name, node) or covers(node, name) for name in paused)
 
     def excuse(self, node: str, since: float) -> bool:
-        """Whether ``node`` is down, or has died at or after ``since``."""
+        """Return whether ``node`` is down, or has died at or after ``since``."""
         return node in self._down or self.stopped_at(node) >= since
 
 
@@ -429,7 +432,7 @@ class Recent(dict[Key, Value]):
 
 
 def ends(step: Stepped | Kind) -> bool:
-    """Whether a change of poll ends the room. Absent ends only a room that was opened."""
+    """Return whether a change of poll ends the room. Absent ends only a room that was opened."""
     after = step.poll_after
     if after == "Absent":
         return step.poll_before in POLL_NUMBERS

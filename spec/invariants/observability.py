@@ -84,8 +84,9 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self._report_false_health(event.t, engine)
 
     def _is_healthy(self, engine: str) -> bool:
-        """Whether the engine reports healthy. If its processes report separately, all of
-        them must.
+        """Return whether the engine reports healthy.
+
+        If its processes report separately, all of them must.
         """
         reports = self._reports.get(engine, {})
         return bool(reports) and all(reports.values())

@@ -51,7 +51,7 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
         return due
 
     def is_hindered(self, nodes: Collection[str]) -> bool:
-        """Whether one of these nodes is down, slowed, or cut off from the others."""
+        """Return whether one of these nodes is down, slowed, or cut off from the others."""
         if not self._down.isdisjoint(nodes):
             return True
         return any(cut.hits(nodes) for cut in self._faults.values())
@@ -120,7 +120,7 @@ class _Moving:
 
     @property
     def needs(self) -> Collection[str]:
-        """Its ranks, and the bootstrap server until every decode rank has found prefill."""
+        """Return the request's ranks, and the bootstrap server until all lookups have finished."""
         ranks = (*self.prefill, *self.decode)
         is_found = all(
             self.states.get(node, "Bootstrapping") != "Bootstrapping" for node in self.decode

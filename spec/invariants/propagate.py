@@ -110,7 +110,7 @@ class Propagate(RequestMonitor, TimedMonitor):
             self._unrelayed.remember(pair, set())
 
     def _is_out_of_reach(self, pair: Pair, node: str) -> bool:
-        """Whether no router relays the failure, and the two sides are not connected yet."""
+        """Return whether no router relays the failure, and the two sides are not connected yet."""
         if pair not in self._unrelayed:
             return False
         if self._holders.get(pair, {}).get(node) == "receiver":

@@ -133,7 +133,7 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
 
 
 def _accepts(event: trace.Stepped) -> bool:
-    """Whether the sender has kept decode's pages, and has not refused or ignored them."""
+    """Return whether the sender has kept decode's pages, and has not refused or ignored them."""
     if event.poll_before != event.poll_after or event.lease_before != event.lease_after:
         return True
     return event.poll_after in TAKEN and not event.actions

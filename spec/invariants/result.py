@@ -155,7 +155,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._record_cause(event.t, event.pair, event.cause)
-        # a draining prefill reports that to decode under another name
+        # A draining prefill reports this to decode as "never_opened".
         if event.cause == "endpoint_draining":
             self._record_cause(event.t, event.pair, "never_opened")
 

@@ -14,7 +14,8 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 class _RoomHistory:
     """The attempts in one room so far.
 
-    latest: the admission of the last one. unreached: its ranks that have not received it.
+    latest: the admission of the last one.
+    unreached: its ranks that have not received it.
     holders: the ranks on which some attempt has not been cleared.
     earlier_ranks: the ranks of the attempts before the last one.
     changed_t: when an attempt was last opened, cleared or answered.
@@ -31,7 +32,7 @@ class _RoomHistory:
 
     @property
     def all_ranks(self) -> set[str]:
-        """The ranks of all attempts so far."""
+        """Return the ranks of all attempts so far."""
         return {*self.earlier_ranks, *self.latest.prefill, *self.latest.decode}
 
 

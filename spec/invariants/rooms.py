@@ -130,15 +130,15 @@ class NoResurrection(Monitor):
             self.violate(event.t, event.node, pair, text)
 
     def on_healed(self, event: Healed) -> None:
-        """Without a clock, only the retry after the faults comes late enough for a rank to have
-        forgotten a number.
+        """Allow attempt numbers to be reused from now on.
+
+        Without a clock, only a retry after the faults is late enough for a rank to have forgotten
+        a number.
         """
         self._allows_reuse = True
 
     def on_assigned(self, event: Assigned) -> None:
-        """A rank that counts attempts itself may give an old number to a new request, which prefill
-        then adopts.
-        """
+        """Allow a cleared pair again if a rank has given its number to a new request."""
         if event.incarnation.attempt < event.request[1] and self._allows_reuse:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:

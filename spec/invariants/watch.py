@@ -45,7 +45,9 @@ class Watch:
     ) -> None:
         """Subscribe the monitors of all ``known`` invariants, or of the ids in ``only``.
 
-        bounds: the time limits that they enforce. Raises InvariantError for an unknown id.
+        bounds: the time limits that they enforce.
+
+        Raises InvariantError for an unknown id.
         """
         self.violations: list[Violated] = []
         self.counts: dict[str, int] = {}
@@ -75,13 +77,13 @@ class Watch:
         self._request_ids.remember(event.pair, event.rid)
 
     def _forget_ambiguous_id(self, event: Assigned) -> None:
-        """A rank that counts attempts itself may use one request's pair for another request."""
+        """Drop the request id of a pair that a rank has assigned to another request."""
         if event.incarnation.pair != event.request:
             self._request_ids.pop(event.incarnation.pair, None)
 
     @property
     def coverage(self) -> dict[str, Coverage]:
-        """Invariant id -> what it has checked and exempted so far."""
+        """Return what each invariant has checked and exempted so far, by its id."""
         built_in = {name: tally.coverage for name, tally in self._tallies.items()}
         return built_in | {name: Coverage(CALLS, calls) for name, calls in self._calls.items()}
 
@@ -111,7 +113,7 @@ class Watch:
         return count_and_call
 
     def heeds(self, *kind: Any) -> bool:
-        """Whether any monitor wants steps of this kind."""
+        """Return whether any monitor wants steps of this kind."""
         step = Kind(*kind)
         return any(monitor.heeds(step) for monitor, _ in self._step_handlers)
 
@@ -192,8 +194,9 @@ def judge(events: Iterable[Any], bounds: Bounds, only: Iterable[str] | None = No
     """Check a whole trace, whose events must be in time order, and return the finished ``Watch``.
 
     bounds: the time bounds, usually ``protocol.bounds_of(profile)``.
-    only: the ids of the invariants to check; None checks all. Raises InvariantError for an unknown
-        id.
+    only: the ids of the invariants to check; None checks all.
+
+    Raises InvariantError for an unknown id.
     """
     stream = Stream()
     watch = Watch(stream, bounds, only)
