@@ -77,20 +77,20 @@ class Cluster:
     # -- lookup by name
 
     def engine(self, name: str) -> Engine | None:
-        """The engine of that name."""
+        """Return the engine of that name."""
         return self._engines.get(name)
 
     def server_of(self, engine: str) -> BootstrapServer:
-        """The bootstrap server of a prefill engine."""
+        """Return the bootstrap server of a prefill engine."""
         return self.servers[NodeName.parse(engine).engine_number]
 
     def worker(self, node: str) -> Worker | None:
-        """The worker of a rank, or None while its engine is down."""
+        """Return the worker of a rank, or None while its engine is down."""
         engine = self._engine_of.get(node)
         return engine.workers[node] if engine is not None and engine.up else None
 
     def rank(self, node: str) -> Rank | None:
-        """The sender or receiver of a rank, or None while its engine is down."""
+        """Return the sender or receiver of a rank, or None while its engine is down."""
         worker = self.worker(node)
         return None if worker is None else worker.rank
 

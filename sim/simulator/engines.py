@@ -96,12 +96,12 @@ class Engine(ABC):
 
     @property
     def cache_groups(self) -> tuple[CacheGroup, ...]:
-        """The model's cache groups beside its attention cache."""
+        """Return the model's cache groups beside its attention cache."""
         return self.host.topology.groups
 
     @property
     def ranks(self) -> dict[str, Rank]:
-        """The sender or receiver of each worker."""
+        """Return the sender or receiver of each worker."""
         return {node: worker.rank for node, worker in self.workers.items()}
 
     # -- starting and stopping
@@ -136,7 +136,7 @@ class Engine(ABC):
 
     @property
     def is_drained(self) -> bool:
-        """Whether every rank has finished a drain."""
+        """Return whether every rank has finished a drain."""
         return self.up and all(worker.is_drained for worker in self.workers.values())
 
     def exit(self) -> None:
@@ -176,7 +176,7 @@ class Engine(ABC):
         self.workers[leader].accept(command)
 
     def pace(self, node: str) -> float:
-        """How much slower than nominal this rank runs now."""
+        """Return how much slower than nominal this rank runs now."""
         factor = self.tempos[node].pace
         for prefix, slowdown in self.slowdowns:
             if covers(prefix, node):

@@ -54,15 +54,15 @@ class FaultWorld(Protocol):
 
     @property
     def now(self) -> float:
-        """The seconds since the start of the run."""
+        """Return the seconds since the start of the run."""
 
     @property
     def stream(self) -> Stream:
-        """The events that can trigger a fault."""
+        """Return the events that can trigger a fault."""
 
     @property
     def network(self) -> FaultNetwork:
-        """The control plane."""
+        """Return the control plane."""
 
     def after(self, delay_s: float, function: Callable[..., None], /, *arguments: Any) -> object:
         """Call a function later."""
@@ -87,15 +87,21 @@ class FaultRouter(Protocol):
 
     @property
     def active(self) -> Container[str]:
-        """The ids of the unanswered requests."""
+        """Return the ids of the unanswered requests."""
 
     @property
     def override(self) -> Callable[[Request], int | None] | None:
-        """The choice of a request's prefill DP rank. A fault replaces this attribute."""
+        """Return the function that chooses a request's prefill DP rank.
+
+        A fault replaces this attribute.
+        """
 
     @property
     def reuse_room(self) -> Callable[[], int | None] | None:
-        """The choice of an earlier room for a new request. A fault replaces this attribute."""
+        """Return the function that chooses an earlier room for a new request.
+
+        A fault replaces this attribute.
+        """
 
     def client_leaves(self, rid: str) -> object:
         """Close the connection of a request's client."""
@@ -135,7 +141,7 @@ class FaultTopology(Protocol):
 
     @property
     def prefill(self) -> EngineShape:
-        """The shape of each prefill engine."""
+        """Return the shape of each prefill engine."""
 
 
 class FaultCluster(Protocol):
@@ -143,27 +149,27 @@ class FaultCluster(Protocol):
 
     @property
     def world(self) -> FaultWorld:
-        """Its clock, trace and network."""
+        """Return its clock, trace and network."""
 
     @property
     def topology(self) -> FaultTopology:
-        """Its shape."""
+        """Return its shape."""
 
     @property
     def transport(self) -> FaultTransport:
-        """Its data plane."""
+        """Return its data plane."""
 
     @property
     def router(self) -> FaultRouter:
-        """The source of its requests."""
+        """Return the source of its requests."""
 
     @property
     def servers(self) -> Sequence[FaultServer]:
-        """Its bootstrap servers, by number."""
+        """Return its bootstrap servers, by number."""
 
     @property
     def prefill(self) -> Sequence[FaultEngine]:
-        """Its prefill engines, by number."""
+        """Return its prefill engines, by number."""
 
     def engine(self, name: str) -> FaultEngine | None:
         """Return the engine of that name, if there is one."""
@@ -195,7 +201,7 @@ class RankedEngine(FaultEngine, Protocol):
 
     @property
     def workers(self) -> Mapping[str, AbortingWorker]:
-        """Its ranks, by name."""
+        """Return its ranks, by name."""
 
 
 class RoutedCluster(FaultCluster, Protocol):
@@ -203,15 +209,15 @@ class RoutedCluster(FaultCluster, Protocol):
 
     @property
     def router(self) -> Router:
-        """Its router."""
+        """Return its router."""
 
     @property
     def servers(self) -> Sequence[FailingServer]:
-        """Its bootstrap servers, by number."""
+        """Return its bootstrap servers, by number."""
 
     @property
     def prefill(self) -> Sequence[RankedEngine]:
-        """Its prefill engines, by number."""
+        """Return its prefill engines, by number."""
 
 
 class SlowableEngine(Protocol):

@@ -148,11 +148,11 @@ class Injector(Generic[Cluster_co]):
 
     @property
     def unfired(self) -> list[str]:
-        """Ids of the faults that have done nothing."""
+        """Return the ids of the faults that have had no effect."""
         return [fault.id for fault in self.faults if fault.id not in self.acted]
 
     def down_from_the_start(self) -> set[str]:
-        """The processes that a fault keeps down from time 0. They start when it ends."""
+        """Return the processes that a fault keeps down from time 0. They start when it ends."""
         return {
             fault.target
             for fault in self.faults
@@ -204,7 +204,10 @@ def _process_down(injector: Injector[FaultCluster], fault: Fault) -> Iterator[No
 
 
 def _is_held_down(injector: Injector[FaultCluster], name: str) -> bool:
-    """Whether another active fault keeps this process down. The last one to end restarts it."""
+    """Return whether another active fault keeps this process down.
+
+    The last one to end restarts it.
+    """
     return any(
         engine_of(other.target) == name and other.kind.effect == "process_down"
         for other, _ in injector.active.values()

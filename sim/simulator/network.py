@@ -17,7 +17,10 @@ from kvpoll.statemachine.hosting.serials import Serials
 
 @functools.lru_cache(maxsize=65536)
 def crosses_sides(node: str, to: str) -> bool:
-    """Whether a channel joins prefill and decode. Only such channels number their messages."""
+    """Return whether a channel joins prefill and decode.
+
+    Only such channels number their messages.
+    """
     return {NodeName.parse(node).role, NodeName.parse(to).role} == {"prefill", "decode"}
 
 
@@ -43,7 +46,7 @@ class Parcel(NamedTuple):
 class Channel:
     """The numbering of the messages from one process of a rank to another rank.
 
-    serial: the last one used.
+    serial: the last serial number that was used.
     serials: what the receiver's process of ``receiver_epoch`` has seen.
     has_gap: a message was lost, and none has arrived since.
     """
@@ -92,7 +95,9 @@ class Network:
         self._duplicate_rng = world.random("duplicates")
 
     def is_severed(self, left: str, right: str) -> bool:
-        """Whether a partition separates two nodes. Engines are named by prefix, "*" is everyone.
+        """Return whether a partition separates two nodes.
+
+        Engines are named by prefix, "*" is everyone.
 
         Ranks of one engine share their fate: a broken link inside it is a crash, not a lost
         message.
@@ -102,19 +107,21 @@ class Network:
         return _is_among(self.severed, left, right)
 
     def is_refusing(self, left: str, right: str) -> bool:
-        """Whether connections between two nodes are refused, although both may be alive."""
+        """Return whether connections between two nodes are refused, although both may be alive."""
         return bool(self.refusing) and _is_among(self.refusing, left, right)
 
     def is_silent(self, left: str, right: str) -> bool:
-        """Whether a partition or a pause leaves requests between two live nodes unanswered."""
+        """Return whether a partition or a pause leaves requests between two live nodes
+        unanswered.
+        """
         return self.is_severed(left, right) or self._is_paused(left, right)
 
     def keeps_address(self, engine: str) -> bool:
-        """True: an engine restarts at the same address."""
+        """Return True, because an engine restarts at the same address."""
         return True
 
     def has_sent_all(self, engine: str) -> bool:
-        """Whether none of the messages that this engine has sent is still in flight."""
+        """Return whether none of the messages that this engine has sent is still in flight."""
         if any(engine_of(nodes[0]) == engine for nodes, _, _ in self._deferred):
             return False
         return all(
@@ -202,7 +209,7 @@ class Network:
         )
 
     def _reserve_arrival(self, node: str, to: str, latency_s: float) -> float:
-        """The delay of a message, such that it does not overtake the previous one on its channel.
+        """Reserve a message's place on its channel, and return a delay that keeps the order.
 
         SimPy orders by now + delay. If that sum is rounded down by its last bit, the message
         overtakes one that is due at the same time, so the delay is rounded up.
@@ -290,7 +297,7 @@ class Network:
                 world.after(world.profile.number("heartbeat_interval_s"), self._ping, node, to)
 
     def _channel(self, node: str, to: str) -> Channel:
-        """The channel between the current process instances.
+        """Return the channel between the current process instances.
 
         Serials continue if only the receiver has restarted.
         """

@@ -107,7 +107,7 @@ def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("
 
 
 def call_name(node: str, route: str, detail: Any) -> str:
-    """The name of an HTTP request in an order.
+    """Return the name of an HTTP request in an order.
 
     It includes the caller if its engine has several ranks.
     """
@@ -116,7 +116,7 @@ def call_name(node: str, route: str, detail: Any) -> str:
 
 
 def write_name(write: Any) -> str:
-    """The name of a write in an order."""
+    """Return the name of a write in an order."""
     room, attempt, _ = write.destination.incarnation
     return f"chunk {write.chunk} of room {room}/{attempt} to {write.destination.node}"
 
@@ -227,7 +227,7 @@ class Order:
             self._take(self._find_numbered(name, lambda pending, plain: pending.name == plain))
 
     def _find_numbered(self, name: str, has_name: Callable[[HeldCall, str], bool]) -> HeldCall:
-        """The pending call of that name. A suffix " #2" selects the second of several."""
+        """Return the pending call of that name. A suffix " #2" selects the second of several."""
         plain, _, number = name.partition(" #")
         named = [pending for pending in self.world.waiting if has_name(pending, plain)]
         index = int(number) - 1 if number.isdecimal() else 0
@@ -235,7 +235,7 @@ class Order:
         return self._find(name, lambda pending: pending in wanted)
 
     def _workers(self, process: str) -> list[Worker]:
-        """The workers of an engine, or of a part of it."""
+        """Return the workers of an engine, or of a part of it."""
         engine = self.cluster.engine(engine_of(process))
         if engine is None:
             return []
@@ -325,12 +325,12 @@ class Order:
                 latest[subject] = pending
 
     def _message(self, node: str, to: str) -> HeldCall:
-        """The first message on a channel."""
+        """Return the first message on a channel."""
         first = self._messages(node, to)[:1]
         return self._find(f"{to} hears {node}", lambda pending: pending in first)
 
     def _messages(self, node: str, to: str) -> list[HeldCall]:
-        """The messages on a channel."""
+        """Return the messages on a channel."""
         return [
             pending
             for pending in self.world.waiting
@@ -367,7 +367,7 @@ class Order:
         reply(500 if how == " with an error" else "timeout", None)
 
     def _is_call(self, pending: HeldCall, server: str, engine: str, call: str) -> bool:
-        """Whether a held call is this HTTP request of an engine, or the response to it."""
+        """Return whether a held call is this HTTP request of an engine, or the response to it."""
         step = pending.function.__name__
         if step not in ("_handle", "_answer"):
             return False
@@ -436,7 +436,7 @@ class Order:
         self._take(self._find(name, is_wanted))
 
     def drop_write(self, engine: str, name: str) -> None:
-        """The writer destroys the agent of a failed write."""
+        """Have the writer destroy the agent of a failed write."""
 
         def is_wanted(pending: HeldCall) -> bool:
             return pending.function.__name__ == "drop" and write_name(pending.arguments[0]) == name
@@ -458,20 +458,20 @@ class Order:
             worker.give_up(self.requests[rid], "stage_abort")
 
     def call(self, process: str, name: str) -> None:
-        """A direct engine makes a call that is legal but not due."""
+        """Have a direct engine make a call that is legal but not due."""
         workers = [worker for worker in self._workers(process) if isinstance(worker, DirectWorker)]
         if not workers or name not in workers[0].legal_calls():
             raise Missing(f"the order names the call {name!r}, which is not legal at this point")
         workers[0].call(name)
 
     def suspect_falsely(self, process: str, target: str) -> None:
-        """The ranks of a process lose the heartbeats of a live engine."""
+        """Make the ranks of a process miss the heartbeats of a live engine."""
         for detector in self._engine(process).detectors:
             if detector.target == target and covers(process, detector.rank.node):
                 detector.suspect_falsely()
 
     def replace(self, engine: str) -> None:
-        """A prefill engine is paused, and its successor starts."""
+        """Pause a prefill engine, and start its successor."""
         self.world.emit(
             FaultBegan(
                 t=self.world.now, node=engine, fault=STALE_RESUME, kind=STALE_RESUME, severs=()
@@ -481,7 +481,7 @@ class Order:
         self._drop_pending(engine)
 
     def resume_write(self, process: str, name: str) -> None:
-        """A write of the replaced process ends."""
+        """Finish a write of the replaced process."""
         orphans = self.cluster.transport.orphans.values()
         named = Named(
             {write_name(write): write for write in orphans if covers(process, write.source.node)}
@@ -489,20 +489,20 @@ class Order:
         self.cluster.transport.resume(named[name])
 
     def end_predecessor(self, engine: str) -> None:
-        """The replaced process exits."""
+        """Let the replaced process exit."""
         if engine not in self.world.survivors:
             raise Missing(f"the order names the former {engine}, which has not been replaced")
         self.cluster.end_predecessor(engine)
 
     def drain(self, engine: str) -> None:
-        """The router drains an engine."""
+        """Have the router drain an engine."""
         self.world.emit(
             FaultBegan(t=self.world.now, node=engine, fault=DRAIN, kind=DRAIN, severs=())
         )
         self.cluster.router.drain(engine)
 
     def leave(self, engine: str) -> None:
-        """A drained engine exits."""
+        """Let a drained engine exit."""
         self.cluster.leave(self._engine(engine))
         self._drop_pending(engine)
 
@@ -517,7 +517,7 @@ class Order:
             self.run_call(engine, name)
 
     def set_back(self, engine: str) -> None:
-        """The wall clock of an engine jumps back."""
+        """Set the wall clock of an engine back."""
         for rank in self._ranks(engine):
             rank.timers.jump(-1e9)
 
@@ -547,7 +547,7 @@ class Order:
                 self.cut(left, right)
 
     def die(self, engine: str) -> None:
-        """An engine dies, and its bootstrap server with it."""
+        """Kill an engine, and its bootstrap server with it."""
         if NodeName.parse(engine).is_prefill:
             self.cluster.server_of(engine).stop()
             self.cluster.disturb(NodeName.parse(engine).bootstrap_server)
@@ -578,7 +578,7 @@ class Order:
         self.start(engine)
 
     def stop_server(self, server: str, how: str) -> None:
-        """A bootstrap server stops listening."""
+        """Stop a bootstrap server."""
         self.cluster.server_of(NodeName.parse(server).served_engine).stop()
         self.amnesia[server] = how == "and forgets"
         self.cluster.disturb(server)

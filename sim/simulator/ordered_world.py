@@ -18,7 +18,7 @@ STEP_S: Final = 0.001
 
 
 def partition_began(t: float) -> FaultBegan:
-    """The start of a partition that holds back all control messages between ranks."""
+    """Return the event that begins a partition of all control messages between ranks."""
     return FaultBegan(t=t, node="R", fault="partition", kind="partition", severs=("*",))
 
 
@@ -28,8 +28,7 @@ def partition_ended(t: float) -> FaultEnded:
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1
-    begin_turn".
+    """Return a scheduled call's name in an order, such as "P0/tp1 begin_turn".
 
     A periodic call has the name of the function that it repeats.
     """
@@ -42,7 +41,7 @@ def name_of(function: Callable[..., Any]) -> str:
 
 
 def is_of_dead_process(function: Callable[..., Any]) -> bool:
-    """Whether a scheduled call belongs to a process that has died."""
+    """Return whether a scheduled call belongs to a process that has died."""
     owner = getattr(getattr(function, "func", function), "__self__", None)
     rank = getattr(owner, "rank", owner)
     timers = rank.timers if isinstance(rank, Rank) else owner
@@ -58,17 +57,17 @@ class HeldCall(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Its name in an order."""
+        """Return its name in an order."""
         return name_of(partial(self.function, *self.arguments))
 
     @property
     def is_message(self) -> bool:
-        """Whether this call is the arrival of a control message."""
+        """Return whether this call is the arrival of a control message."""
         return self.function.__name__ == "_arrive" and len(self.arguments) == 1
 
     @property
     def parcel(self) -> Parcel:
-        """The message that arrives, if ``is_message``."""
+        """Return the message that arrives, if ``is_message``."""
         parcel: Parcel = self.arguments[0]
         return parcel
 
@@ -94,7 +93,10 @@ class OrderedWorld(World):
     forget_after = after
 
     def is_silent(self, node: str, other: str) -> bool:
-        """Whether heartbeats go unanswered. An order's partition is between the ranks only."""
+        """Return whether heartbeats go unanswered.
+
+        An order's partition is between the ranks only.
+        """
         return (self.is_cut and not NodeName.parse(other).is_bootstrap) or super().is_silent(
             node, other
         )

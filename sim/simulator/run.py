@@ -94,7 +94,7 @@ class Outcome:
 
     @property
     def holds(self) -> bool:
-        """Whether every invariant held."""
+        """Return whether every invariant held."""
         return not self.violations
 
 
@@ -116,7 +116,7 @@ class Recorder:
 
     @property
     def digest(self) -> str:
-        """sha256 of all lines so far."""
+        """Return the first 16 hex digits of the SHA-256 of all lines so far."""
         return self._hash.hexdigest()[:16]
 
 
@@ -261,11 +261,11 @@ class Run:
 
     @property
     def schedule(self) -> list[Fault]:
-        """The faults of this run."""
+        """Return the faults of this run."""
         return list(self.scenario.faults if self.faults is None else self.faults)
 
     def header(self, arrivals: list[Arrival]) -> dict[str, Any]:
-        """The header of this run's trace."""
+        """Return the header of this run's trace."""
         arrivals_text = repr([tuple(arrival) for arrival in arrivals])
         workload = hashlib.sha256(arrivals_text.encode()).hexdigest()[:12]
         topology = self.scenario.topology
@@ -394,12 +394,12 @@ def settle(
 
 
 def quiet_time_s(timing: Timing, protocol: Protocol, profile: Profile) -> float:
-    """The scenario's quiet time, and more where the profile has raised its timeouts."""
+    """Return the scenario's quiet time, and more where the profile has raised its timeouts."""
     return timing.quiet_s + protocol.bounds_of(profile).end_s - protocol.bounds.end_s
 
 
 def expiry_s(profile: Profile) -> float:
-    """How long decode may keep the number of a finished room, if the engines count no attempts."""
+    """Return how long decode may keep a finished room's attempt count."""
     return remembered_s(profile) + EXPIRY_CHECK_S
 
 

@@ -56,7 +56,7 @@ class Write(NamedTuple):
 
     @property
     def read(self) -> Read:
-        """What decode knows it as, if it is an offer."""
+        """Return decode's handle for this write, if it is an offer."""
         return Read(
             room=self.destination.incarnation,
             generation=self.destination.generation,
@@ -258,11 +258,11 @@ class Transport:
         write.source.write_ended(write.own, "completed")
 
     def _is_late_read(self, write: Write) -> bool:
-        """Whether prefill no longer holds the source pages for this read."""
+        """Return whether prefill no longer holds the source pages for this read."""
         return write.serial not in self._unsettled
 
     def _reader(self, write: Write) -> Reader | None:
-        """What reads an offer, or None if it is out of reach."""
+        """Return the ``Reader`` that takes an offer, or None if it is unreachable."""
         return None if self._is_cut(write) else self.world.reader_of(write.destination.node)
 
     def _deliver_offer(self, write: Write) -> None:
@@ -316,7 +316,7 @@ class Transport:
                 self._answer(write, "failed")
 
     def _is_cut(self, write: Write) -> bool:
-        """Whether a write's target has died, refuses it, or is behind a partition."""
+        """Return whether a write's target has died, refuses it, or is behind a partition."""
         world = self.world
         target = write.destination
         engine = engine_of(target.node)
@@ -328,7 +328,7 @@ class Transport:
         return world.network.is_severed(write.source.node, target.node)
 
     def _is_reopened(self, destination: Destination) -> bool:
-        """Whether a later request with the same attempt number has published its pages.
+        """Return whether a later request with the same attempt number has published its pages.
 
         That lifts a refusal, as it does in the ``tcp`` transport.
         """
@@ -340,7 +340,7 @@ class Transport:
         return is_waiting and not is_fenced(destination, self.refused)
 
     def is_writer_gone(self, write: Write) -> bool:
-        """Whether the writer has died, so that nothing more is read, placed or reported."""
+        """Return whether the writer has died, so that nothing more is read, placed or reported."""
         engine = engine_of(write.source.node)
         return not self.world.alive[engine] or self.world.epochs[engine] != write.source_epoch
 
@@ -404,7 +404,7 @@ class Transport:
             self.await_fence(write)
 
     def drop(self, write: Write) -> None:
-        """The writer has destroyed the agent of a failed write."""
+        """Report a failed write as dropped, because the writer has destroyed its agent."""
         self._settle_failed(write, "dropped")
 
     def await_fence(self, write: Write) -> None:

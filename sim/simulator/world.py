@@ -65,7 +65,7 @@ class Nodes(Interface):
         """Stop waiting for decode to read the pages of this room."""
 
     def worker(self, node: str) -> Worker | None:
-        """The worker of a rank, or None while its engine is down."""
+        """Return the worker of a rank, or None while its engine is down."""
 
     def refuse(self, node: str, own: Incarnation) -> None:
         """Place no more bytes for this room."""
@@ -236,7 +236,7 @@ class World(Simulated):
         self.cluster.settle_writes(node, peer)
 
     def abandon(self, node: str, own: Incarnation) -> None:
-        """A simulated write cannot be cancelled, but an offer can be withdrawn."""
+        """Withdraw a failed room's offers. A simulated write cannot be cancelled."""
         if self.topology.mapped:
             self.after(0.0, self.cluster.withdraw_offers, node, own)
 

@@ -84,7 +84,7 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
                 self._yield()
 
     def _next_need(self, job: Job) -> int:
-        """How many more pages a queued request needs before it can go on."""
+        """Return how many more pages a queued request needs before it can go on."""
         tokens = job.request.input_tokens
         topology = self.host.topology
         if self.stage.model.chunked_reservation:

@@ -94,7 +94,7 @@ class PullWorker(Worker):
 
     @property
     def wall_s(self) -> float:
-        """This node's wall clock, which a ``clock_offset`` fault moves."""
+        """Return this node's wall clock, which a ``clock_offset`` fault moves."""
         offsets = (
             fault.parameters["offset_s"] for fault in self.stage.active("clock_offset", self.node)
         )
@@ -344,7 +344,7 @@ class Reader(PullWorker):
                 reading.valid_s = max(reading.valid_s, message.sent_s + EXTENSION * self.lease_s)
 
     def _is_valid(self, reading: Reading, margin: float) -> bool:
-        """Whether this reader believes that ``margin`` of the lease's length is left."""
+        """Return whether this reader believes that ``margin`` of the lease's length is left."""
         if self.stage.chooses("lease_check", "holder_clock"):
             return self.wall_s + margin * self.lease_s < reading.offer.expires_s
         return (
@@ -400,7 +400,7 @@ class Reader(PullWorker):
                 )
 
     def read_ended(self, reader: Reader, reading: Reading, outcome: str) -> None:
-        """One rank's read has "completed"; or it has "failed", and is "settled" later."""
+        """Handle a read's outcome: "completed", or else "failed" and later "settled"."""
         if self.rank.stopped or reading.state != "Reading":
             return
         if outcome == "failed":

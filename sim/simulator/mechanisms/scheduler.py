@@ -38,13 +38,13 @@ class HookedMemory(SourceMemory):
         self.hooks.free(incarnation.pair, self.held.pop(incarnation.pair, ()))
 
     def allocate(self, pair: Pair, count: int) -> Pages | None:
-        """The default of the step ``allocate``."""
+        """Allocate pages. This is the default of the hook ``allocate``."""
         if count < 0:
             raise ValueError(f"cannot allocate {count} pages")
         return super().reserve(Incarnation(*pair, self.epoch), count)
 
     def give_back(self, pair: Pair, pages: Pages) -> None:
-        """The default of the step ``free``."""
+        """Free pages. This is the default of the hook ``free``."""
         held = self.held.pop(pair, ())
         remaining = tuple(page for page in held if page not in pages)
         if remaining:
@@ -145,15 +145,15 @@ class HookedScheduler(Scheduler):
         return call
 
     def has(self, job: Job) -> bool:
-        """Whether this job is still queued, and the scheduler still runs."""
+        """Return whether this job is still queued, and the scheduler still runs."""
         return self.jobs.get(job.request.rid) is job and not self.rank.stopped
 
     @abstractmethod
     def usual_report(self, job: Job) -> Report:
-        """The request's poll and cause on this rank, before hooks."""
+        """Return the request's poll and cause on this rank, before hooks."""
 
     def report(self, job: Job) -> Report:
-        """The request's poll and cause on this rank, after hooks."""
+        """Return the request's poll and cause on this rank, after hooks."""
         poll = POLL_NUMBERS[self.hooks.poll(job)]
         usual = self.usual_report(job)
         if poll == usual.poll:

@@ -44,12 +44,12 @@ class Stage:
         self._waits: dict[str, Waits] = {}
 
     def chooses(self, decision: str, answer: str) -> bool:
-        """Whether the profile gives this answer to a decision of the pull protocol."""
+        """Return whether the profile gives this answer to a decision of the pull protocol."""
         assert answer in self.world.protocol.decisions[decision].answers, (decision, answer)
         return self.world.profile[decision] == answer
 
     def active(self, kind: str, node: str) -> Iterator[Fault]:
-        """The faults of a kind that are acting on a node."""
+        """Return the faults of a kind that are acting on a node."""
         faults = (fault for fault, _ in self.injector.active.values())
         return (fault for fault in faults if fault.kind.name == kind and covers(fault.target, node))
 

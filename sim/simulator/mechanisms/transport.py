@@ -133,7 +133,7 @@ class DetailedTransport(Transport):
         self._hooks: dict[tuple[str, int], Any] = {}
 
     def hooks_of(self, node: str, epoch: int | None = None) -> Any:
-        """The transport hooks of one process of a rank; by default, of the latest."""
+        """Return the transport hooks of one process of a rank; by default, of the latest."""
         epoch = self.world.epochs[engine_of(node)] if epoch is None else epoch
         if (node, epoch) not in self._hooks:
             self._hooks[node, epoch] = self.stage.chains.build(
@@ -260,8 +260,9 @@ class DetailedTransport(Transport):
             target.kv.rows[row] = self.stage.altered(source.node, AUX_ROW, target.kv.rows[row])
 
     def orphan(self, engine: str) -> None:
-        """A read belongs to the reader, so the replaced process cannot resume it: it ends with the
-        connection.
+        """Suspend a replaced engine's writes, but end the reads of the pull protocol.
+
+        A read belongs to the reader, so the replaced process cannot resume it.
         """
         super().orphan(engine)
         while self.orphans and self.stage.chooses("transfer", "pull"):
