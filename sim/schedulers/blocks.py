@@ -39,7 +39,7 @@ class BlockPool:
         self.loads.add(own, [own], self._pages_free(own))
 
     def report(self) -> PinReport:
-        """The loads that this rank asks the scheduler to pin and unpin."""
+        """Return the loads that this rank asks the scheduler to pin and unpin."""
         self.loads.unpin_free(self._pages_free)
         return self.loads.report()
 

@@ -62,7 +62,7 @@ class RankCache(NamedTuple):
 
     @property
     def groups(self) -> tuple[Group, ...]:
-        """All groups in the order of their pages, as ``RankConfig`` takes them."""
+        """Return all groups in the order of their pages, as ``RankConfig`` takes them."""
         attention = Group(name="", first=0, pages=self.pages)
         others = [
             Group(name=kind.name, first=first, pages=self.pages, optional=kind.optional)
@@ -83,13 +83,13 @@ class RankCache(NamedTuple):
             part += len(prompt) - oldest
 
     def spread(self, prompt: Pages, first: int = 0, end: int | None = None) -> Pages:
-        """The pages of all ``runs``."""
+        """Return the pages of all ``runs``."""
         if end is None:
             end = len(prompt)
         return tuple(page for run in self.runs(prompt, first, end) for page in run.pages)
 
     def written_by(self, is_last_stage: bool, published: Pages) -> Pages:
-        """Those of decode's pages that a prefill rank has to write."""
+        """Return those of decode's pages that a prefill rank has to write."""
         count = sum(
             kind.on == "both" and (is_last_stage or not kind.last_stage) for kind in self.kinds
         )

@@ -67,7 +67,7 @@ class DeepQueues:
         insort(self.waiting, (self.arrival[job.request.rid], job))
 
     def is_waiting(self, job: Job) -> bool:
-        """Whether a request is among ``waiting``."""
+        """Return whether a request is among ``waiting``."""
         index = bisect_left(self.waiting, (self.arrival[job.request.rid],))
         return index < len(self.waiting) and self.waiting[index][1] is job
 
@@ -83,7 +83,7 @@ class DeepQueues:
         return sorted(filter(self.arrival.__contains__, rids), key=self.arrival.__getitem__)
 
     def with_dropped(self, rids: Iterable[str]) -> list[str]:
-        """As ``in_order``, but also dropped requests whose verdict is open.
+        """Sort requests by arrival, including dropped ones whose verdict is not final.
 
         Those stay notable on every rank.
         """
@@ -92,5 +92,5 @@ class DeepQueues:
         )
 
     def keep(self, rids: Iterable[str]) -> None:
-        """Of the notable requests, only these have to be read again before they change."""
+        """Keep only these requests notable. The others are read again when they change."""
         self.notable = {rid: self.notable[rid] for rid in rids}

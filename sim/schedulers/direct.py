@@ -51,7 +51,7 @@ class Call(Job):
 
     @property
     def is_open(self) -> bool:
-        """Whether the engine may still make calls for this request."""
+        """Return whether the engine may still make calls for this request."""
         return not self.is_released and not self.worker.rank.stopped
 
     @abstractmethod
@@ -155,7 +155,7 @@ class PrefillCall(Call):
                 self.answer("prefill", self.worker.rank.report(self.entry).cause)
 
     def is_computed(self) -> bool:
-        """Whether the pages may be read."""
+        """Return whether the pages may be read."""
         return self.chunks > 0
 
     def send(self) -> None:
@@ -247,7 +247,7 @@ class DirectWorker(Worker):
                 self.jobs[rid].abort(cause)
 
     def legal_calls(self) -> list[str]:
-        """The calls that are legal now although they are not due, such as "release r0"."""
+        """Return the calls that are legal now although they are not due, such as "release r0"."""
         calls = []
         for rid, call in self.jobs.items():
             if call.is_open and call.is_admitted:

@@ -76,7 +76,7 @@ class Collectives:
 
     @property
     def is_open(self) -> bool:
-        """Whether a rank is waiting in a collective for the others."""
+        """Return whether a rank is waiting in a collective for the others."""
         return bool(self._open)
 
     def settle(self) -> None:
@@ -134,7 +134,7 @@ class Turns:
 
 
 def separate_stages(engine: str, sizes: Sizes) -> int:
-    """How many groups a replica has.
+    """Return how many groups a replica has.
 
     Prefill's stages take their own turns; decode's all follow one shared verdict.
     """
@@ -162,7 +162,7 @@ class Group:
 
     @property
     def own(self) -> tuple[str, ...]:
-        """The names of the ranks in this group."""
+        """Return the names of the ranks in this group."""
         width = self.collectives.size
         return self.names[self.pp * width : (self.pp + 1) * width]
 

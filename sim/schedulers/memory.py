@@ -131,7 +131,10 @@ class KVMemory(Pool):
 
 
 def _tags(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageTag | None]:
-    """The tags of these pages, in order. Pages that still hold one whole write share one tag."""
+    """Yield the tags of these pages, in order.
+
+    Pages that still hold one whole write share one tag.
+    """
     index = 0
     while index < len(pages):
         placed = contents.get(pages[index])

@@ -243,7 +243,7 @@ class PrefillScheduler(Scheduler):
         return bool(self.queue("Waiting") if self.deep is None else self.deep.waiting)
 
     def _free_pages(self) -> int:
-        """Count the pages for requests that have not begun."""
+        """Count the pages that are available to requests which have not begun."""
         if self.stages == 1:
             return len(self.kv.free)
         # Without verdicts the stages free pages at different times, so all queued requests count.
@@ -299,7 +299,7 @@ class PrefillScheduler(Scheduler):
         transfer: list[Decision],
         agreed: tuple[str, ...],
     ) -> Ring:
-        """The ring message that stage 0 sends for this turn.
+        """Return the ring message that stage 0 sends for this turn.
 
         It is empty if the pipeline uses verdicts.
         """
@@ -496,7 +496,7 @@ class PrefillScheduler(Scheduler):
     # -- computing and sending
 
     def _pick(self, free_pages: int) -> tuple[Work, ...]:
-        """The next batch: first come, first served, up to chunk_tokens, as far as pages reach.
+        """Pick the next batch in arrival order, within ``chunk_tokens`` and the free pages.
 
         The first request that finds no pages holds back those that have not begun; one that has
         begun goes on, because its pages are what the others wait for.
@@ -592,9 +592,7 @@ class PrefillScheduler(Scheduler):
                 )
 
     def _send_prompt(self, job: Job) -> None:
-        """With prefill first: send all pages once they are computed and decode has published,
-        whichever is later.
-        """
+        """With prefill first, send all pages once they are computed and decode has published."""
         is_computed = job.queue == "Inflight" and bool(job.pages)
         if is_computed and self.rank.poll(job.entry) == "WaitingForInput":
             self.send(job, first=0, pages=job.pages, last=True)

@@ -32,7 +32,7 @@ class Read(NamedTuple):
 
 
 def offer_name(source: str, chunk: int, destination: Destination) -> str:
-    """The name of an offer in an order."""
+    """Return the name of an offer in an order."""
     room, attempt, _ = destination.incarnation
     return (
         f"the offer of chunk {chunk} of room {room}/{attempt} from {source} to {destination.node}"

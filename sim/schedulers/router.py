@@ -32,7 +32,7 @@ class RouterHost(Protocol):
 
     @property
     def now(self) -> float:
-        """The seconds since the start of the run."""
+        """Return the seconds since the start of the run."""
 
     def after(self, delay_s: float, function: Callable[..., None], /, *arguments: Any) -> object:
         """Call a function later."""
@@ -75,7 +75,7 @@ class Fleet(Protocol):
         """Send a command to an engine's ``leader`` rank. Return False if it refuses to connect."""
 
     def draw(self, bits: int) -> int:
-        """A random room number of this many bits."""
+        """Draw a random room number of this many bits."""
 
 
 class Router:
@@ -211,7 +211,7 @@ class Router:
                 self._send(side, placeholder, "Drain", ("drain",))
 
     def engine_drained(self, engine: str) -> None:
-        """A drained engine has exited.
+        """Handle the exit of a drained engine.
 
         Only a request that was sent during the drain can still wait for it.
         """
@@ -233,7 +233,7 @@ class Router:
         return (room, self.attempts[room])
 
     def _prefill_dp(self, room: int, prefill: int) -> int:
-        """The DP controller's choice: by room, or the least loaded (requests or tokens)."""
+        """Choose a prefill DP rank: by room, or the one with the fewest requests or tokens."""
         dp = self.fleet.prefill.sizes.dp
         if self.fleet.follows_room:
             return room % dp
@@ -260,9 +260,7 @@ class Router:
         return self._names[key]
 
     def _writers(self, request: Request) -> tuple[tuple[str, ...], ...]:
-        """For each decode rank, the prefill ranks that have to write to it; the first one fills its
-        aux row.
-        """
+        """Return the prefill ranks that write to each decode rank. The first fills the aux row."""
         engine = f"P{request.prefill}"
         dp = request.prefill_dp
         writers = self._writers_of.get((engine, dp))

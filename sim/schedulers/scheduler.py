@@ -144,7 +144,7 @@ class Scheduler(Worker):
             self.deep.touch(self.by_pair[pair].request.rid)
 
     def notable_reports(self, deep: DeepQueues) -> dict[str, Report]:
-        """The reports that could lead to a decision.
+        """Return the reports that could lead to a decision.
 
         To the merge, a request that is left out is Bootstrapping.
         """
@@ -201,7 +201,7 @@ class Scheduler(Worker):
         return commands
 
     def agree_on_verdicts(self, stages: range, memory: Memory) -> None:
-        """As ``agree``, in a pipeline.
+        """Agree on verdicts with the other ranks of a pipeline, and then take the turn.
 
         Each rank brings its own report, and those that these stages have sent it.
         """
@@ -318,7 +318,7 @@ class Scheduler(Worker):
 
     @abstractmethod
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
-        """One turn of the loop, in which all ranks of the group decide the same."""
+        """Run one iteration of the loop, in which all ranks of the group decide alike."""
 
     # -- requests
 
@@ -332,7 +332,7 @@ class Scheduler(Worker):
         return job
 
     def queue(self, name: str) -> list[str]:
-        """The requests in a queue, in order."""
+        """Return the requests in a queue, in order."""
         return [rid for rid, job in self.jobs.items() if job.state.state == name]
 
     def move(self, machine: Machine, job: Job, fact: str) -> bool:
@@ -396,7 +396,7 @@ class Scheduler(Worker):
     # -- pages
 
     def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
-        """The rank has returned pages.
+        """Take back the pages that the rank has returned.
 
         In a group they wait for the other ranks (``finish``, ``dropped``).
         """

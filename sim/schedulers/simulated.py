@@ -29,12 +29,12 @@ def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarna
 
 
 def is_fenced(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
-    """Whether the generation through which this destination is written is closed."""
+    """Return whether the generation through which this destination is written is closed."""
     return generation_key(destination.node, destination.epoch, destination.generation) in refused
 
 
 def is_refused(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
-    """Whether nothing can be written to this destination any more."""
+    """Return whether nothing can be written to this destination any more."""
     return (destination.node, destination.incarnation) in refused or is_fenced(destination, refused)
 
 
@@ -56,22 +56,26 @@ class Simulated(EngineHost, ABC):
 
     @abstractmethod
     def random(self, purpose: str) -> Random:
-        """A random generator for one purpose."""
+        """Return a random generator for one purpose."""
 
     @abstractmethod
     def random_of(self, node: str, epoch: int) -> Random:
-        """The random generator of a rank that starts. ``jitter`` draws from it too."""
+        """Return the random generator of a rank that starts. ``jitter`` draws from it too."""
 
     @abstractmethod
     def is_silent(self, node: str, other: str) -> bool:
-        """Whether a heartbeat between two nodes would get neither an answer nor a refusal."""
+        """Return whether a heartbeat between two nodes would get neither an answer nor a
+        refusal.
+        """
 
     def is_refused(self, node: str, other: str) -> bool:
-        """Whether a new connection from one rank to another would be refused."""
+        """Return whether a new connection from one rank to another would be refused."""
         return not self.alive.get(engine_of(other), False) and not self.is_silent(node, other)
 
     def keeps_address(self, engine: str) -> bool:
-        """Whether an engine restarts at its address, and so answers its predecessor's probes."""
+        """Return whether an engine restarts at its address, and so answers its predecessor's
+        probes.
+        """
         return True
 
     @abstractmethod
@@ -83,7 +87,7 @@ class Simulated(EngineHost, ABC):
         """Call a function that expires a table entry, after every timeout that is running."""
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """Whether a peer is provably gone. That is first seen when it has a successor."""
+        """Return whether a peer is provably gone, which is seen only once it has a successor."""
         engine = engine_of(peer.name)
         is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
         return self.topology.proves_exit and is_gone
@@ -100,12 +104,10 @@ class Simulated(EngineHost, ABC):
 
     @abstractmethod
     def worker_of(self, node: str) -> Worker | None:
-        """The worker of a rank, or None while its engine is down."""
+        """Return the worker of a rank, or None while its engine is down."""
 
     def reader_of(self, node: str) -> Reader | None:
-        """What reads for a decode rank; None if the transport does not read, or while the engine is
-        down.
-        """
+        """Return a decode rank's ``Reader``, or None if it is down or does not read."""
         worker = self.worker_of(node) if self.topology.mapped else None
         if worker is None:
             return None
@@ -163,7 +165,7 @@ class Simulated(EngineHost, ABC):
         return self.epochs[engine]
 
     def problem(self, destination: Destination) -> str | None:
-        """None: every simulated rank can write to every other."""
+        """Return None, because every simulated rank can write to every other."""
         return None
 
     def explain(self, own: Incarnation, reason: str) -> None:

@@ -24,26 +24,26 @@ class StagedJob:
 
     @property
     def job(self) -> Job | None:
-        """The scheduler's job, or None once it has been dropped."""
+        """Return the scheduler's job, or None once it has been dropped."""
         return self.worker.by_pair.get(self.own.pair)
 
     @property
     def has_failed(self) -> bool:
-        """Whether the verdict is Failed."""
+        """Return whether the verdict is Failed."""
         return (self.verdict or UNDECIDED).poll == FAILED
 
     def is_relevant(self, report: Verdict) -> bool:
-        """Whether a report matters. After a failure, it does only if its rank is quiet."""
+        """Return whether a report matters. After a failure, it does only if its rank is quiet."""
         return report.is_quiet or not self.has_failed
 
     def is_unchanged_by(self, reports: tuple[Verdict | None, ...]) -> bool:
-        """Whether the request is live, and these reports all repeat its verdict."""
+        """Return whether the request is live, and these reports all repeat its verdict."""
         return not self.has_failed and all(
             (report or UNDECIDED) == self.verdict for report in reports
         )
 
     def own_verdict(self) -> Verdict:
-        """This rank's own verdict on the request."""
+        """Return this rank's own verdict on the request."""
         worker = self.worker
         pair = self.own.pair
         job = worker.by_pair.get(pair)

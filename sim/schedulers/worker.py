@@ -62,26 +62,26 @@ class Home(Protocol):
 
     @property
     def host(self) -> EngineHost:
-        """The host of its ranks."""
+        """Return the host of its ranks."""
 
     @property
     def cache_groups(self) -> tuple[CacheGroup, ...]:
-        """The model's cache groups beside its attention cache."""
+        """Return the model's cache groups beside its attention cache."""
 
     def pace(self, node: str) -> float:
-        """How much slower than nominal this rank runs now."""
+        """Return how much slower than nominal this rank runs now."""
 
     def report_health(self) -> None:
         """Trace what the engine's health endpoint reports."""
 
 
 def is_last_stage(node: str, stages: int) -> bool:
-    """Whether this rank is in the last of so many pipeline stages."""
+    """Return whether this rank is in the last pipeline stage."""
     return stages == 1 or NodeName.parse(node).pp == stages - 1
 
 
 def cache_of(engine: Home, node: str) -> RankCache | None:
-    """The further cache groups of one rank of an engine."""
+    """Return a rank's cache groups other than its attention cache."""
     side = "prefill" if NodeName.parse(engine.name).is_prefill else "decode"
     shape = engine.shape
     is_last = is_last_stage(node, shape.sizes.pp)
@@ -91,7 +91,7 @@ def cache_of(engine: Home, node: str) -> RankCache | None:
 
 
 def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
-    """The configuration of one rank of an engine."""
+    """Return the configuration of one rank of an engine."""
     shape = engine.shape
     # As in vLLM, both sides are then given the DP rank (``Worker.named_dp``).
     is_dp_given = engine.prefill_first and not engine.counts_attempts
@@ -120,7 +120,7 @@ class Job:
     own: its incarnation on this rank.
     entry: the rank's record of it, once it is admitted.
     state: the state of its queue machine; see ``queue``.
-    pages: its source pages.
+    pages: its source pages on prefill. A direct decode engine keeps its target pages here.
     computed, chunks: the tokens that prefill has computed, and in how many chunks.
     aborted: the cause, if the scheduler was asked to abort it.
     was_given_pages: the scheduler has reached the step that hands pages to the rank.
@@ -140,12 +140,12 @@ class Job:
 
     @property
     def pair(self) -> Pair:
-        """Its (room, attempt) on this rank."""
+        """Return the request's (room, attempt) on this rank."""
         return self.own.pair
 
     @property
     def queue(self) -> str:
-        """The name of its scheduler queue."""
+        """Return the name of its scheduler queue."""
         return self.state.state
 
 
@@ -218,8 +218,9 @@ class Worker(ABC):
         return request if room == router_room else request._replace(handover=room)
 
     def named_dp(self, request: Request) -> int | None:
-        """The prefill DP rank, if both sides are given it: in vLLM each DP rank has its own
-        bootstrap address.
+        """Return the prefill DP rank if both sides are given it, or else None.
+
+        In vLLM they are, because each DP rank has its own bootstrap address.
         """
         return None if self.choice is None else request.prefill_dp
 
@@ -241,13 +242,13 @@ class Worker(ABC):
             self.choice.finish(job.own.room, job.request.rid)
 
     def report(self, job: Job) -> Report:
-        """The poll and failure cause of a request on this rank."""
+        """Return the poll and failure cause of a request on this rank."""
         return self.rank.report(job.entry)
 
     def request_of(self, own: Incarnation) -> Pair | None:
-        """The router's id of a request, which stands for its prompt.
+        """Return the router's id of a request, which stands for its prompt.
 
-        None where the run does not follow prompts.
+        The result is None if the run does not track which prompt a write carries.
         """
         if self.engine.counts_attempts and self.engine.has_digest:
             return None
@@ -290,7 +291,7 @@ class Worker(ABC):
         return -(-tokens // self.host.topology.page_tokens)
 
     def pages_of(self, request: Request) -> int:
-        """How many pages the prompt takes."""
+        """Return how many pages the prompt takes."""
         return self.pages_for(request.input_tokens)
 
     def compute(self, job: Job, first: int, pages: tuple[int, ...]) -> None:
@@ -335,8 +336,8 @@ class Worker(ABC):
             )
 
     def contents(self, rank: Receiver, entry: Entry, writers: tuple[str, ...]) -> Contents:
-        """What the pages of a request hold from each prefill rank, in the groups that the model
-        gives that rank.
+        """Return what a request's pages hold from each prefill rank, in that rank's cache
+        groups.
         """
         cache = self.kv.cache
         if cache is None:
@@ -369,17 +370,17 @@ class Worker(ABC):
 
     @property
     def is_running(self) -> bool:
-        """Whether its loop is alive, and not stuck in a collective."""
+        """Return whether its loop is alive, and not stuck in a collective."""
         return not self.rank.stopped
 
     @property
     def is_drained(self) -> bool:
-        """Whether it has finished a drain."""
+        """Return whether it has finished a drain."""
         return self.rank.is_drained and not self.jobs
 
     @property
     def gauges(self) -> dict[str, int]:
-        """The length of each scheduler queue, by its metric name."""
+        """Return the length of each scheduler queue, by its metric name."""
         return {}
 
     def kept(self) -> dict[str, int]:
@@ -395,7 +396,7 @@ class Worker(ABC):
         return kept
 
     def survey(self) -> Surveyed:
-        """What is left on this rank, and what its gauges report."""
+        """Return what is left on this rank, and what its gauges report."""
         gauges = tuple((name, float(value)) for name, value in self.gauges.items())
         return Surveyed(
             t=self.host.now,
