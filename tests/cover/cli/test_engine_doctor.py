@@ -85,7 +85,7 @@ LOCAL = "--hosts localhost localhost"
     ("arguments", "message"),
     [
         ("--mib 3", "need --hosts"),
-        (f"shm {LOCAL}", "tcp, nixl, mooncake"),
+        (f"shm {LOCAL}", "tcp, mooncake, nixl"),
         (f"{LOCAL} --mib 999999", "from 1 to"),
         (f"{LOCAL} --devices gpu0", "cuda:0"),
         (f'{LOCAL} --options {{"nic":1}}', "no option 'nic'"),

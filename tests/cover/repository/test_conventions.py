@@ -194,7 +194,7 @@ def own_helpers(path: PurePosixPath, text: str) -> list[str]:
 
 # --- rule: every test can fail --------------------------------------------------------------------
 
-CHECKING_CALLS = {"raises", "warns", "fail", "RaisesGroup"}
+CHECKING_CALLS = {"raises", "warns", "fail", "RaisesGroup", "assert_step", "assert_refuses"}
 
 
 def checks_something(node: ast.AST) -> bool:

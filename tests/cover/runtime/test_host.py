@@ -43,6 +43,7 @@ class Wire:
     """A control plane of nobody: what is in ``inbox`` arrives, what is sent is kept."""
 
     node, epoch = "D0", 1
+    role = "receiver"
 
     def __init__(self) -> None:
         self.inbox: list[tuple[Envelope, Any]] = []

@@ -40,7 +40,7 @@ class Story:
         self.room = machine.absent(incarnation)
         self.expected = ABSENT
 
-    def hears(
+    def assert_step(
         self,
         kind: str,
         detail: Any = None,
@@ -61,7 +61,7 @@ class Story:
         if not changes and self.room.incarnation == before.incarnation:
             assert self.room is before
 
-    def refuses(self, kind: str, detail: Any = None) -> None:
+    def assert_refuses(self, kind: str, detail: Any = None) -> None:
         before = self.room
         with pytest.raises(IllegalFact) as refused:
             self.machine.step_room(before, Fact(kind, before.incarnation, detail))
@@ -75,10 +75,10 @@ class Story:
 def opened_sender(machines: Machines = REFERENCE) -> Story:
     """A sender whose scheduler has opened the room and reserved source pages."""
     story = Story(machines.sender)
-    story.hears(
+    story.assert_step(
         "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
     )
-    story.hears("PagesReserved", lease="Reserved")
+    story.assert_step("PagesReserved", lease="Reserved")
     return story
 
 
@@ -87,9 +87,11 @@ def sending(machines: Machines = REFERENCE, writes: int = 1) -> Story:
     story = opened_sender(machines)
     timer = "" if machines is SGLANG else " ArmDeadline(transfer)"
     complete = {"poll": "WaitingForInput", "arrived": 1}
-    story.hears("DestinationRegistered", (0, 1), "CancelDeadline(bootstrap)" + timer, **complete)
+    story.assert_step(
+        "DestinationRegistered", (0, 1), "CancelDeadline(bootstrap)" + timer, **complete
+    )
     for number in range(writes):
-        story.hears(
+        story.assert_step(
             "WritePosted", False, poll="Transferring", lease="Exposed", outstanding=number + 1
         )
     return story
@@ -103,24 +105,24 @@ def waiting_receiver(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story
     story = Story(machines.receiver)
     armed = machines is not SGLANG
     count = ranks.bit_count()
-    story.hears(
+    story.assert_step(
         "RequestOpened",
         None,
         "ArmDeadline(bootstrap)" if armed else "",
         poll="Bootstrapping",
         owned=True,
     )
-    story.hears("RoutesResolved", (ranks, count), contacted=ranks, expected=count)
+    story.assert_step("RoutesResolved", (ranks, count), contacted=ranks, expected=count)
     orders = "CancelDeadline(bootstrap) ArmDeadline(admission)" if armed else ""
-    story.hears("SetupFinished", None, orders, poll="WaitingForInput")
+    story.assert_step("SetupFinished", None, orders, poll="WaitingForInput")
     return story
 
 
 def exposed(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story:
     """A receiver whose page addresses are known to its prefill ranks."""
     story = waiting_receiver(machines, ranks)
-    story.hears("PagesReserved", lease="Reserved")
-    story.hears(
+    story.assert_step("PagesReserved", lease="Reserved")
+    story.assert_step(
         "MetadataSent", None, "CancelDeadline(admission) ArmDeadline(waiting)", lease="Exposed"
     )
     return story
@@ -132,7 +134,7 @@ STOP_RECEIVING = "CancelDeadline(bootstrap) CancelDeadline(admission) CancelDead
 def aborted(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story:
     story = exposed(machines, ranks)
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
-    story.hears(
+    story.assert_step(
         "AbortRequested",
         "client_left",
         orders,

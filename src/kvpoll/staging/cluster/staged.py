@@ -27,7 +27,6 @@ from kvpoll.statemachine.ranks.host import Request, engine_of
 if TYPE_CHECKING:
     from kvpoll.runtime.control.plane import ControlPlane
     from kvpoll.runtime.hosting.host import Host
-    from kvpoll.sim.simulator.transport import WriteFault
 
 ORDERS_S: Final = 5.0
 """The longest wait for the launcher at an event that triggers a fault."""
@@ -61,7 +60,8 @@ class Faults:
         self.delays: list[tuple[str, float, bool]] = []
         self.duplicating: list[tuple[str, float]] = []
         self.slow: list[tuple[str, float]] = []
-        self.faults: list[WriteFault] = []
+        # These are the simulator's WriteFault objects, which a rank process must not import.
+        self.faults: list[Any] = []
         self._is_known = False
 
     def restore(self, left: str, right: str) -> None:
