@@ -28,7 +28,6 @@ class DecodeTransfer(Transfer):
     absent_layers: frozenset[int] = frozenset()
     _rank: Receiver
     _is_published = False
-    _is_committed = False
     _expected = b""
     _unpacked: tuple[bytes, aux_row.AuxRow | None] = (b"", None)
 
@@ -104,11 +103,6 @@ class DecodeTransfer(Transfer):
                 )
             self._is_committed = True
         self._call_rank(self._rank.commit)
-
-    def abort(self, cause: str | BaseException = "aborted") -> None:
-        """Abort as ``Transfer.abort`` does. After ``commit`` it has no effect."""
-        if not self._is_committed:
-            super().abort(cause)
 
     def aux(self) -> aux_row.AuxRow | None:
         """Return the aux data that prefill sent with its last pages, from Success until

@@ -169,6 +169,7 @@ class Transfer(Handled):
         # The engine's thread counts the pages given. The endpoint's thread counts those returned.
         self._given = 0
         self._is_released = False
+        self._is_committed = False
         self._was_refused = False
         # The lock is reentrant, because a signal handler may abort while its thread is in ``send``.
         self._call_lock = threading.RLock()
@@ -378,13 +379,13 @@ class Transfer(Handled):
         The engine must still call ``release``.
 
         A transfer that has already failed or succeeded keeps its state, but can no longer be
-        committed.
+        committed. After decode's ``commit``, an abort has no effect.
         An exception gives the cause "aborted", with its type and text as details.
         """
         if not isinstance(cause, str):
             cause = f"aborted: {type(cause).__name__}: {cause}".removesuffix(": ")
         with self._lock_unless_closing():
-            if self._is_released:
+            if self._is_released or self._is_committed:
                 return
             if self.given_up_as is None:
                 self.given_up_as = cause
