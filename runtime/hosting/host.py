@@ -350,7 +350,7 @@ class Host:
         elif kind is wire.Missed:
             self._codec.send_in_full(envelope.node, epoch)
 
-        is_for_rank = kind in self._received
+        is_for_rank = kind in self._received or kind is wire.Goodbye
         is_about_peer = kind is wire.Goodbye or kind is wire.Leaving
         peers = self.rank.peers
         # One prefill engine can be known under several addresses, and each is a peer of its own.
