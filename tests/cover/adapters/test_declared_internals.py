@@ -121,11 +121,19 @@ def is_lookup(node):
 def touched_names(source, engine):
     """Return the names in a file that must be the engine's."""
     nodes = list(ast.walk(ast.parse(source)))
+    # Imports for annotations never run, so a release that lacks their names still works.
+    never_run = [
+        statement
+        for node in nodes
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+        for statement in node.body
+    ]
     found = set()
     imported_elsewhere = set()
     for node in nodes:
         if isinstance(node, ast.ImportFrom) and node.module.partition(".")[0] == engine:
-            found.update(alias.name for alias in node.names)
+            if node not in never_run:
+                found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.Import | ast.ImportFrom):
             imported_elsewhere.update(alias.asname or alias.name for alias in node.names)
     for node in nodes:
@@ -196,6 +204,9 @@ def test_every_internal_that_an_adapter_touches_is_declared(engine, patches, mon
 def test_each_way_to_touch_an_internal_is_seen():
     source = """
 import time
+
+if TYPE_CHECKING:
+    from vllm.v1 import OnlyAType
 
 def work_around(scheduler, name):
     from vllm.v1 import Imported
