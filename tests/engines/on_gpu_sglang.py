@@ -193,7 +193,7 @@ def test_kv_arrives_without_a_wait_for_the_model(start, kind, sizes):
 @pytest.mark.parametrize(
     "change",
     [
-        (backend.Sender._order, "row, after)", "row, None)"),
+        (backend.Sender._queue_chunk, "row, after)", "row, None)"),
         (backend.Sender._send_when_copied, "copied.synchronize()", "pass"),
     ],
     ids=["kv", "page numbers"],

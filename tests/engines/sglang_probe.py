@@ -29,7 +29,12 @@ from kvpoll.statemachine.prefill.chunks import Chunks
 HEAD_BYTES = 256
 """One head of one token in every tiny model that is not MLA."""
 
-send, publish, tell, parts = Sender.send, Receiver.send_metadata, Receiver._tell, Chunks.parts
+send, publish, tell, parts = (
+    Sender.send,
+    Receiver.send_metadata,
+    Receiver._check_and_commit,
+    Chunks.parts,
+)
 post = Writes.post
 
 
@@ -121,7 +126,11 @@ def install():
     Writes.post = post_late
     # as with a one-sided transport, decode cannot reject a late write
     Host.refuse = lambda *room: False
-    Sender.send, Receiver.send_metadata, Receiver._tell = probed_send, probed_publish, probed_tell
+    Sender.send, Receiver.send_metadata, Receiver._check_and_commit = (
+        probed_send,
+        probed_publish,
+        probed_tell,
+    )
     lost = Path(os.environ[DELAY]).with_name("lose")
     lose(lambda: lost.read_text() if lost.exists() else "")
 

@@ -239,7 +239,7 @@ def test_a_second_prefill_at_the_same_bootstrap_port_says_so_and_ends(pair: Pair
 def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     from sglang.srt.disaggregation.base.conn import StateType
 
-    from kvpoll.engines.sglang import backend as sglang
+    from kvpoll.engines.sglang import support
     from kvpoll.spec.source import BadInput
 
     parallel = SimpleNamespace(
@@ -248,11 +248,11 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     disagg = SimpleNamespace(
         enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early"
     )
-    monkeypatch.setattr(sglang, "get_disagg", lambda: disagg)
-    monkeypatch.setattr(sglang, "get_parallel", lambda: parallel)
-    monkeypatch.setattr(sglang, "get_memory", lambda: SimpleNamespace(enable_hisparse=True))
+    monkeypatch.setattr(support, "get_disagg", lambda: disagg)
+    monkeypatch.setattr(support, "get_parallel", lambda: parallel)
+    monkeypatch.setattr(support, "get_memory", lambda: SimpleNamespace(enable_hisparse=True))
     monkeypatch.setattr(
-        sglang,
+        support,
         "get_exec",
         lambda: SimpleNamespace(features=SimpleNamespace(enable_memory_saver=True)),
     )
@@ -268,7 +268,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
         "state_data_ptrs": [[3]] * len(states),
     }
     with pytest.raises(BadInput) as told:
-        sglang._check(
+        support.check_settings(
             SimpleNamespace(
                 state_types=states, mla_compression_ratios=None, kvpoll_pool=None, **buffers
             )

@@ -398,18 +398,18 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
 def test_images_without_hashes_are_refused_unless_that_check_is_skipped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    from kvpoll.engines.sglang import backend
+    from kvpoll.engines.sglang import support
     from kvpoll.spec.source import BadInput
 
     def start(is_multimodal: bool, **given: Any) -> None:
-        backend._check_features(
+        support.check_features(
             mock.MagicMock(), mock.Mock(), SimpleNamespace(is_multimodal=is_multimodal), given
         )
 
     monkeypatch.setattr(
-        backend, "get_parallel", lambda: SimpleNamespace(pp_size=1, dp_size=1, attn_dp_size=1)
+        support, "get_parallel", lambda: SimpleNamespace(pp_size=1, dp_size=1, attn_dp_size=1)
     )
-    monkeypatch.setattr(backend, "get_disagg", mock.Mock())
+    monkeypatch.setattr(support, "get_disagg", mock.Mock())
     start(True)
     monkeypatch.setenv("SGLANG_MM_SKIP_COMPUTE_HASH", "1")
     with pytest.raises(BadInput, match=r'SGLANG_MM_SKIP_COMPUTE_HASH.*skip_checks to \["images"\]'):

@@ -11,7 +11,7 @@ from kvpoll.lazy import import_lazily
 
 
 def __getattr__(name: str) -> Any:
-    # the import system loads submodules
+    # After an AttributeError, the import system loads a submodule of that name itself.
     if name.startswith("__") or find_spec(f"{__name__}.{name}") is not None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_lazily(f"{__name__}.backend"), name)

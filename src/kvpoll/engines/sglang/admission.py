@@ -9,50 +9,56 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.sglang.transfers import Receiver
 from kvpoll.runtime import KVPoll
 
-LOOK_S: Final = 1.0
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req
+
+    from kvpoll.engines.sglang.quarantine import PageUser
+
+
+CHECK_INTERVAL_S: Final = 1.0
 
 
 class Admission:
-    """watched: returns SGLang's requests in their order of arrival, each with its transfer."""
+    """Times the oldest request that waits for pages while no other request holds any.
 
-    def __init__(self, watched: Callable[[], list[tuple[Any, Any]]], timeout_s: float) -> None:
-        self._watched, self._timeout_s = watched, timeout_s
-        self._first: Receiver | None = None
-        self._due_t = self._since_t = 0.0
+    watched: returns SGLang's requests in their order of arrival, each with its transfer.
+    """
+
+    def __init__(self, watched: Callable[[], list[tuple[Req, PageUser]]], timeout_s: float) -> None:
+        self._watched = watched
+        self._timeout_s = timeout_s
+        self._stuck: Receiver | None = None
+        self._stuck_since_t = 0.0
+        self._next_check_t = 0.0
 
     def step(self, is_paused: bool) -> None:
-        """Fail the oldest request that has waited for the timeout while no other had pages to
-        return.
-        """
-        if (now := time.monotonic()) < self._due_t:
+        """Fail the request that has been stuck for the whole timeout. A pause restarts the time."""
+        now = time.monotonic()
+        if now < self._next_check_t:
             return
-        self._due_t, first = now + LOOK_S, None if is_paused else self._waiting_in_vain()
-        if first is not self._first:
-            self._first, self._since_t = first, now
-        elif first is not None and now > self._since_t + self._timeout_s:
-            first.give_up(
+        stuck = None if is_paused else self._oldest_stuck()
+        self._next_check_t = now + CHECK_INTERVAL_S
+        if stuck is not self._stuck:
+            self._stuck = stuck
+            self._stuck_since_t = now
+        elif stuck is not None and now > self._stuck_since_t + self._timeout_s:
+            stuck.give_up(
                 "admission_timeout: it does not fit into an idle decode; shorten it, "
                 "or enlarge the KV pools"
             )
 
-    def _waiting_in_vain(self) -> Receiver | None:
+    def _oldest_stuck(self) -> Receiver | None:
+        # A request that holds pages will return them, which may make room.
         if any(req.kv.holds_kv for req, _ in self._watched()):
             return None
-        waiting = (
-            each
-            for _, each in self._watched()
-            if isinstance(each, Receiver) and not each.was_given_pages
-        )
-        return next(
-            (
-                each
-                for each in waiting
-                if not each.cause and each.transfer.poll() == KVPoll.WaitingForInput
-            ),
-            None,
-        )
+        for _, receiver in self._watched():
+            if not isinstance(receiver, Receiver) or receiver.was_given_pages or receiver.cause:
+                continue
+            if receiver.transfer.poll() == KVPoll.WaitingForInput:
+                return receiver
+        return None

@@ -27,10 +27,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from enum import Enum
 from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -40,8 +41,6 @@ from sglang.srt.environ import envs
 from sglang.srt.runtime_context import (
     get_device,
     get_disagg,
-    get_exec,
-    get_memory,
     get_observability,
     get_parallel,
     get_serving,
@@ -57,18 +56,19 @@ from kvpoll.engines.sglang import (
     recompute,
     releases,
     retraction,
+    support,
     timeouts,
 )
 from kvpoll.engines.sglang.admission import Admission
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
-from kvpoll.engines.sglang.groups import STATES
+from kvpoll.engines.sglang.groups import has_state
 from kvpoll.engines.sglang.openings import Openings
 from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
 from kvpoll.engines.sglang.updates import Updates
-from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
+from kvpoll.runtime import DecodeEndpoint, KVPool, PrefillEndpoint
 from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.operations.metrics_export import Exporter, snapshot
 from kvpoll.runtime.system import logs
@@ -79,6 +79,16 @@ from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.mapping import Sizes
 
 if TYPE_CHECKING:
+    from sglang.srt.disaggregation.base.conn import KVArgs
+    from sglang.srt.disaggregation.decode import DecodePreallocQueue, DecodeRequest
+    from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
+    from sglang.srt.disaggregation.utils import MetadataBuffers
+    from sglang.srt.lora.lora_manager import LoRAManager
+    from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.server_args import ServerArgs
+
+    from kvpoll.engines.sglang.hooks import Hook
     from kvpoll.engines.sglang.stages import Stages
 
 logger = logging.getLogger(__name__)
@@ -93,34 +103,33 @@ EXPORT_S: Final = 1.0
 
 ROW_ROOM_MAX: Final = 2**63 - 1
 
-WORKAROUNDS: Final = {
-    "block_scale": " (use a --kv-cache-dtype without block scales, such as fp8_e4m3)",
-    "draft_ring": " (leave out --speculative-dflash-draft-kv-ring)",
-}
-"""How to avoid some of the state components that are refused."""
-
 
 class Manager(BaseKVManager):
-    """The endpoint of one scheduler, and the memory that SGLang gives it.
+    """Owns the endpoint of one scheduler, and the memory that SGLang gives it.
 
-    prefill_dp: the DP rank that the request names whose sender or receiver is being created.
+    prefill_dp: the DP rank named by the request whose sender or receiver is being created.
     copies: on a GPU, the thread that waits for page numbers, so that the scheduler need not.
-    unreleased: transfers whose release has raised.
+    recomputes: the threads that ask prefill to compute retracted requests again.
+    unreleased: the transfers whose release has raised. The next step tries again.
+    rows: SGLang's metadata buffers, which are known from the first request on.
     """
 
+    # SGLang's prefill reads these three attributes from every backend's manager.
     deferred_bootstrap = None
     enable_all_cp_ranks_for_transfer = False
     kv_shard_size = 1
     rows: caches.Rows
+    endpoint: Any  # A PrefillEndpoint or a DecodeEndpoint, whose methods take different arguments.
 
     def __init__(
         self,
-        args: Any,
-        disaggregation_mode: Any,
-        server_args: Any,
+        args: KVArgs,
+        disaggregation_mode: Enum,
+        server_args: ServerArgs,
         is_mla_backend: bool | None = False,
     ) -> None:
-        _check(args)
+        support.check_settings(args)
+        side = disaggregation_mode.value
         self.kv_args = args
         self.is_hybrid_mla_backend = args.is_hybrid_mla_backend
         self.prefill_info_table = _AnyPrefill()
@@ -128,54 +137,46 @@ class Manager(BaseKVManager):
         self.causes = Causes()
         self.unreleased = deque[Transfer]()
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
-        (given, warnings), parallel = _read_recipe(), get_parallel()
-        for warning in () if parallel.attn_tp_rank else warnings:
-            logger.warning("%s", warning)
-        is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
+
+        given, warnings = _read_recipe()
+        parallel = get_parallel()
+        if not parallel.attn_tp_rank:
+            for warning in warnings:
+                logger.warning("%s", warning)
+
         model = ModelConfig.from_server_args(server_args)
-        _check_features(args, server_args, model, given)
+        support.check_features(args, server_args, model, given)
         self.weights = caches.weights_of(args, server_args, model, given)
-        self.updates = Updates(self.weights, self._before_update, self._after_update)
+        self.updates = Updates(self.weights, before=self._before_update, after=self._after_update)
         self.updates.name(getattr(get_serving(), "weight_version", None))
         self._has_new_adapters = bool(server_args.enable_lora or server_args.lora_paths)
+
+        is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
         pool, self.pages = caches.adopt(args, server_args, model, given, is_mla)
-        # it has the same cache as the first one, which sends
+        # All CP ranks hold the same cache, so only the first one sends.
         self.is_dummy_cp_rank = parallel.attn_cp_rank > 0
-        on_cpu = get_device().device == "cpu"
-        self.copies = (
-            None
-            if on_cpu
-            else ThreadPoolExecutor(1, "kvpoll page numbers", selector(pool.regions()))
-        )
+        self.copies: ThreadPoolExecutor | None = None
+        if get_device().device != "cpu":
+            self.copies = ThreadPoolExecutor(
+                max_workers=1,
+                thread_name_prefix="kvpoll page numbers",
+                initializer=selector(pool.regions()),
+            )
         self.recomputes = ThreadPoolExecutor(recompute.AT_ONCE, "kvpoll recompute")
+
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
         self.endings = Endings(self.quarantine.user_of)
         self.stages = _stages(self.group)
         self.streams = Streams()
-        has_request_state = any(each.value == "c128_state" for each in args.state_types)
-        has_host_cache = getattr(server_args, "enable_hierarchical_cache", False)
-        waits = self.streams.hooks(disaggregation_mode.value, has_host_cache, has_request_state)
-        hooks.install(
-            self._hooks() | waits | _retraction_hooks(args, server_args, disaggregation_mode.value)
+        stream_hooks = self.streams.hooks(
+            side,
+            has_host_cache=getattr(server_args, "enable_hierarchical_cache", False),
+            has_request_state=has_state(args, "c128_state"),
         )
-        first = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
-        epoch, machine, name, port, address, board = first
-        options.check_node(given, machine)
-        place = _place(args, epoch)
-        self.endpoint: Any
-        if disaggregation_mode.value == "prefill":
-            settings = options.settings(given, pool, bootstrap=address, place=place)
-            self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
-        else:
-            self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
-        self.openings = Openings(self.endpoint)
-        self.endings.endpoint = self.endpoint
-        self.weights.on_uncompared = self.endpoint.metrics.uncompared.update
-        self._admission = Admission(
-            self.quarantine.watched, self.endpoint.profile.number("admission_timeout_s")
-        )
-        self._start_reporting(given, place, board)
+        hooks.install(self._hooks() | stream_hooks | _retraction_hooks(args, server_args, side))
+
+        self._start_endpoint(side, given, pool)
         logger.info(
             "%s moves KV: %d pages of %d tokens",
             self.endpoint.node,
@@ -183,11 +184,30 @@ class Manager(BaseKVManager):
             args.page_size,
         )
 
+    def _start_endpoint(self, side: str, given: dict[str, Any], pool: KVPool) -> None:
+        """Create the endpoint and the parts that depend on it. This is a collective."""
+        own_values = tuple(_of_first_rank(given))
+        first = _FirstRank._make(get_parallel().world_group.broadcast_object(own_values, src=0))
+        options.check_node(given, first.machine)
+        place = _place(self.kv_args, first.epoch)
+        if side == "prefill":
+            settings = options.settings(given, pool, bootstrap=first.bootstrap, place=place)
+            self.endpoint = PrefillEndpoint(replace(settings, http_port=first.http_port))
+        else:
+            settings = options.settings(given, pool, name=first.decode_name, place=place)
+            self.endpoint = DecodeEndpoint(settings)
+        self.openings = Openings(self.endpoint)
+        self.endings.endpoint = self.endpoint
+        self.weights.on_uncompared = self.endpoint.metrics.uncompared.update
+        timeout_s = self.endpoint.profile.number("admission_timeout_s")
+        self._admission = Admission(self.quarantine.watched, timeout_s)
+        self._start_reporting(given, place, first.board)
+
     def _start_reporting(
         self, given: dict[str, Any], place: options.Place, board: str | None
     ) -> None:
         """Connect the endpoint to the log, the readiness board and the metrics. Raises BadInput."""
-        # SGLang has a line for each request already
+        # SGLang already logs a line for each request.
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         self.admin = options.begin([self.endpoint], given, place)
         if board:
@@ -206,24 +226,21 @@ class Manager(BaseKVManager):
         """No-op: the endpoint registers by itself, and again after a restart of the server."""
 
     def should_verify_kv_checksum(self, bootstrap_addr: str) -> bool:
-        """Checksums cannot be compared: prefill's covers the whole prompt, decode's only what it
-        had not cached.
+        """Return whether the checksums of the two sides can be compared.
+
+        With a prefix cache, decode's covers only the uncached part, and prefill's the whole prompt.
         """
         return not self._has_prefix_cache
 
     def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
-        """Have prefill compute a retracted request again. Every rank is called, and the first one
-        asks for all.
-        """
-        if (
-            isinstance(kv_receiver, Receiver)
-            and not self.endpoint.settings.tp
-            and not self.endpoint.settings.pp
-        ):
+        """Have prefill compute a retracted request again. The first rank asks for all ranks."""
+        if not isinstance(kv_receiver, Receiver):
+            return
+        is_first_rank = not self.endpoint.settings.tp and not self.endpoint.settings.pp
+        if is_first_rank:
             with kv_receiver.failing_on_error():
-                self.recomputes.submit(
-                    recompute.recompute, kv_receiver, payload, self.endpoint.host.profile
-                )
+                profile = self.endpoint.host.profile
+                self.recomputes.submit(recompute.recompute, kv_receiver, payload, profile)
 
     def _export_metrics(self) -> None:
         exporter = Exporter()
@@ -234,64 +251,80 @@ class Manager(BaseKVManager):
 
     # -- hooks
 
-    def _hooks(self) -> dict[str, Callable[..., Any]]:
-        found = self.quarantine.hooks | self.updates.hooks(self._has_new_adapters)
-        found |= {
-            hooks.CREATE_SENDER: self._create_sender,
-            hooks.CREATE_RECEIVER: self._create_receiver,
-            hooks.INGEST_REQUESTS: self._begin_step,
-            hooks.PREPARE_ABORT: self._prepare_abort,
-        }
-        found |= self.endings.hooks if releases.has("endings") else {}
-        found |= {hooks.FILL_ROW: self._fill_row} if releases.has("row") else {}
+    def _hooks(self) -> dict[str, Hook]:
+        by_target = self.quarantine.hooks | self.updates.hooks(self._has_new_adapters)
+        by_target[hooks.CREATE_SENDER] = self._create_sender
+        by_target[hooks.CREATE_RECEIVER] = self._create_receiver
+        by_target[hooks.INGEST_REQUESTS] = self._begin_step
+        by_target[hooks.PREPARE_ABORT] = self._prepare_abort
+        if releases.has("endings"):
+            by_target |= self.endings.hooks
+        if releases.has("row"):
+            by_target[hooks.FILL_ROW] = self._fill_row
         if self.stages is not None:
-            found |= {
-                hooks.RETIRE_TRANSFERS: releases.relay_failures,
-                hooks.SPLIT_INPUT: self.stages.split_input,
-            }
-        return found | (
-            releases.match_prefix_hook(self._prefix_limit) if self._has_prefix_cache else {}
-        )
+            by_target[hooks.RETIRE_TRANSFERS] = releases.relay_failures
+            by_target[hooks.SPLIT_INPUT] = self.stages.split_input
+        if self._has_prefix_cache:
+            by_target |= releases.match_prefix_hook(self._prefix_limit)
+        return by_target
 
     def _create_sender(
-        self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any
+        self,
+        create: Callable[..., Any],
+        queue: PrefillBootstrapQueue,
+        req: Req,
+        *rest: Any,
+        **more: Any,
     ) -> Any:
-        """Prefill gives a request its sender, unless it refuses the request."""
+        """Connect a request to its new sender. A request that prefill refuses gets none."""
         self.prefill_dp = req.disagg_prefill_dp_rank
         created = create(queue, req, *rest, **more)
         self._attach(queue, req, req.disagg_kv_sender)
         return created
 
     def _create_receiver(
-        self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any
-    ) -> Any:
-        """Decode gives a request its receiver."""
-        # SGLang would exit on None; this fails as a bad address
+        self,
+        create: Callable[..., Any],
+        queue: DecodePreallocQueue,
+        req: Req,
+        *rest: Any,
+        **more: Any,
+    ) -> DecodeRequest | None:
+        """Connect a request to its new receiver."""
+        # SGLang would exit on None. An empty host fails only this request, as a bad address.
         req.bootstrap_host = req.bootstrap_host or ""
-        if more.get("is_rebootstrap", any(rest[:1])) and req.disagg_prefill_dp_rank is None:
+        # The flag comes by keyword, or as the first further argument.
+        is_rebootstrap = more.get("is_rebootstrap", any(rest[:1]))
+        if is_rebootstrap and req.disagg_prefill_dp_rank is None:
             with logged("choosing the DP rank for a retracted request"):
                 req.disagg_prefill_dp_rank = self._recomputing_dp(req)
         self.prefill_dp = req.disagg_prefill_dp_rank
-        if created := create(queue, req, *rest, **more):
-            self._attach(queue, req, created.kv_receiver)
-        return created
+        decode_req = create(queue, req, *rest, **more)
+        if decode_req:
+            self._attach(queue, req, decode_req.kv_receiver)
+        return decode_req
 
-    def _recomputing_dp(self, req: Any) -> int | None:
-        """Prefill gets a retracted request only after decode has published its pages, and decode
-        must know the DP rank before that. So decode chooses the rank, and SGLang names it in the
-        request to prefill.
+    def _recomputing_dp(self, req: Req) -> int | None:
+        """Choose the prefill DP rank that computes a retracted request again.
+
+        Prefill gets the request only after decode has published its pages, for which decode must
+        know the rank. So decode chooses it, and SGLang names it in the request to prefill.
         """
         engine = checked_address(f"{req.bootstrap_host}:{req.bootstrap_port}")
         ranks = self.endpoint.host.lookups.dp_ranks(engine)
         return req.bootstrap_room % ranks if ranks > 1 else None
 
-    def _attach(self, queue: Any, req: Any, transfer: Any) -> None:
-        # warm-up and health checks use SGLang's fake backend
+    def _attach(
+        self, queue: PrefillBootstrapQueue | DecodePreallocQueue, req: Req, transfer: object
+    ) -> None:
+        """Start watching a new transfer, and give it the request's prompt and LoRA adapter."""
+        # Warm-up requests and health checks use SGLang's fake backend.
         if not isinstance(transfer, Transfer):
             return
         self.endings.opened(req)
         with transfer.failing_on_error():
-            if self.stages is not None:  # first, because all ranks must number the same transfers
+            # This comes before anything that can raise: all ranks must number the same transfers.
+            if self.stages is not None:
                 self.stages.watch(transfer)
             self.quarantine.watch(req, transfer)
             if not hasattr(self, "rows"):
@@ -303,54 +336,60 @@ class Manager(BaseKVManager):
                     req, queue.scheduler, self.kv_args
                 )
             if req.lora_id is not None:
-                adapter = self.updates.adapter(_loras(queue.scheduler).lora_refs[req.lora_id])
-                transfer.adapter = adapter._replace(prompt=prompt_digest(req, None))
-            if releases.has("row") and (problem := _overflow(req, queue.metadata_buffers)):
+                lora = _lora_manager(queue.scheduler).lora_refs[req.lora_id]
+                adapter = self.updates.adapter(lora)
+                transfer.adapter = adapter._replace(prompt=prompt_digest(req, scheduler=None))
+            if releases.has("row") and (problem := _row_overflow(req, queue.metadata_buffers)):
                 transfer.give_up(problem)
 
     def _fill_row(
-        self, fill: Callable[..., Any], buffers: Any, req: Any, *rest: Any, **more: Any
+        self, fill: Callable[..., Any], buffers: MetadataBuffers, req: Req, *rest: Any, **more: Any
     ) -> None:
-        """SGLang copies values that a client has chosen into the row, and would exit if one did not
-        fit.
-        """
+        """Fail only the request if a client's value does not fit its row. SGLang would exit."""
         transfer = self.quarantine.user_of(req)
-        with (
-            transfer.failing_on_error()
-            if isinstance(transfer, Transfer)
-            else logged("filling a metadata row")
-        ):
-            fill(buffers, req, *rest, **more)
+        if isinstance(transfer, Transfer):
+            with transfer.failing_on_error():
+                fill(buffers, req, *rest, **more)
+        else:
+            with logged("filling a metadata row"):
+                fill(buffers, req, *rest, **more)
 
     def _before_update(self) -> None:
+        """Mark the requests that prefill has begun to compute with the old weights."""
         for req, transfer in self.quarantine.watched():
             if isinstance(transfer, Sender) and transfer.mark is None and req.kv.holds_kv:
                 transfer.mark = self.weights.mark
 
     def _after_update(self) -> None:
+        """Check the KV that decode has received against the new weights."""
         for _, transfer in self.quarantine.watched():
             if isinstance(transfer, Receiver):
                 transfer.compare_weights_again()
 
     def _begin_step(
-        self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any
+        self, ingest: Callable[..., Any], scheduler: Scheduler, *rest: Any, **more: Any
     ) -> Any:
-        """Every scheduler loop reads its input once per step, even while it is paused."""
+        """Do the adapter's work for one step.
+
+        The hook is on the input, which every scheduler loop reads once a step, even while paused.
+        """
         self.streams.begin_step(scheduler)
+        # A release that raises again joins the queue again, so the loop has a fixed length.
         for _ in range(len(self.unreleased)):
             self.unreleased.popleft().release()
         with logged("checking quarantined pages"):
             self.quarantine.release_free()
-        # those of the command line, which are loaded before the hooks exist
+        # The adapters of the command line were loaded before the hooks existed.
         if self._has_new_adapters:
             self._has_new_adapters = False
             with logged("finding the LoRA adapters"):
-                self.updates.describe_adapters(_loras(scheduler))
+                self.updates.describe_adapters(_lora_manager(scheduler))
         received = ingest(scheduler, *rest, **more)
         with logged("looking for weight updates"):
             self.updates.step(received)
         with logged("reporting the scheduler's progress"):
-            if not (is_paused := releases.is_paused(scheduler)):
+            is_paused = releases.is_paused(scheduler)
+            if not is_paused:
                 self.endpoint.progressed()
             self._admission.step(is_paused)
         if self.stages is not None:
@@ -358,9 +397,10 @@ class Manager(BaseKVManager):
                 received = self.stages.step(received)
         return received
 
-    def _prefix_limit(self, req: Any) -> int | None:
-        """Keep the last page out of decode's cache hit. A transfer has at least one, and it brings
-        the first token.
+    def _prefix_limit(self, req: Req) -> int | None:
+        """Return the longest cache hit that decode may use, in tokens, or None for no limit.
+
+        The last page stays out of it: a transfer needs one page, with which the first token comes.
         """
         transfer = self.quarantine.user_of(req)
         if isinstance(transfer, Receiver) and not transfer.was_given_pages:
@@ -371,43 +411,37 @@ class Manager(BaseKVManager):
     def _prepare_abort(
         self,
         prepare: Callable[..., None],
-        req: Any,
+        req: Req,
         error_message: str,
-        status_code: Any = None,
+        status_code: int | None = None,
         *rest: Any,
         **more: Any,
     ) -> None:
-        """SGLang reports every failed transfer as HTTP 500, on prefill also one that decode has
-        aborted.
-
-        In a decode pipeline it also marks an aborted request at once. A later stage would drop that
-        request although stage 0 has just given it pages, and stage 0 would wait for ever. The
-        receiver's failure ends it on all stages.
-        """
+        """Correct the status of a failed transfer, which SGLang always reports as HTTP 500."""
         transfer = self.quarantine.user_of(req)
-        is_waiting_for_pages = (
+        was_aborted_without_pages = (
             isinstance(transfer, Receiver) and transfer.was_dropped and not transfer.was_given_pages
         )
-        if self.stages is not None and is_waiting_for_pages and status_code is None:
+        if self.stages is not None and was_aborted_without_pages and status_code is None:
+            # SGLang would mark the request at once. A later stage would then drop it although
+            # stage 0 has just given it pages, and stage 0 would wait for ever. The receiver's
+            # failure ends the request on all stages instead.
             return
-        if isinstance(transfer, Sender) and status_code == HTTPStatus.INTERNAL_SERVER_ERROR:
-            status_code = None if transfer.was_aborted_by_decode else status_code
-        is_client_error = isinstance(transfer, Transfer) and transfer.is_client_error
-        prepare(
-            req,
-            error_message,
-            HTTPStatus.BAD_REQUEST if is_client_error else status_code,
-            *rest,
-            **more,
-        )
+        is_server_error = status_code == HTTPStatus.INTERNAL_SERVER_ERROR
+        if isinstance(transfer, Sender) and is_server_error and transfer.was_aborted_by_decode:
+            status_code = None
+        if isinstance(transfer, Transfer) and transfer.is_client_error:
+            status_code = HTTPStatus.BAD_REQUEST
+        prepare(req, error_message, status_code, *rest, **more)
 
 
 class _AnyPrefill:
-    """What decode asks of a prefill engine before it makes a receiver: its DP ranks. kvpoll finds
-    the rank itself.
+    """Stands in for SGLang's table of prefill engines.
+
+    It reports one DP rank for every engine, because the endpoint finds the right rank itself.
     """
 
-    def get(self, bootstrap_addr: str) -> Any:
+    def get(self, bootstrap_addr: str) -> SimpleNamespace:
         return SimpleNamespace(dp_size=1)
 
 
@@ -432,7 +466,7 @@ CLASSES: Final[dict[str, Any]] = {
 
 
 def read_options() -> dict[str, Any]:
-    """The options in ``VARIABLE``, with SGLang's own settings as defaults. Raises BadInput."""
+    """Read the options in ``VARIABLE``, with SGLang's settings as defaults. Raises BadInput."""
     return _read_recipe().options
 
 
@@ -440,44 +474,42 @@ def _read_recipe() -> recipes.Recipe:
     given = recipes.json_object(os.environ.get(VARIABLE, "{}"), VARIABLE)
     options.check(given, VARIABLE)
     numbers = timeouts.numbers(given.get("numbers", {}))
-    return recipes.of_sglang(
-        given | {"numbers": numbers}, getattr(get_disagg(), "disaggregation_ib_device", None)
-    )
+    ib_device = getattr(get_disagg(), "disaggregation_ib_device", None)
+    return recipes.of_sglang(given | {"numbers": numbers}, ib_device)
 
 
-def prompt_digest(req: Any, scheduler: Any) -> bytes:
-    """A digest of everything in a request that its KV depends on. A retracted one has what prefill
-    is sent again.
+def prompt_digest(req: Req, scheduler: Scheduler | None) -> bytes:
+    """Return a digest of everything in a request that its KV depends on.
 
-    scheduler: None leaves out the LoRA adapter.
+    scheduler: where the LoRA adapter is looked up. None leaves the adapter out.
     """
-    tokens = (
-        req.build_rebootstrap_payload()["input_ids"]
-        if req.output_ids
-        else req.origin_input_ids_unpadded
-    )
-    return identity.digest(tokens, _beside_tokens(req, scheduler))
+    if req.output_ids:
+        # The request was retracted, so its prompt is what prefill is sent again.
+        tokens = req.build_rebootstrap_payload()["input_ids"]
+    else:
+        tokens = req.origin_input_ids_unpadded
+    return identity.digest(tokens, _other_inputs(req, scheduler))
 
 
-def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
-    if req.lora_id is not None and scheduler is not None:  # the id is the server's own
-        lora = _loras(scheduler).lora_refs[req.lora_id]
+def _other_inputs(req: Req, scheduler: Scheduler | None) -> Iterator[str | bytes]:
+    """Yield what the KV depends on besides the tokens: the adapter, images and embeddings."""
+    if req.lora_id is not None and scheduler is not None:
+        # Each server chooses its own ids, so the id does not identify the adapter.
+        lora = _lora_manager(scheduler).lora_refs[req.lora_id]
         yield identity.adapter(lora.lora_name, lora.lora_path, req.lora_id)
-    # then hashes are random
+    # With SGLANG_MM_SKIP_COMPUTE_HASH, the hashes are random numbers.
     if req.multimodal_inputs is not None and not envs.SGLANG_MM_SKIP_COMPUTE_HASH.get():
         yield from (str(item.hash) for item in req.multimodal_inputs.mm_items)
     if req.input_embeds is not None:
         yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
 
 
-def _overflow(req: Any, buffers: Any) -> str | None:
-    """The cause of failure of a request that its metadata row cannot hold, or None."""
+def _row_overflow(req: Req, buffers: MetadataBuffers) -> str | None:
+    """Return a cause of failure if the request does not fit its metadata row, or else None."""
     if req.bootstrap_room > ROW_ROOM_MAX:
         return f"bad_room: SGLang cannot store {req.bootstrap_room}; use rooms from 1 to 2^63 - 1"
-    asked, most = (
-        req.logprob.top_logprobs_num if req.return_logprob else 0,
-        buffers.output_top_logprobs_val.shape[1],
-    )
+    asked = req.logprob.top_logprobs_num if req.return_logprob else 0
+    most = buffers.output_top_logprobs_val.shape[1]
     if (asked or 0) > most:
         return (
             f"{BAD_REQUEST}: top_logprobs_num is {asked}, and prefill can pass on only {most}; "
@@ -486,176 +518,143 @@ def _overflow(req: Any, buffers: Any) -> str | None:
     return None
 
 
-def _keeps_unsent_window(req: Any, scheduler: Any, args: Any) -> bool:
-    """Whether decode allocates window pages before those that are transferred. They must not enter
-    its prefix cache.
+def _keeps_unsent_window(req: Req, scheduler: Scheduler, args: KVArgs) -> bool:
+    """Return whether decode allocates sliding-window pages before those that are transferred.
 
-    For that cache, SGLang allocates one token more than the window, and with a page size of 1 the
-    whole prompt.
+    Such pages must not enter the prefix cache. For that cache, SGLang allocates one token more
+    than the window, and with a page size of 1 the whole prompt.
     """
-    if not (
-        any(each.value == "swa" for each in args.state_types)
-        and (window := scheduler.sliding_window_size)
-    ):
+    if not has_state(args, "swa"):
         return False
-    tokens, page = len(req.origin_input_ids) + len(req.output_ids), args.page_size
-    first_kept = 0 if page == 1 else max(0, tokens - 1 - max(window, page)) // page
-    return bool(first_kept < (tokens - window) // page)
+    window = scheduler.sliding_window_size
+    if not window:
+        return False
+    tokens = len(req.origin_input_ids) + len(req.output_ids)
+    page_size = args.page_size
+    first_kept_token = 0 if page_size == 1 else max(0, tokens - 1 - max(window, page_size))
+    first_sent_token = tokens - window
+    return bool(first_kept_token // page_size < first_sent_token // page_size)
 
 
-def _loras(scheduler: Any) -> Any:
+def _lora_manager(scheduler: Scheduler) -> LoRAManager:
     return scheduler.tp_worker.model_runner.lora_manager
 
 
-def _retraction_hooks(args: Any, server_args: Any, side: str) -> dict[str, Callable[..., Any]]:
-    """Raises BadInput. A pipeline has a loop of its own, without overlap."""
-    found: dict[str, Callable[..., Any]] = {}
-    if side == "decode" and get_parallel().pp_size == 1:
-        if releases.stops_receiving():
-            found[hooks.PROCESS_QUEUES] = retraction.keep_receiving
-        has_overlap = not getattr(server_args, "disable_overlap_schedule", False)
-        if has_overlap and any(each.value == "mamba" for each in args.state_types):
-            releases.require(["mamba overlap"])
-            found |= retraction.SettledRetraction().hooks
-    return found
+def _retraction_hooks(args: KVArgs, server_args: ServerArgs, side: str) -> dict[str, Hook]:
+    """Return the hooks of ``retraction`` that this server needs. Raises BadInput."""
+    # A pipeline has a scheduler loop of its own, without overlap.
+    if side != "decode" or get_parallel().pp_size != 1:
+        return {}
+    by_target: dict[str, Hook] = {}
+    if releases.stops_receiving():
+        by_target[hooks.PROCESS_QUEUES] = retraction.keep_receiving
+    has_overlap = not getattr(server_args, "disable_overlap_schedule", False)
+    if has_overlap and has_state(args, "mamba"):
+        releases.require(["mamba overlap"])
+        by_target |= retraction.SettledRetraction().hooks
+    return by_target
 
 
-def _stages(group: Any) -> Stages | None:
-    """A collective. The module is imported only for a pipeline, since it needs more of SGLang."""
+def _stages(group: dist.ProcessGroup) -> Stages | None:
+    """Connect the pipeline stages, if there are several. This is a collective."""
     if get_parallel().pp_size == 1:
         return None
+    # Only a pipeline imports this module, because it needs more of SGLang's internals.
     from kvpoll.engines.sglang.stages import Stages
 
     return Stages(group)
 
 
-def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, str, int | None, str, str | None]:
-    """What the ranks of all nodes take from the first one: the epoch, its host name, decode's
-    default name, the API port (a Dynamo worker has none), and the addresses of the bootstrap server
-    and of the readiness board.
+class _FirstRank(NamedTuple):
+    """Holds the values that the ranks of all nodes take from the first rank.
+
+    epoch: identifies this start of the server.
+    machine: the first node's host name.
+    decode_name: the default name of a decode engine.
+    http_port: the port of SGLang's API. A Dynamo worker has none.
+    bootstrap: the address of the bootstrap server.
+    board: the address of the readiness board, if the main process has opened one.
     """
+
+    epoch: int
+    machine: str
+    decode_name: str
+    http_port: int | None
+    bootstrap: str
+    board: str | None
+
+
+def _of_first_rank(given: dict[str, Any]) -> _FirstRank:
     host = advertised(options.host(given), given.get("advertise"))
-    address = Address(host, get_disagg().disaggregation_bootstrap_port)
-    machine, worker = socket.gethostname(), dynamo.worker_id()
+    bootstrap = Address(host, get_disagg().disaggregation_bootstrap_port)
+    machine = socket.gethostname()
+    worker = dynamo.worker_id()
     port = None if worker else get_serving().port
-    return (
-        _parent_start_us(),
-        machine,
-        f"{machine}:{worker or port}",
-        port,
-        str(address),
-        os.environ.get(health.BOARD),
+    return _FirstRank(
+        epoch=_parent_start_us(),
+        machine=machine,
+        decode_name=f"{machine}:{worker or port}",
+        http_port=port,
+        bootstrap=str(bootstrap),
+        board=os.environ.get(health.BOARD),
     )
 
 
 def _parent_start_us() -> int:
-    """The start time of this scheduler's parent process. Plain DP replicas share that parent, but
-    no process group.
+    """Return the start time of this scheduler's parent process.
+
+    It serves as the epoch because plain DP replicas share that parent, but no process group.
     """
-    ticks = int(
-        Path(f"/proc/{os.getppid()}/stat")
-        .read_text(encoding="utf-8")
-        .rpartition(")")[2]
-        .split()[19]
-    )
-    booted = next(
-        line
-        for line in Path("/proc/stat").read_text(encoding="ascii").splitlines()
-        if line[:5] == "btime"
-    )
-    return int(booted.split()[1]) * 10**6 + ticks * 10**6 // os.sysconf("SC_CLK_TCK")
+    stat = Path(f"/proc/{os.getppid()}/stat").read_text(encoding="utf-8")
+    # The command's name may contain spaces. "starttime" is the 20th field after it; see proc(5).
+    fields = stat.rpartition(")")[2].split()
+    ticks_since_boot = int(fields[19])
+    lines = Path("/proc/stat").read_text(encoding="ascii").splitlines()
+    boot_line = next(line for line in lines if line.startswith("btime"))
+    boot_s = int(boot_line.split()[1])
+    return boot_s * 10**6 + ticks_since_boot * 10**6 // os.sysconf("SC_CLK_TCK")
 
 
-def _place(args: Any, epoch: int) -> options.Place:
+def _place(args: KVArgs, epoch: int) -> options.Place:
+    """Return this rank's position in the engine's parallel layout."""
     parallel = get_parallel()
     sizes = Sizes(
-        releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size, parallel.attn_cp_size
+        dp=releases.dp_size(parallel),
+        pp=parallel.pp_size,
+        tp=parallel.attn_tp_size,
+        cp=parallel.attn_cp_size,
     )
-    dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
+    is_only_rank = sizes == Sizes()
+    has_dp_attention = parallel.attn_dp_size > 1
     follows_room = parallel.load_balance_method == "follow_bootstrap_room"
     is_queried = sizes.dp > 1 and envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
-    place = options.Place(
-        sizes,
-        epoch if sizes != Sizes() else None,
-        dp,
-        args.pp_rank,
-        follows_room and not is_queried,
+    return options.Place(
+        sizes=sizes,
+        epoch=None if is_only_rank else epoch,
+        dp=parallel.attn_dp_rank if has_dp_attention else (args.system_dp_rank or 0),
+        pp=args.pp_rank,
+        cp=parallel.attn_cp_rank,
+        follows_room=follows_room and not is_queried,
     )
-    return place._replace(cp=parallel.attn_cp_rank)
 
 
-def _scheduler_group() -> Any:
-    """The CPU process group of the ranks that schedule the same requests in one stage: TP and CP. A
-    collective.
+def _scheduler_group() -> dist.ProcessGroup:
+    """Return the CPU group of the TP and CP ranks that schedule the same requests in one stage.
+
+    This is a collective.
     """
     parallel = get_parallel()
     if parallel.attn_cp_size == 1:
-        return parallel.attn_tp_group.cpu_group
-    own = parallel.pp_rank, parallel.attn_dp_rank
-    places = [own] * dist.get_world_size()
-    dist.all_gather_object(places, own, group=parallel.world_group.cpu_group)
-    members = {
-        place: [rank for rank, each in enumerate(places) if each == place] for place in places
-    }
-    return {place: dist.new_group(ranks, backend="gloo") for place, ranks in members.items()}[own]
-
-
-def _check_features(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> None:
-    """Raises BadInput if the server uses a feature that this SGLang release lacks, or one that
-    cannot be checked.
-    """
-    parallel = get_parallel()
-    used = {
-        "pipeline": parallel.pp_size > 1,
-        "dp": releases.dp_size(parallel) > 1,
-        "prefix cache": get_disagg().disaggregation_decode_enable_radix_cache,
-        "mamba": any(each.value == "mamba" for each in args.state_types),
-        "lora": server_args.enable_lora or server_args.lora_paths,
-        "images": model.is_multimodal,
-    }
-    releases.require(name for name, is_used in used.items() if is_used)
-    if (
-        model.is_multimodal
-        and envs.SGLANG_MM_SKIP_COMPUTE_HASH.get()
-        and "images" not in given.get("skip_checks", ())
-    ):
-        raise BadInput(
-            "with SGLANG_MM_SKIP_COMPUTE_HASH, "
-            "kvpoll cannot check that prefill has computed a request's own images; "
-            "unset it, or give each request its own room and set the option skip_checks to "
-            '["images"]'
-        )
-
-
-def _check(args: Any) -> None:
-    """Raises BadInput, at start, naming everything that is not supported, and what to
-    do instead.
-    """
-    if not hasattr(args, "kvpoll_pool"):
-        raise hooks.not_applied([hooks.SETUP_STATE])
-    parallel, disagg = get_parallel(), get_disagg()
-    states = [each.value for each in args.state_types]
-    has_both = len(args.kv_data_ptrs) > args.num_draft_entries and all(args.state_data_ptrs)
-    one_kind = "a model or pipeline stage with only one of the two kinds of layer in a hybrid pool"
-    refused = {
-        f"decode context parallelism (--dcp-size {parallel.dcp_size})": parallel.dcp_size > 1,
-        "context parallelism with Mamba state (use --attn-cp-size 1)": parallel.attn_cp_size > 1
-        and "mamba" in states,
-        **{
-            f"the state component {each!r}{WORKAROUNDS.get(each, '')}": each not in STATES
-            for each in states
-        },
-        f"{one_kind} (use fewer stages{' or --disable-hybrid-swa-memory' * ('swa' in states)})": (
-            not has_both and not args.mla_compression_ratios
-        ),
-        "DeepSeek-V4 in a pipeline (use --pp-size 1)": args.mla_compression_ratios
-        and parallel.pp_size > 1,
-        "--enable-hisparse": get_memory().enable_hisparse,
-        "--enable-memory-saver": get_exec().features.enable_memory_saver,
-        "--enable-pd-role-switch": disagg.enable_pd_role_switch,
-        **releases.unsupported(parallel, disagg),
-    }
-    if found := [name for name, is_used in refused.items() if is_used]:
-        raise BadInput(
-            f"--disaggregation-transfer-backend kvpoll does not support: {', '.join(found)}"
-        )
+        tp_group: dist.ProcessGroup = parallel.attn_tp_group.cpu_group
+        return tp_group
+    own_place = (parallel.pp_rank, parallel.attn_dp_rank)
+    places = [own_place] * dist.get_world_size()
+    dist.all_gather_object(places, own_place, group=parallel.world_group.cpu_group)
+    members: dict[tuple[int, int], list[int]] = {}
+    for rank, place in enumerate(places):
+        members.setdefault(place, []).append(rank)
+    # torch requires every rank to create every group, in the same order.
+    groups: dict[tuple[int, int], dist.ProcessGroup] = {}
+    for place, ranks in members.items():
+        groups[place] = dist.new_group(ranks, backend="gloo")
+    return groups[own_place]

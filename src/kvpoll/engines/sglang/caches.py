@@ -1,5 +1,6 @@
-"""SGLang's buffers as a kvpoll pool: the caches of all groups, and the metadata rows. SGLang gives
-only addresses.
+"""SGLang's buffers as a kvpoll pool: the caches of all groups, and the metadata rows.
+
+SGLang gives only addresses.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from dataclasses import replace
 from functools import cache
 from io import BytesIO
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import torch
 from sglang import version
@@ -40,6 +41,12 @@ from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES
 from kvpoll.spec.source import BadInput
 
+if TYPE_CHECKING:
+    from sglang.srt.disaggregation.base.conn import KVArgs
+    from sglang.srt.mem_cache.memory_pool import KVCache
+    from sglang.srt.server_args import ServerArgs
+
+
 DTYPES: Final = {"bf16": "bfloat16", "fp8_e4m3": "float8_e4m3fn", "fp8_e5m2": "float8_e5m2"}
 """``--kv-cache-dtype`` -> its name in ``Layout``, where that is another one."""
 
@@ -58,80 +65,91 @@ SPECULATION: Final = (
 """A trait. Without it, the servers would differ only in a page size."""
 
 Planes = dict[tuple[int, str], torch.Tensor]
+"""A pool's buffers, by layer and part (such as the keys or the values)."""
 
 
-def weights_of(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> stamps.Weights:
-    """The weights of the model and of its draft, as SGLang has loaded them. A collective."""
+def weights_of(
+    args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any]
+) -> stamps.Weights:
+    """Describe the loaded weights of the model and of its draft. This is a collective."""
 
-    def weights(config: Any, loaded: tensors.Loaded) -> stamps.Weights:
-        files = config.model_path, config.revision, server_args.download_dir
+    def describe(config: ModelConfig, loaded: tensors.Loaded) -> stamps.Weights:
+        files = (config.model_path, config.revision, server_args.download_dir)
         load_format = str(getattr(server_args.load_format, "value", server_args.load_format))
         return stamps.Weights(given, loaded, files, load_format)
 
     target, loaded = served(is_draft=False)
     if was_watched():
-        loaded.sample_parameters(target, args.pp_rank == get_parallel().pp_size - 1)
+        is_last_stage = args.pp_rank == get_parallel().pp_size - 1
+        loaded.sample_parameters(target, is_last_stage)
         loaded.join(get_parallel().world_group)
-    found = weights(model, loaded)
+    weights = describe(model, loaded)
     if getattr(args, "kvpoll_draft_pool", None) is not None:
-        found.draft = weights(_draft_model(server_args), served(is_draft=True)[1])
-    return found
+        _, loaded_draft = served(is_draft=True)
+        weights.draft = describe(_draft_model(server_args), loaded_draft)
+    return weights
 
 
 def adopt(
-    args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla: bool
+    args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any], is_mla: bool
 ) -> tuple[KVPool, Pages]:
-    """The pool of one rank, and where SGLang names the pages of each group. Raises BadInput."""
-    parallel = get_parallel()
+    """Return this rank's buffers as a pool, and the mapping of its page lists. Raises BadInput."""
     weights, traits = _identity(given, model, server_args)
-    tp = parallel.attn_tp_rank, parallel.attn_tp_size
-    if args.mla_compression_ratios:  # DeepSeek-V4 has buffers of several sizes, and none per layer
-        groups, planes = [*_paged(KV, _own(args), None, args, Source(None))], Planes()
-        traits += (("KV byte layout", str(getattr(args, "kv_layout", None))),)
+    kv_source = Source(component=None)
+    planes: Planes = {}
+    if args.mla_compression_ratios:
+        # DeepSeek-V4 has buffers of several sizes, and none per layer.
+        groups = list(_paged(KV, _target_buffers(args), heads=None, args=args, source=kv_source))
         traits += (
+            ("KV byte layout", str(getattr(args, "kv_layout", None))),
             (SPECULATION, "none" if get_spec().speculative_algorithm is None else "a draft"),
         )
     else:
-        # SGLang's attention backends share a few cache layouts, so the servers may use different
-        # backends.
-        order = _order(args.kvpoll_pool)
+        # Attention backends share a few cache layouts, so only the layouts have to be equal.
+        order = _cache_order(args.kvpoll_pool)
         attention, planes = _attention(args, model, is_mla, "HND" if order == "hnd" else "NHD")
-        groups = [Group(attention, {}, Source(None))]
-        traits += order_traits(order, tp[1])
-    groups += [*_states(args, model, is_mla), *_draft(args, server_args, given)]
+        groups = [Group(layout=attention, addresses={}, source=kv_source)]
+        traits += order_traits(order, get_parallel().attn_tp_size)
+    groups.extend(_states(args, model, is_mla))
+    groups.extend(_draft(args, server_args, given))
     check_complete(args, groups)
-    for layout, addresses, _ in groups:
-        planes |= {
-            (layer, layout.parts[0]): memory(at, layout.plane_bytes)
-            for layer, at in addresses.items()
-        }
+
+    for group in groups:
+        for layer, address in group.addresses.items():
+            planes[layer, group.layout.parts[0]] = memory(address, group.layout.plane_bytes)
+    row_bytes = ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens) + identity.STAMP_BYTES
     layout = replace(
         groups[0].layout,
-        more=tuple(each.layout for each in groups[1:]),
+        more=tuple(group.layout for group in groups[1:]),
         rows=args.aux_data_lens[0] // args.aux_item_lens[0],
-        row_bytes=ROW_BYTES
-        + identity.DIGEST_BYTES
-        + sum(args.aux_item_lens)
-        + identity.STAMP_BYTES,
+        row_bytes=row_bytes,
         weights=weights,
         model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
         traits=traits,
         stamped=identity.STAMPED,
     )
-    return KVPool.adopt(layout, planes), Pages(layout, [each.source for each in groups])
+    pool = KVPool.adopt(layout, planes)
+    return pool, Pages(layout, [group.source for group in groups])
 
 
-def _identity(given: dict[str, Any], model: Any, server_args: Any) -> identity.Identity:
+def _identity(
+    given: dict[str, Any], model: ModelConfig, server_args: ServerArgs
+) -> identity.Identity:
     files = model.model_path, model.revision, server_args.download_dir
     return identity.identify(given, model.hf_text_config.to_dict(), model.context_len, *files)
 
 
-def _order(pool: Any) -> str:
-    return str(getattr(getattr(pool, "full_kv_pool", pool), "kv_cache_layout", "nhd"))
+def _attention_pool(pool: KVCache) -> KVCache:
+    """Return the full-attention part of a hybrid pool, or else the pool itself."""
+    return getattr(pool, "full_kv_pool", pool)
 
 
-def _own(args: Any) -> list[Buffer]:
-    """The buffers in ``kv_data_ptrs`` that are not the draft's, numbered by position."""
+def _cache_order(pool: KVCache) -> str:
+    return str(getattr(_attention_pool(pool), "kv_cache_layout", "nhd"))
+
+
+def _target_buffers(args: KVArgs) -> list[Buffer]:
+    """Return the buffers in ``kv_data_ptrs`` that are not the draft's, numbered by position."""
     count = len(args.kv_data_ptrs) - args.num_draft_entries
     return buffers(
         range(count),
@@ -141,14 +159,15 @@ def _own(args: Any) -> list[Buffer]:
     )
 
 
-def _layers(args: Any, count: int) -> list[int]:
-    """The ids of this stage's layers, if the model has only one kind."""
+def _layers(args: KVArgs, count: int) -> list[int]:
+    """Return the ids of this stage's layers, if the model has only one kind."""
     return [*range(args.kvpoll_pool.start_layer, args.kvpoll_pool.start_layer + count)]
 
 
-def _in_stage(model: Any, layers: Sequence[int]) -> list[int]:
-    """Those of the model's layers that this stage has. A window pool's own ``start_layer`` is 0
-    before SGLang 1.0.
+def _in_stage(model: ModelConfig, layers: Sequence[int]) -> list[int]:
+    """Return those of the layers that this pipeline stage has.
+
+    A sliding-window pool cannot answer that: its ``start_layer`` is 0 before SGLang 1.0.
     """
     if get_parallel().pp_size == 1:
         return list(layers)
@@ -157,77 +176,80 @@ def _in_stage(model: Any, layers: Sequence[int]) -> list[int]:
     first, end = get_pp_indices(
         model.num_hidden_layers, get_parallel().pp_rank, get_parallel().pp_size
     )
-    return [each for each in layers if first <= each < end]
+    return [layer for layer in layers if first <= layer < end]
 
 
 def _paged(
-    state: State, found: list[Buffer], heads: Heads | None, args: Any, source: Source
+    state: State, found: list[Buffer], heads: Heads | None, args: KVArgs, source: Source
 ) -> Iterator[Group]:
-    tp = get_parallel().attn_tp_rank, get_parallel().attn_tp_size
-    return paged(
-        state.name, found, heads if state.split == "heads" else None, args.page_size, tp, source
-    )
+    tp = (get_parallel().attn_tp_rank, get_parallel().attn_tp_size)
+    if state.split != "heads":
+        heads = None
+    return paged(state.name, found, heads, args.page_size, tp, source)
 
 
-def _heads(pool: Any, configured: int) -> Heads | None:
-    """How a pool is split over the TP ranks; None for MLA. configured: the KV heads of
-    its model.
+def _heads(pool: KVCache, configured: int) -> Heads | None:
+    """Return how a pool is split over the TP ranks, or None for MLA.
+
+    configured: the number of KV heads in the model's configuration.
     """
-    local, size = (
-        getattr(getattr(pool, "full_kv_pool", pool), "head_num", None),
-        get_parallel().attn_tp_size,
-    )
-    if local is None or hasattr(getattr(pool, "full_kv_pool", pool), "kv_lora_rank"):
+    attention_pool = _attention_pool(pool)
+    local_heads = getattr(attention_pool, "head_num", None)
+    if local_heads is None or hasattr(attention_pool, "kv_lora_rank"):
         return None
-    has_copies = local == 1 and get_device().device not in PADDING_DEVICES
-    return Heads(min(size, configured) if has_copies else local * size, _order(pool))
+    tp_size = get_parallel().attn_tp_size
+    may_be_replicated = local_heads == 1 and get_device().device not in PADDING_DEVICES
+    total = min(tp_size, configured) if may_be_replicated else local_heads * tp_size
+    return Heads(total=total, order=_cache_order(pool))
 
 
-def _states(args: Any, model: Any, is_mla: bool) -> Iterator[Group]:
-    """The groups of the state components, without the buffers that a draft model has added
-    to them.
-    """
-    parallel, drafts = get_parallel(), _draft_state_addresses(args)
+def _states(args: KVArgs, model: ModelConfig, is_mla: bool) -> Iterator[Group]:
+    """Yield the groups of the state components, without the buffers of a draft model."""
+    tp = (get_parallel().attn_tp_rank, get_parallel().attn_tp_size)
+    draft_addresses = _draft_state_addresses(args)
     for component, kind in enumerate(args.state_types):
         state = STATES[kind.value]
         if state.split == "segments":
-            yield from segmented(
-                state.name, args, component, (parallel.attn_tp_rank, parallel.attn_tp_size)
-            )
+            yield from segmented(state.name, args, component, tp)
             continue
-        count, heads = len(args.state_data_ptrs[component]), None
-        layers = _layers(args, count)
+        heads = None
+        layers = _layers(args, len(args.state_data_ptrs[component]))
         if state.split == "heads" and not args.mla_compression_ratios:
-            total = (
-                getattr(model.hf_text_config, "swa_num_key_value_heads", None)
-                or model.get_total_num_kv_heads()
-            )
-            heads = None if is_mla else _heads(args.kvpoll_pool.swa_kv_pool, total)
-            own = _in_stage(model, model.swa_attention_layer_ids)
-            # keys, then values
-            layers = own if is_mla else [2 * layer + part for part in (0, 1) for layer in own]
-        found = [
-            each for each in _state_buffers(args, component, layers) if each.address not in drafts
-        ]
-        yield from _paged(state, found, heads, args, Source(component, state.is_tail))
+            layers = _in_stage(model, model.swa_attention_layer_ids)
+            if not is_mla:
+                window_heads = getattr(model.hf_text_config, "swa_num_key_value_heads", None)
+                configured = window_heads or model.get_total_num_kv_heads()
+                heads = _heads(args.kvpoll_pool.swa_kv_pool, configured)
+                # SGLang lists all keys, then all values. Keys get even ids, and values odd ones.
+                layers = [2 * layer + part for part in (0, 1) for layer in layers]
+        listed = _state_buffers(args, component, layers)
+        of_target = [buffer for buffer in listed if buffer.address not in draft_addresses]
+        source = Source(component=component, is_tail=state.is_tail)
+        yield from _paged(state, of_target, heads, args, source)
 
 
-def _state_buffers(args: Any, component: int, layers: Sequence[int]) -> list[Buffer]:
-    columns = args.state_data_ptrs, args.state_data_lens, args.state_item_lens
-    return buffers(layers, *(each[component] for each in columns))
-
-
-def _draft_state_addresses(args: Any) -> set[int]:
-    """The state buffers that only the draft model has. It can share the others with the target."""
-    pools: list[Any] = [getattr(args, "kvpoll_draft_pool", None), args.kvpoll_pool]
-    draft, target = (
-        {*each.get_state_buf_infos()[0]} if hasattr(each, "get_state_buf_infos") else set()
-        for each in pools
+def _state_buffers(args: KVArgs, component: int, layers: Sequence[int]) -> list[Buffer]:
+    return buffers(
+        layers,
+        args.state_data_ptrs[component],
+        args.state_data_lens[component],
+        args.state_item_lens[component],
     )
-    return draft - target
 
 
-def _draft_model(server_args: Any) -> Any:
+def _draft_state_addresses(args: KVArgs) -> set[int]:
+    """Return the addresses of the state buffers that the draft does not share with the target."""
+    draft_pool = getattr(args, "kvpoll_draft_pool", None)
+    return _state_addresses(draft_pool) - _state_addresses(args.kvpoll_pool)
+
+
+def _state_addresses(pool: KVCache | None) -> set[int]:
+    if pool is None or not hasattr(pool, "get_state_buf_infos"):
+        return set()
+    return set(pool.get_state_buf_infos()[0])
+
+
+def _draft_model(server_args: ServerArgs) -> ModelConfig:
     spec = get_spec()
     return ModelConfig.from_server_args(
         server_args,
@@ -237,104 +259,122 @@ def _draft_model(server_args: Any) -> Any:
     )
 
 
-def _draft(args: Any, server_args: Any, given: dict[str, Any]) -> Iterator[Group]:
-    """The groups of the draft model. They are optional: a draft without its cache only proposes
-    worse tokens.
+def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iterator[Group]:
+    """Yield the groups of the draft model.
+
+    They are optional, because a draft without its cache only proposes worse tokens.
     """
-    pool, first = (
-        getattr(args, "kvpoll_draft_pool", None),
-        len(args.kv_data_ptrs) - args.num_draft_entries,
-    )
+    pool = getattr(args, "kvpoll_draft_pool", None)
     if pool is None:
         return
-    spec, model = get_spec(), _draft_model(server_args)
+    model = _draft_model(server_args)
     weights, _ = _identity(given, model, server_args)
     traits = (
-        ("speculative algorithm", str(spec.speculative_algorithm)),
+        ("speculative algorithm", str(get_spec().speculative_algorithm)),
         ("draft KV dtype", str(pool.dtype)),
     )
-    columns = args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens
     heads = None if args.mla_compression_ratios else _heads(pool, model.get_total_num_kv_heads())
-    found = buffers(range(args.num_draft_entries), *(each[first:] for each in columns))
-    groups, own = (
-        [*_paged(KV._replace(name="draft"), found, heads, args, Source(None))],
-        _draft_state_addresses(args),
+
+    # SGLang lists the draft's buffers after the target's.
+    first = len(args.kv_data_ptrs) - args.num_draft_entries
+    kv_buffers = buffers(
+        range(args.num_draft_entries),
+        args.kv_data_ptrs[first:],
+        args.kv_data_lens[first:],
+        args.kv_item_lens[first:],
     )
+    draft_kv = KV._replace(name="draft")
+    groups = list(_paged(draft_kv, kv_buffers, heads, args, Source(component=None)))
+
+    draft_addresses = _draft_state_addresses(args)
     for component, kind in enumerate(args.state_types):
-        state, listed = (
-            STATES[kind.value],
-            _state_buffers(args, component, range(len(args.state_data_ptrs[component]))),
-        )
-        found = [
-            each._replace(layer=at)
-            for at, each in enumerate(each for each in listed if each.address in own)
-        ]
-        groups += _paged(
-            state._replace(name=f"draft {state.name}"), found, heads, args, Source(component)
-        )
-    for each in groups:
+        state = STATES[kind.value]
+        draft_state = state._replace(name=f"draft {state.name}")
+        listed = _state_buffers(args, component, range(len(args.state_data_ptrs[component])))
+        of_draft = [buffer for buffer in listed if buffer.address in draft_addresses]
+        renumbered = [buffer._replace(layer=layer) for layer, buffer in enumerate(of_draft)]
+        groups.extend(_paged(draft_state, renumbered, heads, args, Source(component=component)))
+
+    for group in groups:
         layout = replace(
-            each.layout, optional=True, weights=weights, traits=each.layout.traits + traits
+            group.layout, optional=True, weights=weights, traits=group.layout.traits + traits
         )
-        yield each._replace(layout=layout)
+        yield group._replace(layout=layout)
 
 
-def _attention(args: Any, model: Any, is_mla: bool, order: Any) -> tuple[Layout, Planes]:
-    """SGLang lists the keys of all layers and then their values, or for MLA one latent buffer per
-    layer.
-    """
-    parallel, own = get_parallel(), _own(args)
-    count = len(own) // (1 if is_mla else 2)
-    dtype = (
-        str(model.dtype).removeprefix("torch.")
-        if args.kv_cache_dtype_str == "auto"
-        else args.kv_cache_dtype_str
-    )
-    dtype, page_bytes = DTYPES.get(dtype, dtype), args.kv_item_lens[0]
+def _kv_dtype(args: KVArgs, model: ModelConfig) -> str:
+    """Return the cache's dtype as ``Layout`` names it. Raises BadInput if it is not supported."""
+    dtype: str = args.kv_cache_dtype_str
+    if dtype == "auto":
+        dtype = str(model.dtype).removeprefix("torch.")
+    dtype = DTYPES.get(dtype, dtype)
     if dtype not in ELEMENT_BYTES:
         raise BadInput(
             f"--disaggregation-transfer-backend kvpoll does not support: --kv-cache-dtype {dtype}"
         )
-    latent = 1, page_bytes // (args.page_size * ELEMENT_BYTES[dtype])
-    heads, head_dim = latent if is_mla else (model.get_total_num_kv_heads(), model.head_dim)
-    if not is_mla and heads % parallel.attn_tp_size and get_device().device in PADDING_DEVICES:
-        heads = (
-            page_bytes // (args.page_size * head_dim * ELEMENT_BYTES[dtype]) * parallel.attn_tp_size
-        )
-    layers = (
-        _in_stage(model, model.full_attention_layer_ids)
-        if "swa" in args.state_types
-        else _layers(args, count)
-    )
+    return dtype
+
+
+def _attention(
+    args: KVArgs, model: ModelConfig, is_mla: bool, order: Literal["NHD", "HND"]
+) -> tuple[Layout, Planes]:
+    """Return the layout and the buffers of the full-attention cache. Raises BadInput.
+
+    SGLang lists the keys of all layers and then their values, or for MLA one buffer per layer.
+    """
+    parallel = get_parallel()
+    kv_buffers = _target_buffers(args)
+    dtype = _kv_dtype(args, model)
+    page_bytes = args.kv_item_lens[0]
+    elements_per_token = page_bytes // (args.page_size * ELEMENT_BYTES[dtype])
+    if is_mla:
+        layer_count = len(kv_buffers)
+        heads = 1
+        head_dim = elements_per_token
+    else:
+        layer_count = len(kv_buffers) // 2
+        heads = model.get_total_num_kv_heads()
+        head_dim = model.head_dim
+        is_padded = heads % parallel.attn_tp_size != 0 and get_device().device in PADDING_DEVICES
+        if is_padded:
+            heads = elements_per_token // head_dim * parallel.attn_tp_size
+
+    if "swa" in args.state_types:
+        layers = _in_stage(model, model.full_attention_layer_ids)
+    else:
+        layers = _layers(args, layer_count)
     layout = Layout(
-        tuple(args.kv_layer_ids[:count] or layers),
-        args.kv_data_lens[0] // page_bytes,
-        args.page_size,
-        heads,
-        head_dim,
-        dtype,
-        "mla" if is_mla else "mha",
-        order,
-        parallel.attn_tp_rank,
-        parallel.attn_tp_size,
+        layers=tuple(args.kv_layer_ids[:layer_count] or layers),
+        pages=args.kv_data_lens[0] // page_bytes,
+        page_tokens=args.page_size,
+        heads=heads,
+        head_dim=head_dim,
+        dtype=dtype,
+        kind="mla" if is_mla else "mha",
+        order=order,
+        tp_rank=parallel.attn_tp_rank,
+        tp_size=parallel.attn_tp_size,
     )
-    sizes = {each.page_bytes for each in own}
-    if sizes != {layout.page_bytes} or len(own) != len(layout.planes):
+    sizes = {buffer.page_bytes for buffer in kv_buffers}
+    if sizes != {layout.page_bytes} or len(kv_buffers) != len(layout.planes):
         raise BadInput(
             f"the KV cache has pages of {sorted(sizes)} bytes, and {layout.heads} heads of "
             f"{layout.head_dim} {layout.dtype} make {layout.page_bytes}: "
             "this kind of cache is not supported"
         )
+
     names = [(layer, part) for part in layout.parts for layer in layout.layers]
-    return layout, {
-        name: memory(each.address, min(each.nbytes, layout.plane_bytes)).view(getattr(torch, dtype))
-        for name, each in zip(names, own, strict=True)
-    }
+    planes: Planes = {}
+    for name, buffer in zip(names, kv_buffers, strict=True):
+        as_bytes = memory(buffer.address, min(buffer.nbytes, layout.plane_bytes))
+        planes[name] = as_bytes.view(getattr(torch, dtype))
+    return layout, planes
 
 
 def memory(address: int, nbytes: int, device: str | None = None) -> torch.Tensor:
-    """SGLang's memory as uint8 [nbytes], by default on the device of the model. It lives as long as
-    the process.
+    """Wrap SGLang's memory as a uint8 [nbytes] tensor, by default on the model's device.
+
+    The tensor does not own the memory, which lives as long as the process.
     """
     if (device or get_device().device) == "cpu":
         return torch.frombuffer((ctypes.c_uint8 * nbytes).from_address(address), dtype=torch.uint8)
@@ -345,47 +385,49 @@ def memory(address: int, nbytes: int, device: str | None = None) -> torch.Tensor
 
 
 class Rows:
-    """SGLang's metadata buffers, in host or GPU memory. A request's row is a piece of each of them.
+    """Reads and writes SGLang's metadata buffers. A request's row has a piece in each of them.
 
     hidden_at: the address of the hidden states. Only with a draft model are they longer than
     ``PLACEHOLDER_BYTES``, so the rest of them travels behind all other pieces, where a side without
     a draft leaves it out.
     """
 
-    def __init__(self, args: Any, device: str, hidden_at: int | None = None) -> None:
-        self._pieces, self._draft_pieces = list[torch.Tensor](), list[torch.Tensor]()
-        for address, nbytes, piece in zip(
-            args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens, strict=True
-        ):
-            if nbytes:
-                rows, cut = memory(address, nbytes, device).view(-1, piece), piece
-                if address == hidden_at and piece > PLACEHOLDER_BYTES:
-                    cut = PLACEHOLDER_BYTES
-                    self._draft_pieces.append(rows[:, cut:])
-                self._pieces.append(rows[:, :cut])
-        self._sizes = [each.shape[1] for each in (*self._pieces, *self._draft_pieces)]
-        self._plain_bytes = sum(self._sizes[: len(self._pieces)])
-        self._is_on_host = not any(each.is_cuda for each in self._pieces)
-        self._arrays = [
-            each.numpy() for each in (*self._pieces, *self._draft_pieces) if self._is_on_host
-        ]
-        # a call of torch releases the GIL
-        self._views = cache(lambda row: [each[row].data for each in self._arrays])
+    def __init__(self, args: KVArgs, device: str, hidden_at: int | None = None) -> None:
+        plain_pieces: list[torch.Tensor] = []
+        draft_pieces: list[torch.Tensor] = []
+        listed = zip(args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens, strict=True)
+        for address, nbytes, piece_bytes in listed:
+            if not nbytes:
+                continue
+            rows = memory(address, nbytes, device).view(-1, piece_bytes)
+            if address == hidden_at and piece_bytes > PLACEHOLDER_BYTES:
+                plain_pieces.append(rows[:, :PLACEHOLDER_BYTES])
+                draft_pieces.append(rows[:, PLACEHOLDER_BYTES:])
+            else:
+                plain_pieces.append(rows)
+        self._pieces = plain_pieces + draft_pieces
+        self._sizes = [piece.shape[1] for piece in self._pieces]
+        self._plain_bytes = sum(self._sizes[: len(plain_pieces)])
+        self._is_on_host = not any(piece.is_cuda for piece in plain_pieces)
+        # Host rows are copied through memoryviews, because each call of torch releases the GIL.
+        self._arrays = [piece.numpy() for piece in self._pieces] if self._is_on_host else []
+        self._views = cache(lambda row: [array[row].data for array in self._arrays])
 
     def start_reading(self, row: int) -> Callable[[], tuple[bytes, bytes]]:
-        """Take a copy of a row. The result returns the bytes that every decode needs, and those for
-        a draft model.
+        """Start copying a row, and return a function that returns the copy.
 
-        On a GPU the copy is queued behind the scheduler's writes, and only the result waits for it.
+        The copy has two parts: the bytes that every decode needs, and those for a draft model.
+        On a GPU it is queued behind the scheduler's writes, and only the function waits for it.
         """
         if self._is_on_host:
             taken = b"".join(self._views(row))
             return lambda: (taken[: self._plain_bytes], taken[self._plain_bytes :])
-        whole = torch.cat([each[row] for each in (*self._pieces, *self._draft_pieces)])
+        whole = torch.cat([piece[row] for piece in self._pieces])
         stream: Any = torch.cuda.current_stream(whole.device)
         with torch.cuda.device(whole.device):
             pinned = torch.empty(len(whole), dtype=torch.uint8, device="cpu", pin_memory=True)
-            whole, copied = pinned.copy_(whole, non_blocking=True), stream.record_event()
+            whole = pinned.copy_(whole, non_blocking=True)
+            copied = stream.record_event()
 
         def finish() -> tuple[bytes, bytes]:
             copied.synchronize()
@@ -395,7 +437,7 @@ class Rows:
         return finish
 
     def problem(self, data: bytes) -> str | None:
-        """Why prefill's row does not fit this one, or None."""
+        """Return why prefill's row does not fit this one, or None."""
         if len(data) in (self._plain_bytes, sum(self._sizes)):
             return None
         text = (
@@ -417,7 +459,5 @@ class Rows:
             return
         with torch.cuda.device(self._pieces[0].device):
             whole = torch.frombuffer(bytearray(data), dtype=torch.uint8).pin_memory()
-        for buffer, piece in zip(
-            (*self._pieces, *self._draft_pieces), torch.split(whole, self._sizes), strict=True
-        ):
+        for buffer, piece in zip(self._pieces, torch.split(whole, self._sizes), strict=True):
             buffer[row].copy_(piece, non_blocking=True)

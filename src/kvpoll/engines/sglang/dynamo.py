@@ -58,15 +58,15 @@ def main() -> None:
 
 
 def worker_id() -> str | None:
-    """The id of this worker, or None outside Dynamo. It replaces ``--port``, which workers do not
-    set, in names.
+    """Return the id of this worker, or None outside Dynamo.
+
+    In an engine's name it replaces ``--port``, which workers do not set.
     """
     return os.environ.get(WORKER_ID)
 
 
 def publish_host(given: Mapping[str, Any], dist_init_addr: str | None) -> None:
-    """Make a prefill worker publish the host on which kvpoll's bootstrap server listens. given: the
-    engine options.
+    """Make a prefill worker publish the host on which kvpoll's bootstrap server listens.
 
     Dynamo sends decode to the host of ``--dist-init-addr``, or else to SGLANG_HOST_IP, or else to
     an address that it detects. This sets SGLANG_HOST_IP in place of the detection. Raises BadInput
@@ -75,19 +75,23 @@ def publish_host(given: Mapping[str, Any], dist_init_addr: str | None) -> None:
     host = options.host(given)
     variable = next((name for name in ("SGLANG_HOST_IP", "HOST_IP") if os.environ.get(name)), None)
     if dist_init_addr:
-        source, published = "--dist-init-addr", parse_address(dist_init_addr).host
+        source = "--dist-init-addr"
+        published = parse_address(dist_init_addr).host
     elif variable:
-        source, published = variable, parse_host(os.environ[variable], variable)
+        source = variable
+        published = parse_host(os.environ[variable], variable)
     elif host in WILDCARDS and not given.get("advertise"):
-        return  # the server listens on whichever address Dynamo detects
+        return  # The server listens on whichever address Dynamo detects.
     else:
-        source, published = "advertise", advertised(host, given.get("advertise"))
+        source = "advertise"
+        published = advertised(host, given.get("advertise"))
         os.environ["SGLANG_HOST_IP"] = published
-    if (
-        host not in WILDCARDS
-        and published != given.get("advertise")
-        and resolve(published) != resolve(host)
-    ):
+    is_reachable = (
+        host in WILDCARDS
+        or published == given.get("advertise")
+        or resolve(published) == resolve(host)
+    )
+    if not is_reachable:
         raise BadInput(
             f"Dynamo sends decode to {published} ({source}), but kvpoll listens on {host}; "
             f"change or remove {source}, or {SEVERAL_MACHINES}"

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.runtime_context import get_disagg
@@ -24,6 +24,17 @@ from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import BAD_REQUEST, NOT_SERVED, ROOM_MAX
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.io_struct import BaseReq
+    from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
+    from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
+
+    from kvpoll.engines.sglang.hooks import Hook
+    from kvpoll.engines.sglang.quarantine import PageUser
+
 
 CARRIER: Final = "kvpoll-endings"
 """The API's reports travel as the abort of a request with this id, which SGLang gives to every
@@ -42,8 +53,11 @@ no answer.
 
 
 class Leg(NamedTuple):
-    """What one server's part of a request knows of the other. dp: the prefill DP rank that the
-    router has named.
+    """Identifies one server's half of a request, so that the other server can be notified.
+
+    room: the bootstrap room.
+    host, port: the address of prefill's bootstrap server.
+    dp: the prefill DP rank, if the router has named one.
     """
 
     room: int
@@ -52,61 +66,60 @@ class Leg(NamedTuple):
     dp: int | None
 
 
-def leg_from(room: Any, host: Any, port: Any, dp: Any) -> Leg | None:
-    """The leg with these values of ``FIELDS``, which a client has chosen; None if no server can be
-    waiting for it.
+def leg_from(room: object, host: object, port: object, dp: object) -> Leg | None:
+    """Build a leg from the values of ``FIELDS``. Returns None if no server can be waiting for it.
+
+    A client has chosen the values, so they may have any type.
     """
     if type(room) is not int or not 0 < room <= ROOM_MAX or host == FAKE_HOST:
         return None
     return Leg(
-        room,
-        host if type(host) is str else "",
-        *(each if type(each) is int else None for each in (port, dp)),
+        room=room,
+        host=host if type(host) is str else "",
+        port=port if type(port) is int else None,
+        dp=dp if type(dp) is int else None,
     )
 
 
-def leg_of(request: Any) -> Leg | None:
-    """The leg of one of SGLang's requests, in any of its forms."""
+def leg_of(request: object) -> Leg | None:
+    """Return the leg of one of SGLang's requests, in any of its forms."""
     return leg_from(*(getattr(request, name, None) for name in FIELDS))
 
 
 def cause_for(status: int | None, message: str) -> str:
-    """What the other server is told. It answers HTTP 400 where this one has, so that a router does
-    not retry.
+    """Return the cause of failure that is sent to the other server. No status means an abort.
+
+    After a client's error, the other server answers HTTP 400 too, so that a router does not retry.
     """
     if status is None:
         return ABORTED
-    cause = (
-        BAD_REQUEST
-        if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in RETRIED
-        else NOT_SERVED
-    )
-    return (
-        f"{cause}: {get_disagg().disaggregation_mode} has ended the request: "
-        f"{message[:REASON_CHARS]}"
-    )
+    is_client_error = status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in RETRIED
+    cause = BAD_REQUEST if is_client_error else NOT_SERVED
+    side = get_disagg().disaggregation_mode
+    return f"{cause}: {side} has ended the request: {message[:REASON_CHARS]}"
 
 
-def carrier(legs: Iterable[Leg], cause: str) -> Any:
-    """The message by which the API process reports requests that no scheduler has got."""
+def carrier(legs: Iterable[Leg], cause: str) -> AbortReq:
+    """Return the message by which the API process reports requests that no scheduler has got."""
     return AbortReq(rid=CARRIER, abort_message=json.dumps([cause, *legs]))
 
 
 class Endings:
-    """The requests of one scheduler. All its ranks see the same ones, so they count the same uses
-    of each room.
+    """Follows the requests of one scheduler from their arrival to their last answer.
 
-    transfer_of: the sender or receiver of a request, if it has one.
+    All its ranks see the same requests, so they count the same uses of each room.
+
+    transfer_of: returns the sender or receiver of a request, if it has one.
     """
 
     endpoint: PrefillEndpoint | DecodeEndpoint
 
-    def __init__(self, transfer_of: Callable[[Any], Any]) -> None:
+    def __init__(self, transfer_of: Callable[[Req], PageUser | None]) -> None:
         self._transfer_of = transfer_of
         self._unopened: dict[str, Leg] = {}
 
     @property
-    def hooks(self) -> dict[str, Callable[..., Any]]:
+    def hooks(self) -> dict[str, Hook]:
         """The hooks for ``hooks.install``."""
         return {
             hooks.PROCESS_INPUT: self._arrive,
@@ -114,13 +127,19 @@ class Endings:
             hooks.SEND_OUTPUT: self._send,
         }
 
-    def opened(self, req: Any) -> None:
-        """A request has got its sender or receiver."""
+    def opened(self, req: Req) -> None:
+        """Note that a request now has a sender or receiver, which will report its end."""
         self._unopened.pop(req.rid, None)
 
     def _arrive(
-        self, process: Callable[..., Any], scheduler: Any, recv_reqs: Any, *rest: Any, **more: Any
+        self,
+        process: Callable[..., Any],
+        scheduler: Scheduler,
+        recv_reqs: list[BaseReq],
+        *rest: Any,
+        **more: Any,
     ) -> Any:
+        """Note the scheduler's new requests, and decline those that the API has ended."""
         for received in recv_reqs:
             with logged("noting a new request"):
                 if isinstance(received, AbortReq) and received.rid == CARRIER:
@@ -131,8 +150,14 @@ class Endings:
         return process(scheduler, recv_reqs, *rest, **more)
 
     def _stream(
-        self, stream: Callable[..., Any], streamer: Any, reqs: Any, *rest: Any, **more: Any
+        self,
+        stream: Callable[..., Any],
+        streamer: SchedulerOutputStreamer,
+        reqs: list[Req],
+        *rest: Any,
+        **more: Any,
     ) -> Any:
+        """Catch the requests that end in the scheduler's regular output."""
         for req in reqs:
             if req.finished_reason is not None:
                 with logged("reporting a request that has ended"):
@@ -140,18 +165,26 @@ class Endings:
         return stream(streamer, reqs, *rest, **more)
 
     def _send(
-        self, send: Callable[..., Any], sender: Any, output: Any, *rest: Any, **more: Any
+        self,
+        send: Callable[..., Any],
+        sender: SenderWrapper,
+        output: object,
+        *rest: Any,
+        **more: Any,
     ) -> Any:
+        """Catch the requests that the scheduler answers directly with an abort."""
         if isinstance(output, AbortReq):
             with logged("reporting a request that has ended"):
+                # SGLang may pass the request as the next argument, by position or by keyword.
                 req = next(iter((*rest, *more.values())), None) or output
                 self._ended(req, output.finished_reason or {"type": "abort"})
         return send(sender, output, *rest, **more)
 
-    def _ended(self, req: Any, reason: dict[str, Any]) -> None:
-        """The client gets its last answer."""
+    def _ended(self, req: Req, reason: dict[str, Any]) -> None:
+        """Notify the other server, if it still waits, that the client has got its last answer."""
         cause = cause_for(reason.get("status_code"), str(reason.get("message")))
-        if (leg := self._unopened.pop(req.rid, None)) is not None:
+        leg = self._unopened.pop(req.rid, None)
+        if leg is not None:
             self._decline(leg, cause)
         elif reason.get("type") == "abort" and not isinstance(req, AbortReq):
             transfer = self._transfer_of(req)
@@ -159,21 +192,24 @@ class Endings:
                 transfer.give_up(cause)
 
     def _decline_own(self, cause: str, *legs: list[Any]) -> None:
-        """One DP rank speaks for a request: on prefill, the one on which decode will look."""
-        settings, is_prefill = self.endpoint.settings, isinstance(self.endpoint, PrefillEndpoint)
+        """Decline the legs that belong to this DP rank. Every DP rank receives all of them."""
+        settings = self.endpoint.settings
+        is_prefill = isinstance(self.endpoint, PrefillEndpoint)
         for leg in map(Leg._make, legs):
-            if (
-                leg.dp if is_prefill and leg.dp is not None else leg.room
-            ) % settings.sizes.dp == settings.dp:
+            # On prefill it must be the rank on which decode will look for the request.
+            routing_key = leg.dp if is_prefill and leg.dp is not None else leg.room
+            if routing_key % settings.sizes.dp == settings.dp:
                 self._decline(leg, cause)
 
     def _decline(self, leg: Leg, cause: str) -> None:
-        if isinstance(endpoint := self.endpoint, PrefillEndpoint):
-            endpoint.do(endpoint.rank.decline, leg.room, *cause.partition(": ")[::2], leg.dp)
+        endpoint = self.endpoint
+        if isinstance(endpoint, PrefillEndpoint):
+            name, _, details = cause.partition(": ")
+            endpoint.do(endpoint.rank.decline, leg.room, name, details, leg.dp)
         elif leg.host:
-            prefill = Address(
-                leg.host.strip("[]"), leg.port or get_disagg().disaggregation_bootstrap_port
-            )
+            # Decode opens a transfer only to send its abort to prefill.
+            port = leg.port or get_disagg().disaggregation_bootstrap_port
+            prefill = Address(leg.host.strip("[]"), port)
             transfer = endpoint.admit(leg.room, str(prefill), prefill_dp=leg.dp)
             transfer.abort(cause)
             transfer.release()

@@ -13,20 +13,32 @@ import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.layout import LAYERS_MAX
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.groups import joined
 
+if TYPE_CHECKING:
+    from sglang.srt.disaggregation.base.conn import KVArgs
+
+
+PageIndices = Any
+"""Page numbers as SGLang passes them: a NumPy array, a tensor or a list, depending on the path."""
+
+StateIndices = Any
+"""A list with the ``PageIndices`` of each state component, or None if there are none to pass."""
+
 
 class State(NamedTuple):
-    """How a list of buffers is transferred.
+    """Describes how a list of buffers is transferred.
 
-    name: of its groups. split: over TP ranks. "heads": like the attention cache of its model, so by
-    KV head, or not at all for MLA. "copies": every rank has the same. "segments": by SGLang's
-    description of each tensor.
+    name: the name of its groups.
+    split: how the TP ranks share it.
+        "heads": like the model's attention cache, so by KV head, or not at all for MLA.
+        "copies": every rank has the same bytes.
+        "segments": as SGLang describes it for each tensor.
     is_tail: its page list ends at the last token, and decode may want only the end of it.
     """
 
@@ -35,19 +47,20 @@ class State(NamedTuple):
     is_tail: bool = True
 
 
-KV: Final = State("kv", "heads")
+KV: Final = State(name="kv", split="heads")
 STATES: Final = {
-    "swa": State("window", "heads"),
-    "dsa": State("index", "copies"),
-    "c128_state": State("compressor", "copies", is_tail=False),
-    "mamba": State("mamba", "segments", is_tail=False),
+    "swa": State(name="window", split="heads"),
+    "dsa": State(name="index", split="copies"),
+    "c128_state": State(name="compressor", split="copies", is_tail=False),
+    "mamba": State(name="mamba", split="segments", is_tail=False),
 }
 """The supported state components, by the values of SGLang's ``StateType``."""
 
 
 class Buffer(NamedTuple):
-    """One buffer. layer: an id that is the same on every rank that has it, unique within
-    its list.
+    """Describes one of SGLang's buffers.
+
+    layer: an id that is unique within its list, and the same on every rank that has the buffer.
     """
 
     layer: int
@@ -57,8 +70,10 @@ class Buffer(NamedTuple):
 
 
 class Heads(NamedTuple):
-    """How a model's attention cache is split. total: KV heads over all ranks. order: SGLang's
-    ``kv_cache_layout``.
+    """Describes how a model's attention cache is split.
+
+    total: the number of KV heads over all ranks.
+    order: SGLang's ``kv_cache_layout``.
     """
 
     total: int
@@ -66,8 +81,10 @@ class Heads(NamedTuple):
 
 
 class Source(NamedTuple):
-    """Where SGLang names the pages of a group. component: its place in ``state_indices``; None for
-    the KV indices.
+    """Identifies the list in which SGLang passes the pages of a group.
+
+    component: the position in ``state_indices``, or None for ``kv_indices``.
+    is_tail: as in ``State``.
     """
 
     component: int | None
@@ -82,19 +99,23 @@ class Group(NamedTuple):
     source: Source
 
 
-def buffers(layers: Sequence[int], *columns: Sequence[int]) -> list[Buffer]:
-    """Buffers from SGLang's three lists. Those of length 0, of layers that share another's, are
-    left out.
-    """
-    if len(layers) != len(columns[0]):
-        text = f"SGLang lists {len(columns[0])} buffers where {len(layers)} are expected"
+def has_state(args: KVArgs, name: str) -> bool:
+    """Return whether the model has a state component with this value of ``StateType``."""
+    return any(kind.value == name for kind in args.state_types)
+
+
+def buffers(
+    layers: Sequence[int], addresses: Sequence[int], sizes: Sequence[int], page_sizes: Sequence[int]
+) -> list[Buffer]:
+    """Combine SGLang's parallel lists, whose sizes are in bytes. Raises BadInput."""
+    if len(layers) != len(addresses):
         raise BadInput(
-            f"{text}: this kind of cache is not supported; for windows, "
-            "try --disable-hybrid-swa-memory"
+            f"SGLang lists {len(addresses)} buffers where {len(layers)} are expected: "
+            "this kind of cache is not supported; for windows, try --disable-hybrid-swa-memory"
         )
-    return [
-        each for each in map(Buffer._make, zip(layers, *columns, strict=True)) if each.page_bytes
-    ]
+    listed = map(Buffer._make, zip(layers, addresses, sizes, page_sizes, strict=True))
+    # A layer that shares another layer's buffer is listed with a size of 0.
+    return [buffer for buffer in listed if buffer.page_bytes]
 
 
 def paged(
@@ -105,27 +126,43 @@ def paged(
     tp: tuple[int, int],
     source: Source,
 ) -> Iterator[Group]:
-    """The groups of one list of buffers. heads: None if every TP rank has the same bytes. Raises
-    BadInput.
+    """Yield one group for each page size in a list of buffers. Raises BadInput.
+
+    heads: None if every TP rank has the same bytes.
+    tp: the TP rank and the TP size.
     """
-    for count, page_bytes in enumerate(dict.fromkeys(each.page_bytes for each in found), 1):
-        alike = [each for each in found if each.page_bytes == page_bytes]
-        own = name if count == 1 else f"{name} {count}"
-        # above the ids of attention and Mamba layers
-        band = (64 + zlib.crc32(own.encode()) % 2**18) * LAYERS_MAX
-        addresses = {band + each.layer: each.address for each in alike}
-        pages = min(each.nbytes for each in alike) // page_bytes
+    tp_rank, tp_size = tp
+    page_sizes = dict.fromkeys(buffer.page_bytes for buffer in found)
+    for number, page_bytes in enumerate(page_sizes, 1):
+        members = [buffer for buffer in found if buffer.page_bytes == page_bytes]
+        group_name = name if number == 1 else f"{name} {number}"
+        # The name selects a range of layer ids, above those of attention and Mamba layers.
+        first_id = (64 + zlib.crc32(group_name.encode()) % 2**18) * LAYERS_MAX
+        addresses = {first_id + buffer.layer: buffer.address for buffer in members}
+        # A page is opaque here. The kind "mla" means that every TP rank has all of it.
         layout = Layout(
-            tuple(sorted(addresses)), pages, 1, 1, page_bytes, "uint8", "mla", "NHD", *tp, name=own
+            name=group_name,
+            layers=tuple(sorted(addresses)),
+            pages=min(buffer.nbytes for buffer in members) // page_bytes,
+            page_tokens=1,
+            heads=1,
+            head_dim=page_bytes,
+            dtype="uint8",
+            kind="mla",
+            order="NHD",
+            tp_rank=tp_rank,
+            tp_size=tp_size,
         )
-        yield Group(
-            layout if heads is None else _by_heads(layout, heads, page_tokens), addresses, source
-        )
+        if heads is not None:
+            layout = _by_heads(layout, heads, page_tokens)
+        yield Group(layout=layout, addresses=addresses, source=source)
 
 
 def _by_heads(whole: Layout, heads: Heads, page_tokens: int) -> Layout:
-    head_bytes, rest = divmod(whole.page_bytes, page_tokens * max(1, heads.total // whole.tp_size))
-    if rest:
+    """Divide opaque pages into tokens and heads, so that they can be resharded."""
+    local_heads = max(1, heads.total // whole.tp_size)
+    head_bytes, remainder = divmod(whole.page_bytes, page_tokens * local_heads)
+    if remainder:
         text = (
             f"pages of {whole.page_bytes} bytes do not hold {page_tokens} tokens of {heads.total} "
             "KV heads"
@@ -143,63 +180,75 @@ def _by_heads(whole: Layout, heads: Heads, page_tokens: int) -> Layout:
 
 
 def order_traits(order: str, tp_size: int) -> tuple[tuple[str, str], ...]:
-    """What both sides must have in common for pages in this ``kv_cache_layout``."""
-    fixed = (
-        ()
-        if order in ("nhd", "hnd")
-        else ((f"TP size ({order} cannot be resharded)", str(tp_size)),)
-    )
-    return ("KV cache layout of the attention backend", order), *fixed
+    """Return what both sides must have in common for pages in this ``kv_cache_layout``."""
+    traits = [("KV cache layout of the attention backend", order)]
+    if order not in ("nhd", "hnd"):
+        traits.append((f"TP size ({order} cannot be resharded)", str(tp_size)))
+    return tuple(traits)
 
 
-def segmented(name: str, args: Any, component: int, tp: tuple[int, int]) -> Iterator[Group]:
-    """The groups of a recurrent state, whose pages are its slots. A layer is listed once for each
-    of its tensors.
+def segmented(name: str, args: KVArgs, component: int, tp: tuple[int, int]) -> Iterator[Group]:
+    """Yield the groups of a recurrent state, whose pages are its slots.
 
     SGLang describes how the convolution state of a linear attention is split. It does not for
     Mamba-2, whose state is three tensors side by side; a contiguous slice of that would be wrong,
     so it needs equal TP sizes.
     """
-    layers, dims = args.state_layer_ids[component], args.state_dim_per_tensor[component]
-    # SGLang lists none beside a window pool
+    tp_rank, tp_size = tp
+    layers = args.state_layer_ids[component]
+    dims = args.state_dim_per_tensor[component]
+    # SGLang lists no layer ids if the model also has a sliding-window pool.
     if not layers and (pool := getattr(args, "kvpoll_state_pool", None)):
         layers = pool.get_state_layer_ids()
     blocks = args.state_conv_shard_groups[component] or [None] * len(layers)
     repeats = args.state_slice_outer_counts[component] or [1] * len(layers)
-    is_described = bool(dims) and (any(blocks) or len(set(layers)) == len(layers))
-    seen, found = Counter[int](), dict[tuple[int, int, int], list[int]]()
+    has_one_tensor_per_layer = len(set(layers)) == len(layers)
+    is_described = bool(dims) and (any(blocks) or has_one_tensor_per_layer)
+
+    # A layer is listed once for each of its tensors. The n-th tensors of equal size form a group.
+    tensors_seen = Counter[int]()
+    entries_by_group: dict[tuple[int, int, int], list[int]] = {}
     for entry, layer in enumerate(layers):
-        seen[layer] += 1
-        sizes = args.state_data_lens[component][entry], args.state_item_lens[component][entry]
-        found.setdefault((seen[layer], *sizes), []).append(entry)
-    for count, ((tensor, nbytes, slot_bytes), entries) in enumerate(found.items(), 1):
+        tensors_seen[layer] += 1
+        nbytes = args.state_data_lens[component][entry]
+        slot_bytes = args.state_item_lens[component][entry]
+        entries_by_group.setdefault((tensors_seen[layer], nbytes, slot_bytes), []).append(entry)
+
+    source = Source(component=component, is_tail=False)
+    for number, ((tensor, nbytes, slot_bytes), entries) in enumerate(entries_by_group.items(), 1):
         addresses = {
-            tensor * LAYERS_MAX + layers[each]: args.state_data_ptrs[component][each]
-            for each in entries
+            tensor * LAYERS_MAX + layers[entry]: args.state_data_ptrs[component][entry]
+            for entry in entries
         }
-        shape = tuple(sorted(addresses)), nbytes // slot_bytes, 1, tp[1], slot_bytes
-        layout, first = (
-            Layout(*shape, "uint8", "kv", "NHD", *tp, name=f"{name} {count}"),
-            entries[0],
+        # Each rank's share of a slot counts as one head.
+        layout = Layout(
+            name=f"{name} {number}",
+            layers=tuple(sorted(addresses)),
+            pages=nbytes // slot_bytes,
+            page_tokens=1,
+            heads=tp_size,
+            head_dim=slot_bytes,
+            dtype="uint8",
+            kind="kv",
+            order="NHD",
+            tp_rank=tp_rank,
+            tp_size=tp_size,
         )
-        if dims and not dims[first]:  # the same on all ranks
+        first = entries[0]
+        is_replicated = dims and not dims[first]
+        if is_replicated:
             layout = replace(layout, kind="mla", heads=1)
         elif is_described:
-            layout = replace(
-                layout,
-                segments=_segments(slot_bytes, dims[first], blocks[first], repeats[first], tp[1]),
-            )
-        if layout.kind == "kv" and not layout.segments:
-            layout = replace(
-                layout, traits=(("TP size (this Mamba state cannot be resharded)", str(tp[1])),)
-            )
-        yield Group(layout, addresses, Source(component, False))
+            segments = _segments(slot_bytes, dims[first], blocks[first], repeats[first], tp_size)
+            layout = replace(layout, segments=segments)
+        if not is_replicated and not layout.segments:
+            same_tp_size = ("TP size (this Mamba state cannot be resharded)", str(tp_size))
+            layout = replace(layout, traits=(same_tp_size,))
+        yield Group(layout=layout, addresses=addresses, source=source)
 
 
-def check_complete(args: Any, groups: Sequence[Group]) -> None:
-    """Raises BadInput if a state buffer is in no group. Decode would otherwise run on a state that
-    was never sent.
-    """
+def check_complete(args: KVArgs, groups: Sequence[Group]) -> None:
+    """Raise BadInput if a state buffer is in no group. Decode would run on an unsent state."""
     sent = {address for _, addresses, _ in groups for address in addresses.values()}
     for component, kind in enumerate(args.state_types):
         listed = zip(args.state_data_ptrs[component], args.state_item_lens[component], strict=True)
@@ -213,22 +262,21 @@ def check_complete(args: Any, groups: Sequence[Group]) -> None:
 def _segments(
     slot_bytes: int, dim: int, blocks: Sequence[int] | None, repeats: int, tp_size: int
 ) -> tuple[int, ...]:
-    """A slot is [repeats, dim, ...], and ``dim`` is this rank's share of each of the blocks.
-    Nothing if it is not.
+    """Return the sizes in bytes of a slot's segments, or () if the ranks do not share it evenly.
+
+    A slot has the shape [repeats, dim, ...]. ``dim`` holds this rank's share of each block.
     """
-    shares = [each // tp_size for each in blocks] if blocks else [dim]
-    is_even = sum(shares) == dim and not any(each % tp_size for each in blocks or ())
-    return (
-        tuple([share * slot_bytes // (dim * repeats) for share in shares] * repeats)
-        if is_even
-        else ()
-    )
+    shares = [dim]
+    if blocks:
+        shares = [block // tp_size for block in blocks]
+        if sum(shares) != dim or any(block % tp_size for block in blocks):
+            return ()
+    sizes = [share * slot_bytes // (dim * repeats) for share in shares]
+    return tuple(sizes * repeats)
 
 
 class Pages:
-    """Turns SGLang's page lists into those of the pool. sources: one for each group of
-    the layout.
-    """
+    """Turns SGLang's page lists into those of the pool, given a source for each group."""
 
     def __init__(self, layout: Layout, sources: Sequence[Source]) -> None:
         self._layout = layout
@@ -236,44 +284,57 @@ class Pages:
             (group.name, source) for group, source in zip(layout.outline, sources, strict=True)
         ]
 
-    def published(self, kv_indices: Any, state_indices: Any) -> Sequence[int]:
-        """Decode: the pages of all groups."""
-        found = []
+    def published(self, kv_indices: PageIndices, state_indices: StateIndices) -> Sequence[int]:
+        """Return the pages of all groups, as decode publishes them."""
+        page_lists = []
         for name, source in self._groups:
-            own = (
-                kv_indices if source.component is None else _listed(state_indices[source.component])
-            )
-            found.append(self._layout.page_list_of(name, own))
-        return joined(*found)
+            if source.component is None:
+                indices = kv_indices
+            else:
+                indices = _flattened(state_indices[source.component])
+            page_lists.append(self._layout.page_list_of(name, indices))
+        return joined(*page_lists)
 
     def sent(
-        self, wanted: Mapping[str, int], kv_indices: Any, left: int, state_indices: Any
+        self,
+        wanted: Mapping[str, int],
+        kv_indices: PageIndices,
+        left: int,
+        state_indices: StateIndices,
     ) -> Sequence[int]:
-        """Prefill: the pages of a chunk that decode wants, which are the last ones of each group.
+        """Return the pages of a chunk that prefill sends. Decode wants the last ones of each group.
 
-        left: the prompt's pages from the start of this chunk on. state_indices: None before the
-        last chunk.
+        wanted: the number of pages that decode has published, by group.
+        left: the number of the prompt's pages from the start of this chunk on.
+        state_indices: None before the last chunk.
         """
-        found = []
-        for name, source in self._groups if any(wanted.values()) else ():
+        if not any(wanted.values()):
+            return joined()
+        page_lists = []
+        for name, source in self._groups:
             if source.component is None:
-                own = kv_indices[max(0, left - wanted[name]) :]
+                skipped = max(0, left - wanted[name])
+                indices = kv_indices[skipped:]
             else:
-                own = () if state_indices is None else _listed(state_indices[source.component])
-                own = own[max(0, len(own) - wanted[name]) :] if source.is_tail else own
-            found.append(self._layout.page_list_of(name, own))
-        return joined(*found)
+                indices = (
+                    () if state_indices is None else _flattened(state_indices[source.component])
+                )
+                if source.is_tail:
+                    skipped = max(0, len(indices) - wanted[name])
+                    indices = indices[skipped:]
+            page_lists.append(self._layout.page_list_of(name, indices))
+        return joined(*page_lists)
 
     def total_bytes(self, wanted: Mapping[str, int]) -> int:
-        """The total size, given a number of pages for each group."""
+        """Return the total size, given a number of pages for each group."""
         return sum(
             wanted[group.name] * group.page_bytes * len(group.planes)
             for _, group in self._layout.groups
         )
 
 
-def _listed(indices: Any) -> Any:
-    """The page numbers of one component. Mamba's slot comes as a list that holds an array."""
+def _flattened(indices: PageIndices) -> PageIndices:
+    """Flatten the page numbers of one component. Mamba's slot comes as an array in a list."""
     if isinstance(indices, list):
         return tuple(map(int, indices))
     return () if indices is None else indices.reshape(-1)

@@ -14,12 +14,16 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.engines import readiness
 from kvpoll.engines.containment import logged
 from kvpoll.runtime.operations.readiness import LIVE, READY, Board
 from kvpoll.runtime.system.addresses import Address
+
+if TYPE_CHECKING:
+    from sglang.srt.server_args import ServerArgs
+
 
 BOARD: Final = "KVPOLL_BOARD"
 """The environment variable in which the main process passes the board's address to its other
@@ -31,7 +35,7 @@ HEALTH_ROUTES: Final = ("/health", "/health_generate")
 """They have one handler in SGLang, and Kubernetes manifests use both as liveness probes."""
 
 
-def start(given: Mapping[str, Any], server_args: Any) -> Board:
+def start(given: Mapping[str, Any], server_args: ServerArgs) -> Board:
     """On the first node, open the board for the life of this process. Raises BadInput."""
     has_one_node = server_args.nnodes == 1
     board = readiness.open_board(given, has_one_node)
@@ -39,13 +43,15 @@ def start(given: Mapping[str, Any], server_args: Any) -> Board:
     return board
 
 
-def probes(given: Mapping[str, Any], server_args: Any) -> dict[str, str]:
-    """The routes of SGLang's API that include kvpoll's state, each with ``READY`` or ``LIVE``."""
-    if getattr(server_args, "elastic_ep_backend", None):  # the server outlives its ranks
+def probes(given: Mapping[str, Any], server_args: ServerArgs) -> dict[str, str]:
+    """Return the routes that include kvpoll's state, each with ``READY`` or ``LIVE``."""
+    # With elastic EP, the server outlives its ranks.
+    if getattr(server_args, "elastic_ep_backend", None):
         return {}
-    return dict.fromkeys(HEALTH_ROUTES, READY if readiness.is_on_health(given) else LIVE) | {
-        READY: READY
-    }
+    health_probe = READY if readiness.is_on_health(given) else LIVE
+    routes = dict.fromkeys(HEALTH_ROUTES, health_probe)
+    routes[READY] = READY
+    return routes
 
 
 def join_routes(routes: Mapping[str, str], board: Board | readiness.RemoteBoard) -> None:
@@ -56,9 +62,7 @@ def join_routes(routes: Mapping[str, str], board: Board | readiness.RemoteBoard)
 
 
 class Gate:
-    """ASGI middleware that answers a probe itself if the board has problems for its route, and
-    passes on the rest.
-    """
+    """This ASGI middleware answers a probe with HTTP 503 while the board has problems for it."""
 
     def __init__(
         self,
@@ -66,31 +70,30 @@ class Gate:
         routes: Mapping[str, str],
         board: Board | readiness.RemoteBoard,
     ) -> None:
-        self._app, self._routes, self._board = app, routes, board
+        self._app = app
+        self._routes = routes
+        self._board = board
 
     async def __call__(
         self, scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]
     ) -> None:
-        route = (
-            scope["path"].removeprefix(scope.get("root_path", ""))
-            if scope["type"] == "http"
-            else ""
-        )
-        if route not in self._routes or not (problems := await self._problems(self._routes[route])):
+        problems: dict[str, str] = {}
+        if scope["type"] == "http":
+            route = scope["path"].removeprefix(scope.get("root_path", ""))
+            if route in self._routes:
+                problems = await self._problems(self._routes[route])
+        if not problems:
             await self._app(scope, receive, send)
             return
-        status, headers = (
-            HTTPStatus.SERVICE_UNAVAILABLE.value,
-            [(b"content-type", b"application/json")],
-        )
+        status = HTTPStatus.SERVICE_UNAVAILABLE.value
+        headers = [(b"content-type", b"application/json")]
+        body = json.dumps({"ok": False, "problems": problems}).encode()
         await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send(
-            {
-                "type": "http.response.body",
-                "body": json.dumps({"ok": False, "problems": problems}).encode(),
-            }
-        )
+        await send({"type": "http.response.body", "body": body})
 
     async def _problems(self, probe: str) -> dict[str, str]:
         check = self._board.faults if probe == LIVE else self._board.problems
-        return check() if isinstance(self._board, Board) else await asyncio.to_thread(check)
+        if isinstance(self._board, Board):
+            return check()
+        # Asking a board in another process would block the event loop.
+        return await asyncio.to_thread(check)

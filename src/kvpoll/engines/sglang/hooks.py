@@ -14,7 +14,14 @@ from typing import Any, Final
 from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
 from kvpoll.spec.source import BadInput
 
+Hook = Callable[..., Any]
+"""Wraps a function of SGLang. It gets the original function first, and then its arguments.
+
+Most hooks pass ``*rest`` and ``**more`` on unread, because signatures differ between releases.
+"""
+
 PACKAGE: Final = "sglang.srt"
+_COMPONENTS: Final = "managers.scheduler_components"
 
 CREATE_SENDER: Final = "disaggregation.prefill.PrefillBootstrapQueue.create_sender"
 CREATE_RECEIVER: Final = "disaggregation.decode.DecodePreallocQueue._create_receiver_and_enqueue"
@@ -25,12 +32,14 @@ SETUP_STATE: Final = "disaggregation.utils.setup_state_kv_args"
 RETIRE_TRANSFERS: Final = (
     "managers.scheduler_pp_mixin.SchedulerPPMixin.process_decode_transfer_queue"
 )
-SPLIT_INPUT: Final = "managers.scheduler_components.request_receiver.SchedulerRequestReceiver._split_work_and_control_reqs"
+SPLIT_INPUT: Final = (
+    f"{_COMPONENTS}.request_receiver.SchedulerRequestReceiver._split_work_and_control_reqs"
+)
 PREPARE_ABORT: Final = "disaggregation.utils.prepare_abort"
 PROCESS_QUEUES: Final = "managers.scheduler.Scheduler.process_decode_queue"
 PLAN_DECODE: Final = "managers.scheduler.Scheduler.get_next_disagg_decode_batch_to_run"
 UPDATE_BATCH: Final = "managers.scheduler.Scheduler.update_running_batch"
-UPDATER: Final = "managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
+UPDATER: Final = f"{_COMPONENTS}.weight_updater.SchedulerWeightUpdaterManager"
 BEGIN_UPDATE: Final = f"{UPDATER}.begin_weight_update"
 END_UPDATE: Final = f"{UPDATER}.end_weight_update"
 CHECK_WEIGHTS: Final = f"{UPDATER}.check_weights"
@@ -38,8 +47,10 @@ RECORD_VERSION: Final = "managers.scheduler.Scheduler.record_weight_version_chan
 LOAD_LORA: Final = "lora.lora_manager.LoRAManager.load_lora_adapter"
 LOAD_LORA_TENSORS: Final = "lora.lora_manager.LoRAManager.load_lora_adapter_from_tensors"
 PROCESS_INPUT: Final = "managers.scheduler.Scheduler.process_input_requests"
-STREAM_OUTPUT: Final = "managers.scheduler_components.output_streamer.SchedulerOutputStreamer._stream_output_generation"
-SEND_OUTPUT: Final = "managers.scheduler_components.output_sender.SenderWrapper.send_output"
+STREAM_OUTPUT: Final = (
+    f"{_COMPONENTS}.output_streamer.SchedulerOutputStreamer._stream_output_generation"
+)
+SEND_OUTPUT: Final = f"{_COMPONENTS}.output_sender.SenderWrapper.send_output"
 FILL_ROW: Final = "disaggregation.utils.MetadataBuffers.set_buf"
 TOKENIZER: Final = "managers.tokenizer_manager.TokenizerManager"
 INIT_STATES: Final = f"{TOKENIZER}._init_req_state"
@@ -201,22 +212,21 @@ for.
 """
 
 
-def install(hooks: Mapping[str, Callable[..., Any]]) -> None:
-    """Wrap functions in ``PACKAGE``. Each hook gets the original function, then its arguments.
-    Raises BadInput.
-    """
+def install(hooks: Mapping[str, Hook]) -> None:
+    """Wrap functions of ``PACKAGE``, given by name. Raises BadInput if SGLang skips one."""
     _install(hooks, f"{PACKAGE}.")
 
 
-def install_on_top(hooks: Mapping[str, Callable[..., Any]]) -> None:
-    """As ``install``, also where another plugin has a hook. The registry takes each spelling of a
-    name only once.
+def install_on_top(hooks: Mapping[str, Hook]) -> None:
+    """Do the same as ``install``, even where another plugin has a hook.
+
+    The registry takes each spelling of a name only once, so this uses the one with a colon.
     """
     _install(hooks, f"{PACKAGE}:")
 
 
-def _install(hooks: Mapping[str, Callable[..., Any]], prefix: str) -> None:
-    # the start-up check imports this module
+def _install(hooks: Mapping[str, Hook], prefix: str) -> None:
+    # The start-up check imports this module before it knows that SGLang has the registry.
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     before = {name: resolve_name(f"{PACKAGE}.{name}") for name in hooks}
@@ -230,7 +240,7 @@ def _install(hooks: Mapping[str, Callable[..., Any]], prefix: str) -> None:
 
 
 def not_applied(names: list[str]) -> BadInput:
-    """The error for hooks that SGLang has skipped."""
+    """Return the error for hooks that SGLang has skipped."""
     return BadInput(
         f"SGLang did not apply kvpoll's hooks to {', '.join(names)}; "
         "if another plugin hooks the same functions, leave it out with SGLANG_PLUGINS"

@@ -25,12 +25,13 @@ to its workers.
 
 
 def redirect(probes: dict[str, str]) -> None:
-    """In the main process, before the workers start. probes: as in ``health.join_routes``. Raises
-    BadInput.
+    """Make the workers load this module's ``app``. Raises BadInput.
+
+    The main process calls this before it starts them. ``probes`` comes from ``health.probes``.
     """
     variable = releases.http_workers_app()
     former = variable.get()
-    if former == APP:  # inherited from another server
+    if former == APP:  # The variable was inherited from another server.
         former = json.loads(os.environ[SETTINGS])[0]
     os.environ[SETTINGS] = json.dumps([former, probes])
     variable.set(APP)

@@ -9,26 +9,34 @@ scheduler whether it happens now or later.
 from __future__ import annotations
 
 import threading
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
+
 
 LIMIT_S: Final = 0.005
 """The longest that a step waits."""
 
 
 class Openings:
-    """is_due: a transfer has been admitted since the last ``wait``."""
+    """Lets the scheduler wait briefly for the endpoint's thread.
 
-    def __init__(self, endpoint: Any) -> None:
-        self._endpoint, self.is_due = endpoint, False
+    is_due: a transfer has been admitted since the last ``wait``.
+    """
+
+    def __init__(self, endpoint: PrefillEndpoint | DecodeEndpoint) -> None:
+        self._endpoint = endpoint
+        self.is_due = False
         self._unanswered = threading.Lock()
 
     def wait(self) -> None:
-        """Wait until the admitted transfers show their state. Returns at once while an earlier call
-        is unanswered.
-        """
+        """Wait until the admitted transfers show their state, for at most ``LIMIT_S``."""
         self.is_due = False
-        if self._unanswered.acquire(blocking=False):
-            # a timer runs after earlier changes are shown
-            self._endpoint.do_later(0.0, self._unanswered.release)
-            if self._unanswered.acquire(timeout=LIMIT_S):
-                self._unanswered.release()
+        if not self._unanswered.acquire(blocking=False):
+            # The thread has not answered an earlier call. It must not slow down every step.
+            return
+        # A timer runs only after the earlier changes have become visible to ``poll``.
+        self._endpoint.do_later(0.0, self._unanswered.release)
+        if self._unanswered.acquire(timeout=LIMIT_S):
+            self._unanswered.release()

@@ -16,12 +16,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from functools import cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature
 from kvpoll.engines.sglang import hooks, releases
 from kvpoll.spec.source import BadInput
+
+if TYPE_CHECKING:
+    from sglang.srt.configs.model_config import ModelConfig
+    from sglang.srt.managers.io_struct import GenerateReqInput
+    from sglang.srt.server_args import ServerArgs
+
+    from kvpoll.engines.sglang.hooks import Hook
+
 
 logger = logging.getLogger(__name__)
 
@@ -32,8 +40,9 @@ FAKE_HOST: Final = "2.2.2.2"
 
 
 def register() -> None:
-    """The entry point of the group ``sglang.srt.plugins``. It changes nothing in a release that it
-    cannot run in.
+    """Register the backend. This is the entry point in the group ``sglang.srt.plugins``.
+
+    It changes nothing in a release that it cannot run in.
     """
     try:
         releases.check_plugin()
@@ -45,17 +54,16 @@ def register() -> None:
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     add_disagg_transfer_backend_choices([BACKEND])
-    names = {each.name: each.value for each in TransferBackend} | {BACKEND.upper(): BACKEND}
-    backends = Enum("TransferBackend", names, module=PLACE)  # type: ignore[misc]  # an Enum cannot get another member
+    names = {member.name: member.value for member in TransferBackend} | {BACKEND.upper(): BACKEND}
+    # An Enum cannot get another member, so the whole class is replaced.
+    backends = Enum("TransferBackend", names, module=PLACE)  # type: ignore[misc]
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.BACKENDS}", backends, HookType.REPLACE)
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.KV_CLASS}", kv_class, HookType.AROUND)
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.PUBLISH}", configure, HookType.AROUND)
 
 
 def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-    """SGLang gives this process its settings. Only now is it known whether the server
-    uses kvpoll.
-    """
+    """Activate the plugin once this process has its settings, if they select kvpoll."""
     result = original(*arguments, **more)
     if _is_selected():
         _activate()
@@ -64,10 +72,11 @@ def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
 
 @cache
 def _activate() -> None:
-    """Install the hooks that are needed before the backend exists. A later engine of this process
-    may not use it.
+    """Install the hooks that are needed before the backend exists.
+
+    Each hook checks the settings again: a later engine in this process may use another backend.
     """
-    optional: dict[str, tuple[Feature, Callable[..., Any]]] = {
+    optional: dict[str, tuple[Feature, Hook]] = {
         hooks.CREATE_MODEL: (releases.WATCHING, watch_model),
         hooks.NORMALIZE: (releases.SAMPLES, refuse_samples),
         hooks.LAUNCH_SCHEDULERS: (releases.HEALTH, open_board),
@@ -76,7 +85,7 @@ def _activate() -> None:
         name: hook for name, (feature, hook) in optional.items() if releases.plugin_has(feature)
     }
     hooks.install_on_top({hooks.SETUP_STATE: note_pool, **present})
-    # the backend reports bad options
+    # Bad options are ignored here, because the backend reports them when it starts.
     with logged("preparing the transfer library"), suppress(BadInput):
         from kvpoll.engines import library_settings, recipes
 
@@ -85,11 +94,9 @@ def _activate() -> None:
 
 
 def kv_class(
-    original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any
+    original: Callable[..., Any], transfer_backend: Enum, class_type: Enum, *rest: Any, **more: Any
 ) -> Any:
-    """The class of a backend that does this part of a transfer. Raises BadInput if kvpoll cannot
-    run in this SGLang.
-    """
+    """Add kvpoll to ``get_kv_class``. Raises BadInput if it cannot run in this release."""
     if transfer_backend.value != BACKEND or class_type.value == "kvargs":
         return original(transfer_backend, class_type, *rest, **more)
     return _classes()[class_type.value]
@@ -104,11 +111,11 @@ def _classes() -> dict[str, Any]:
 
 
 def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-    """Let the backend see the KV pools, since the addresses that it gets do not show how a page is
-    laid out.
-    """
+    """Attach the KV pools to ``KVArgs``, whose addresses do not show how a page is laid out."""
     if _is_selected():
-        kv_args, pool, *_ = *arguments, *more.values()
+        # Each argument may come by position or by keyword.
+        values = [*arguments, *more.values()]
+        kv_args, pool = values[:2]
         kv_args.kvpoll_draft_pool = (
             arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
         )
@@ -117,7 +124,9 @@ def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
     return original(*arguments, **more)
 
 
-def watch_model(original: Callable[..., Any], model_config: Any, *rest: Any, **more: Any) -> Any:
+def watch_model(
+    original: Callable[..., Any], model_config: ModelConfig, *rest: Any, **more: Any
+) -> Any:
     """Let the backend see the weights while they are loaded. It is created only afterwards."""
     model = original(model_config, *rest, **more)
     if _is_selected():
@@ -128,10 +137,10 @@ def watch_model(original: Callable[..., Any], model_config: Any, *rest: Any, **m
     return model
 
 
-def refuse_samples(original: Callable[..., Any], request: Any, *rest: Any, **more: Any) -> Any:
-    """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: SGLang gives all samples the same
-    room.
-    """
+def refuse_samples(
+    original: Callable[..., Any], request: GenerateReqInput, *rest: Any, **more: Any
+) -> Any:
+    """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: all samples would share a room."""
     result = original(request, *rest, **more)
     if getattr(request, "parallel_sample_num", 1) > 1 and _is_selected():
         places = zip(_listed(request.bootstrap_host), _listed(request.bootstrap_room), strict=False)
@@ -147,26 +156,23 @@ def _listed(value: Any) -> list[Any]:
 
 
 def open_board(
-    original: Callable[..., Any], engine: Any, server_args: Any, *rest: Any, **more: Any
+    original: Callable[..., Any], engine: object, server_args: ServerArgs, *rest: Any, **more: Any
 ) -> Any:
-    """Before a server starts its schedulers, open the board to which they report their health.
-    Raises BadInput.
-    """
+    """Open the readiness board before the schedulers start and report to it. Raises BadInput."""
     if _is_selected():
-        _classes()
+        _classes()  # This checks the release before any other module of the adapter is imported.
         if not server_args.node_rank:
             _join_first_node(server_args)
     return original(engine, server_args, *rest, **more)
 
 
-def _join_first_node(server_args: Any) -> None:
-    """Open the board, and connect it and the reports of rejections to the processes that serve the
-    API.
-    """
+def _join_first_node(server_args: ServerArgs) -> None:
+    """Open the board, and make the API's processes serve probes and report rejections."""
     from kvpoll.engines.sglang import backend, health, http_workers, refusals
 
     given = backend.read_options()
-    board, probes = health.start(given, server_args), health.probes(given, server_args)
+    board = health.start(given, server_args)
+    probes = health.probes(given, server_args)
     if getattr(server_args, "tokenizer_worker_num", 1) > 1 and health.HTTP_SERVER in sys.modules:
         http_workers.redirect(probes)
     else:

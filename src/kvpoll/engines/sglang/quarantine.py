@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
@@ -29,6 +29,13 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.agreement import free_in_group
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.mem_cache.base_prefix_cache import BasePrefixCache
+
+    from kvpoll.engines.sglang.hooks import Hook
 
 
 class PageUser(Protocol):
@@ -44,85 +51,98 @@ class PageUser(Protocol):
 
 
 class _Held(NamedTuple):
-    """A postponed release. owner: the SGLang request that has the pages. release: returns an
-    owner's pages.
+    """Holds a postponed release.
+
+    user: the sender or receiver that may still touch the pages.
+    owner: the SGLang request that has the pages.
+    release: returns an owner's pages to the allocator.
     """
 
     user: PageUser
-    owner: Any
-    release: Callable[[Any], None]
+    owner: Req
+    release: Callable[[Req], None]
 
 
 class Quarantine:
-    """The postponed releases of one scheduler. group: the CPU process group of its TP ranks."""
+    """Postpones the releases of one scheduler. ``group`` is the CPU group of its TP ranks."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group
         self._profile = load().profile(REFERENCE)
-        self._users: WeakKeyDictionary[Any, PageUser] = WeakKeyDictionary()
+        self._users: WeakKeyDictionary[Req, PageUser] = WeakKeyDictionary()
         self._held: list[_Held] = []
         self._has_lost_pages = False
 
     @property
-    def hooks(self) -> dict[str, Callable[..., Any]]:
+    def hooks(self) -> dict[str, Hook]:
         """The hooks that connect the quarantine to the scheduler, for ``hooks.install``."""
         return {hooks.RELEASE_KV: self._release_or_hold, hooks.IS_FULLY_IDLE: self._is_fully_idle}
 
-    def watch(self, req: Any, user: PageUser) -> None:
+    def watch(self, req: Req, user: PageUser) -> None:
         """Record which sender or receiver will use the pages of an SGLang request."""
         self._users[req] = user
 
-    def watched(self) -> list[tuple[Any, PageUser]]:
-        """The requests that SGLang still has, each with its latest sender or receiver."""
+    def watched(self) -> list[tuple[Req, PageUser]]:
+        """Return the requests that SGLang still has, each with its latest sender or receiver."""
         return list(self._users.items())
 
-    def user_of(self, req: Any) -> PageUser | None:
-        """The sender or receiver of a request, if it is kvpoll's."""
+    def user_of(self, req: Req) -> PageUser | None:
+        """Return the sender or receiver of a request, if it is kvpoll's."""
         with logged("looking up a request"):
             return self._users.get(req)
         return None
 
     def _release_or_hold(
-        self, release: Callable[..., None], req: Any, tree_cache: Any, *rest: Any, **how: Any
+        self,
+        release: Callable[..., None],
+        req: Req,
+        tree_cache: BasePrefixCache,
+        *rest: Any,
+        **how: Any,
     ) -> None:
-        """Every path on which SGLang frees a request's pages ends here: failure, abort
-        and success.
+        """Release a request's pages, or hold them if a transfer may still touch them.
+
+        Every path on which SGLang frees pages ends here: failure, abort and success.
         """
         user = self.user_of(req)
         if user is None or not user.needs_quarantine or not req.kv.holds_kv:
             release(req, tree_cache, *rest, **how)
             return
-        if any(each.owner is req for each in self._held):
+        if any(held.owner is req for held in self._held):
             return
-        # if it cannot be copied, the request itself keeps the pages, and this rank still holds them
+        # If the copy below fails, the request itself is held, so that all ranks hold the same.
         owner = req
         with logged("quarantining pages"):
-            # a streaming session keeps the pages, so the allocator does not get them
+            # A streaming session keeps the pages, so the allocator does not get them.
             if tree_cache.claim_kv_row(req):
                 return
             # A copy takes over the pages and the cache lock. SGLang must see the request itself as
             # released, or it would retire it a second time when an overlapped batch finishes.
             duplicate = copy.copy(req)
-            duplicate.kv, duplicate.session = req.detach_kv(), None
+            duplicate.kv = req.detach_kv()
+            duplicate.session = None
             owner = duplicate
             releases.drop_cache_lock(req)
-        self._held.append(
-            _Held(user, owner, lambda owner: release(owner, tree_cache, *rest, **how))
-        )
+
+        def release_later(owner: Req) -> None:
+            release(owner, tree_cache, *rest, **how)
+
+        self._held.append(_Held(user=user, owner=owner, release=release_later))
 
     def release_free(self) -> None:
-        """Release what has become free. To be called once per scheduler step."""
-        if self._held:
-            held, is_free = self._held, self._free_on_all_ranks()
-            self._held = [each for each, free in zip(held, is_free, strict=True) if not free]
-            for each, free in zip(held, is_free, strict=True):
-                if free and not self._release(each):
+        """Release the pages that have become free. Call this once per scheduler step."""
+        if not self._held:
+            return
+        decisions = list(zip(self._held, self._free_on_all_ranks(), strict=True))
+        self._held = [held for held, is_free in decisions if not is_free]
+        for held, is_free in decisions:
+            if is_free:
+                was_released = self._release(held)
+                if not was_released:
                     self._has_lost_pages = True
 
     def _release(self, held: _Held) -> bool:
-        """Returns False if the release raised. It is not repeated, because that could free a page
-        twice.
-        """
+        """Release pages, and return whether that worked. A retry could free a page twice."""
         with logged(
             "releasing quarantined pages, which stay allocated until the server is restarted"
         ):
@@ -131,33 +151,35 @@ class Quarantine:
         return False
 
     def _free_on_all_ranks(self) -> list[bool]:
-        """For each held request, whether the group may reuse its pages. A collective."""
+        """Return for each held request whether its pages may be reused. This is a collective."""
         own = torch.tensor(
-            [each.user.pages_free for each in self._held], dtype=torch.uint8, device="cpu"
+            [held.user.pages_free for held in self._held], dtype=torch.uint8, device="cpu"
         )
         ranks = [own]
-        if (size := dist.get_world_size(self._group)) > 1:
+        size = dist.get_world_size(self._group)
+        if size > 1:
             ranks = [torch.empty_like(own) for _ in range(size)]
             dist.all_gather(ranks, own, group=self._group)
         decided = torch.zeros_like(own)
         with logged("deciding which quarantined pages are free"):
             rows = torch.stack(ranks, dim=1).bool().tolist()
             decided = own.new_tensor([free_in_group(self._profile, flags) for flags in rows])
-        if size > 1:  # if one rank could not decide, all must go on holding
+        if size > 1:  # If one rank could not decide, all must go on holding.
             dist.all_reduce(decided, op=dist.ReduceOp.MIN, group=self._group)
-        return [bool(each) for each in decided.tolist()]
+        return [bool(is_free) for is_free in decided.tolist()]
 
     def _is_fully_idle(
         self,
         is_idle: Callable[..., bool],
-        scheduler: Any,
+        scheduler: Scheduler,
         for_health_check: bool = False,
         *rest: Any,
         **more: Any,
     ) -> bool:
-        """A scheduler that holds pages is not idle. An idle one takes them for a leak and exits,
-        and it lets ``/flush_cache`` reset the allocator. Health checks ask only whether a batch is
-        running.
+        """Report a scheduler that holds pages as busy.
+
+        An idle one would take them for a leak and exit, and would let ``/flush_cache`` reset the
+        allocator. Health checks are exempt: they ask only whether a batch is running.
         """
         holds_pages = bool(self._held) or self._has_lost_pages
         return is_idle(scheduler, for_health_check, *rest, **more) and (

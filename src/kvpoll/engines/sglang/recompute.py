@@ -21,18 +21,19 @@ AT_ONCE: Final = 16
 
 
 def recompute(receiver: Receiver, payload: dict[str, Any], profile: Profile) -> None:
-    """Post a request to its prefill and wait for the answer. If that fails, so does
-    the transfer.
-    """
+    """Post a request to its prefill and wait for the answer. A failure fails the transfer."""
     try:
-        if receiver.cause is None and (problem := _post(receiver.bootstrap_addr, payload, profile)):
+        if receiver.cause is not None:
+            return
+        problem = _post(receiver.bootstrap_addr, payload, profile)
+        if problem:
             receiver.recompute_failed(problem)
-    except Exception as error:  # the executor would keep it in a future that nobody reads
+    except Exception as error:  # The executor would keep it in a future that nobody reads.
         receiver.recompute_failed(error)
 
 
 def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | None:
-    """Returns what went wrong, or None."""
+    """Post to prefill's ``/generate``. Returns what went wrong, or None."""
     reply = ask(BootstrapClient(bootstrap, profile), BootstrapClient.topology)
     if reply.status != 200:
         return f"the bootstrap server {bootstrap} answered {reply.status}"
@@ -41,7 +42,8 @@ def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | No
             "prefill has not registered its port: it is a Dynamo worker, "
             "or its kvpoll needs an upgrade"
         )
-    url = f"http://{parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)}/generate"
+    api = parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)
+    url = f"http://{api}/generate"
     try:
         answer = requests.post(
             url, json=payload, timeout=(profile.number("http_timeout_s"), profile.limit_s)

@@ -13,13 +13,18 @@ from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from http import HTTPStatus
 from itertools import repeat
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines import http_calls
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import endings, hooks, releases
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.io_struct import GenerateReqInput
+    from sglang.srt.managers.tokenizer_manager import ReqState, TokenizerManager
+
 
 HTTP_SERVER: Final = "sglang.srt.entrypoints.http_server"
 
@@ -36,74 +41,87 @@ def join_api() -> None:
 
 
 class Call(http_calls.Call):
-    """A call of SGLang's API. states: of its requests, once the tokenizer manager has accepted
-    them.
+    """Follows one HTTP call of SGLang's API.
+
+    states: the states of its requests, once the tokenizer manager has accepted them.
     """
 
     def __init__(self, scope: http_calls.Message) -> None:
         super().__init__(scope)
-        self.states: list[Any] = []
+        self.states: list[ReqState] = []
         _call.set(self)
 
     async def ended(self) -> None:
-        legs = (
-            _take_undispatched(self.states)
-            if self.states
-            else _legs_in(self.fields(endings.FIELDS[0]))
-        )
-        if legs:
-            is_aborted = self.states and self.status == HTTPStatus.OK
-            why = (
-                f"HTTP {self.status}" if self.status != HTTPStatus.OK else "an error in its stream"
-            )
-            cause = endings.cause_for(
-                None if is_aborted else self.status, f"it has answered with {why}"
-            )
-            _report(sys.modules[HTTP_SERVER].get_global_state().tokenizer_manager, legs, cause)
+        """Report those requests of the call that no scheduler has received."""
+        if self.states:
+            legs = _take_undispatched(self.states)
+        else:
+            legs = _legs_in(self.fields("bootstrap_room"))
+        if not legs:
+            return
+        is_ok = self.status == HTTPStatus.OK
+        is_aborted = bool(self.states) and is_ok
+        status = None if is_aborted else self.status
+        answer = "an error in its stream" if is_ok else f"HTTP {self.status}"
+        cause = endings.cause_for(status, f"it has answered with {answer}")
+        manager = sys.modules[HTTP_SERVER].get_global_state().tokenizer_manager
+        _report(manager, legs, cause)
 
 
 def _legs_in(body: dict[str, Any]) -> list[endings.Leg]:
-    """The legs of a call that SGLang has not parsed. A batch has a list in each field, or one value
-    for all.
+    """Return the legs in the body of a call that SGLang has not parsed.
+
+    In a batch, each field has a list, or one value for all requests.
     """
     rooms, *others = (body.get(name) for name in endings.FIELDS)
-    columns = [each if isinstance(each, list) else repeat(each) for each in others]
+    columns = [value if isinstance(value, list) else repeat(value) for value in others]
     rows = zip(rooms if isinstance(rooms, list) else [rooms], *columns, strict=False)
     return [leg for row in rows if (leg := endings.leg_from(*row))]
 
 
-def _note_states(init: Callable[..., Any], manager: Any, obj: Any, *rest: Any, **more: Any) -> Any:
+def _note_states(
+    init: Callable[..., Any],
+    manager: TokenizerManager,
+    obj: GenerateReqInput,
+    *rest: Any,
+    **more: Any,
+) -> Any:
+    """Give the current HTTP call the states that the tokenizer manager creates for it."""
     with logged("routing a request without a room"):
         _route_roomless(obj)
     result = init(manager, obj, *rest, **more)
     if (call := _call.get()) is not None:
         with logged("noting a new request"):
-            call.states += [
-                manager.rid_to_state[rid]
-                for rid in (obj.rid if isinstance(obj.rid, list) else [obj.rid])
-            ]
+            rids = obj.rid if isinstance(obj.rid, list) else [obj.rid]
+            call.states += [manager.rid_to_state[rid] for rid in rids]
     return result
 
 
-def _route_roomless(obj: Any) -> None:
-    """Before 1.0, a DP controller that follows rooms exits on a request without one. A scheduler
-    just rejects it.
+def _route_roomless(obj: GenerateReqInput) -> None:
+    """Send a request without a room to DP rank 0, whose scheduler rejects it.
+
+    Before SGLang 1.0, a DP controller that routes by room would exit on such a request.
     """
     rooms = getattr(obj, "bootstrap_room", 0)
-    is_lost = None in (rooms if isinstance(rooms, list) else [rooms]) and obj.routed_dp_rank is None
-    if (
-        is_lost
-        and get_parallel().load_balance_method == "follow_bootstrap_room"
-        and releases.needs_room_to_route()
-    ):
+    if not isinstance(rooms, list):
+        rooms = [rooms]
+    if None not in rooms or obj.routed_dp_rank is not None:
+        return
+    follows_room = get_parallel().load_balance_method == "follow_bootstrap_room"
+    if follows_room and releases.needs_room_to_route():
         obj.routed_dp_rank = 0
 
 
 def _report_failure(
-    release: Callable[..., Any], manager: Any, rids: Any, *rest: Any, **more: Any
+    release: Callable[..., Any],
+    manager: TokenizerManager,
+    rids: Iterable[str],
+    *rest: Any,
+    **more: Any,
 ) -> Any:
-    """SGLang calls this while it handles the exception that has ended a request, with or without
-    HTTP.
+    """Report the requests that an exception has ended, with or without HTTP.
+
+    SGLang calls the hooked method while it handles that exception, so ``sys.exc_info`` has it.
     """
     with logged("reporting a request that the API has ended"):
         states = (
@@ -111,13 +129,15 @@ def _report_failure(
             if isinstance(rids, dict)
             else filter(None, map(manager.rid_to_state.get, rids))
         )
-        if legs := _take_undispatched(states):
+        legs = _take_undispatched(states)
+        if legs:
             error = sys.exc_info()[1]
             _report(manager, legs, endings.cause_for(_status_of(error), str(error)))
     return release(manager, rids, *rest, **more)
 
 
 def _status_of(error: BaseException | None) -> int | None:
+    """Return the HTTP status for an exception, or None if the call was cancelled."""
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         return None
     usual = (
@@ -128,15 +148,17 @@ def _status_of(error: BaseException | None) -> int | None:
     return int(getattr(error, "status_code", None) or usual)
 
 
-def _take_undispatched(states: Iterable[Any]) -> list[endings.Leg]:
-    """The legs of those requests that have neither gone to a scheduler nor been reported."""
+def _take_undispatched(states: Iterable[ReqState]) -> list[endings.Leg]:
+    """Mark as reported the requests that no scheduler has got, and return the new ones' legs."""
     taken = [
-        each for each in states if not each.dispatched and not hasattr(each, "kvpoll_is_reported")
+        state
+        for state in states
+        if not state.dispatched and not hasattr(state, "kvpoll_is_reported")
     ]
-    for each in taken:
-        each.kvpoll_is_reported = True
-    return [leg for each in taken if (leg := endings.leg_of(each.obj))]
+    for state in taken:
+        state.kvpoll_is_reported = True
+    return [leg for state in taken if (leg := endings.leg_of(state.obj))]
 
 
-def _report(manager: Any, legs: list[endings.Leg], cause: str) -> None:
+def _report(manager: TokenizerManager, legs: list[endings.Leg], cause: str) -> None:
     manager._dispatch_to_scheduler(endings.carrier(legs, cause))

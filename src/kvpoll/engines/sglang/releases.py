@@ -11,20 +11,32 @@ from __future__ import annotations
 import inspect
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.internals import Feature, Internals
+from kvpoll.engines.internals import Feature, Internals, Members
 from kvpoll.engines.sglang import hooks
 from kvpoll.engines.sglang.hooks import MATCH_PREFIX, MATCH_PREFIX_0_5_21, RETRACT, RETRACT_0_5
 from kvpoll.engines.sglang.used_names import USES
 from kvpoll.spec.source import BadInput
+
+if TYPE_CHECKING:
+    from sglang.srt.disaggregation.pp_consensus_store import PPConsensusStore
+    from sglang.srt.environ import EnvField
+    from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.mem_cache.base_prefix_cache import BasePrefixCache
+    from sglang.srt.mem_cache.memory_pool import KVCache, MambaPool
+    from sglang.srt.runtime_context import ParallelContext
+
+    from kvpoll.engines.sglang.hooks import Hook
+
 
 logger = logging.getLogger(__name__)
 
@@ -110,24 +122,27 @@ MEMBERS: Final = {
 # -- what only some servers need
 
 
-def _qualified(members: dict[str, Any]) -> dict[str, Any]:
-    """Rewrite names below ``sglang.srt`` as ``Internals`` takes them. A name with a colon is
-    complete.
+def _qualified(members: Members) -> dict[str, Sequence[str]]:
+    """Prefix names with ``sglang.srt:`` for ``Internals``. A name with a colon is complete."""
+    qualified = {}
+    for alternatives, parameters in members.items():
+        names = [name if ":" in name else f"sglang.srt:{name}" for name in alternatives.split("|")]
+        qualified["|".join(names)] = parameters
+    return qualified
+
+
+def _feature(name: str, remedy: str, members: Members, **attributes: str) -> Feature:
+    """Describe a feature by the internals that it needs.
+
+    remedy: what an operator can do if the release lacks one of them.
+    members: functions, each with the parameters that it must start with.
+    attributes: for a key of ``OWNERS``, the attributes of that class, separated by spaces.
     """
-    return {
-        "|".join(each if ":" in each else f"sglang.srt:{each}" for each in name.split("|")): value
-        for name, value in members.items()
-    }
-
-
-def _feature(name: str, remedy: str, members: dict[str, Any], **attributes: str) -> Feature:
-    """attributes: of the classes in ``OWNERS``, separated by spaces."""
-    plain = {
-        f"{OWNERS[owner]}.{each}": ()
-        for owner, names in attributes.items()
-        for each in names.split()
-    }
-    return Feature(name, remedy, _qualified(members | plain))
+    needed = dict(members)
+    for owner, names in attributes.items():
+        for attribute in names.split():
+            needed[f"{OWNERS[owner]}.{attribute}"] = ()
+    return Feature(name, remedy, _qualified(needed))
 
 
 OWNERS: Final = {
@@ -150,7 +165,7 @@ HEALTH: Final = _feature(
 
 
 def _features() -> dict[str, Feature]:
-    """The backend's features, by the names that ``has`` and ``require`` take."""
+    """Return the backend's features, by the names that ``has`` and ``require`` take."""
     prefix = {f"{MATCH_PREFIX_0_5_21}|{MATCH_PREFIX}": ("tree_cache", "req", "token_ids")}
     if match_prefix_target() == MATCH_PREFIX:
         prefix = {MATCH_PREFIX: ("req", "tree_cache", "token_ids")}
@@ -181,14 +196,14 @@ def _features() -> dict[str, Feature]:
         "lora.lora_manager.LoRAManager.lora_refs": (),
     }
     retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
-    settling: dict[str, Any] = {
+    settling = {
         hooks.PLAN_DECODE: ("self", "running_batch"),
         hooks.UPDATE_BATCH: ("self", "batch"),
+        f"{RETRACT_0_5}|{RETRACT}": (),
     }
-    settling[f"{RETRACT_0_5}|{RETRACT}"] = ()
     mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
-    variables = " ".join(f"SGLANG_DISAGGREGATION_{each}" for each in limits)
+    variables = " ".join(f"SGLANG_DISAGGREGATION_{limit}" for limit in limits)
     return {
         **_rejection_features(),
         "pipeline": _feature(
@@ -233,8 +248,8 @@ def _rejection_features() -> dict[str, Feature]:
     row = {
         hooks.FILL_ROW: ("self", "req"),
         "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": (),
+        "managers.schedule_batch.Req.logprob": (),
     }
-    row["managers.schedule_batch.Req.logprob"] = ()
     return {
         "endings": _feature(
             "relaying the scheduler's rejections", "", endings, abort="rid abort_message"
@@ -247,29 +262,28 @@ def _rejection_features() -> dict[str, Feature]:
 @cache
 def _internals() -> tuple[Internals, dict[str, Feature]]:
     features = _features()
-    every = [*features.values(), SAMPLES, WATCHING, HEALTH]
-    return Internals(
-        "SGLang", "sglang", TESTED, _qualified(MEMBERS), features=every, uses=USES
-    ), features
+    all_features = [*features.values(), SAMPLES, WATCHING, HEALTH]
+    members = _qualified(MEMBERS)
+    internals = Internals("SGLang", "sglang", TESTED, members, features=all_features, uses=USES)
+    return internals, features
 
 
 def has(feature: str) -> bool:
-    """Does the installed release have everything that this feature of the backend needs?"""
+    """Return whether the installed release has all that this feature of the backend needs."""
     internals, features = _internals()
     return internals.has(features[feature])
 
 
 def require(used: Iterable[str]) -> None:
-    """Raises BadInput, with cause and remedy, if the installed release lacks something for one of
-    these features.
-    """
+    """Raise BadInput, with cause and remedy, if the release cannot run one of these features."""
     internals, features = _internals()
-    internals.require(_version(), [features[each] for each in used])
+    internals.require(_version(), [features[name] for name in used])
 
 
 def plugin_has(feature: Feature) -> bool:
-    """``has`` for ``SAMPLES``, ``WATCHING`` and ``HEALTH``. It imports nothing that only the
-    backend needs.
+    """Return whether the release can run ``SAMPLES``, ``WATCHING`` or ``HEALTH``.
+
+    Unlike ``has``, this imports nothing that only the backend needs.
     """
     return Internals("SGLang", "sglang", TESTED).has(feature)
 
@@ -285,10 +299,8 @@ class _PluginInternals(Internals):
 
 
 def check_plugin() -> None:
-    """Raises BadInput, naming what the plugin lacks to add its backend without affecting the
-    others.
-    """
-    # servers with another backend need no warning about the release
+    """Raise BadInput if the plugin cannot add its backend without affecting the others."""
+    # Servers with another backend need no warning about the release.
     quiet = logging.Logger(__name__, logging.ERROR)
     internals = _PluginInternals("SGLang", "sglang", TESTED, _qualified(PLUGIN_MEMBERS))
     internals.check(_version(), quiet)
@@ -296,18 +308,20 @@ def check_plugin() -> None:
     methods = [
         name
         for name in vars(backends)
-        if name[0] != "_" and name not in getattr(backends, "__members__", ())
+        if not name.startswith("_") and name not in getattr(backends, "__members__", ())
     ]
-    if backends.__bases__ != (Enum,) or methods:  # the plugin's replacement would lose them
+    if backends.__bases__ != (Enum,) or methods:  # The plugin's replacement would lose them.
         raise internals.refusal(_version(), ["TransferBackend is not a plain Enum"])
 
 
 def check() -> None:
-    """Raises BadInput, naming every internal that all servers need and this release lacks. Logs a
-    warning for each feature that is off, and if the release is untested.
+    """Raise BadInput, naming every internal that all servers need and this release lacks.
+
+    It logs a warning for each feature that is off, and one if the release is untested.
     """
     _internals.cache_clear()
-    _internals()[0].check(_version(), logger, _event_problems())
+    internals, _ = _internals()
+    internals.check(_version(), logger, _event_problems())
 
 
 def _version() -> str:
@@ -315,28 +329,28 @@ def _version() -> str:
 
 
 def _event_problems() -> list[str]:
-    """SGLang hands over a GPU event by assigning it to the sender. Under another name it would be
-    ignored, and pages would be read before they are computed; so every such assignment in its
-    source must be a known one.
+    """Check that the scheduler sets only known attributes on a sender, and return the problems.
+
+    SGLang hands over a GPU event by such an assignment. Under an unknown name the event would be
+    ignored, and pages would be read before they are computed.
     """
     try:
         source = "".join(inspect.getsource(import_module(name)) for name in SENDING_MODULES)
     except (ImportError, OSError):
         return [f"the source of {' or '.join(SENDING_MODULES)} is missing"]
-    assigned, known = set(re.findall(r"sender\.(\w+) = ", source)), hooks.WAIT_EVENTS
-    unknown = [
-        f"the scheduler sets an unknown sender.{name}" for name in sorted(assigned - {*known})
-    ]
-    return unknown if assigned else [f"the scheduler does not set sender.{known[-1]}"]
+    assigned = set(re.findall(r"sender\.(\w+) = ", source))
+    known = hooks.WAIT_EVENTS
+    if not assigned:
+        return [f"the scheduler does not set sender.{known[-1]}"]
+    unknown = sorted(assigned.difference(known))
+    return [f"the scheduler sets an unknown sender.{name}" for name in unknown]
 
 
 # -- settings
 
 
-def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
-    """Features that kvpoll refuses and only some releases have or lack, and whether the server uses
-    each one.
-    """
+def unsupported(parallel: ParallelContext, disagg: object) -> dict[str, bool]:
+    """Return the refused settings that depend on the release, each with whether it is in use."""
     policy = getattr(disagg, "disaggregation_decode_allocation_policy", None)
     return {
         **{f"--{name.replace('_', '-')}": getattr(parallel, name, False) for name in SHARDING},
@@ -347,9 +361,10 @@ def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
     }
 
 
-def http_workers_app() -> Any:
-    """SGLang's variable for the application of its HTTP workers. Raises BadInput if there is none,
-    as in 0.5.21.
+def http_workers_app() -> EnvField:
+    """SGLang's variable for the application of its HTTP workers.
+
+    Raises BadInput if there is none, as in 0.5.21.
     """
     name = "SGLANG_HTTP_SERVER_APP_PATH"
     if (variable := getattr(import_module("sglang.srt.environ").envs, name, None)) is None:
@@ -360,82 +375,84 @@ def http_workers_app() -> Any:
     return variable
 
 
-def dp_size(parallel: Any) -> int:
-    """The number of DP ranks. With DP attention, 0.5.21 counts the same ranks in both of SGLang's
-    sizes.
+def dp_size(parallel: ParallelContext) -> int:
+    """Return the number of DP ranks.
+
+    With DP attention, 0.5.21 counts the same ranks in both of SGLang's sizes.
     """
     if parallel.attn_dp_size > 1 and getattr(parallel, "enable_dp_attention", False):
         return int(parallel.attn_dp_size)
     return int(parallel.dp_size * parallel.attn_dp_size)
 
 
-def kv_pool(given: Any) -> Any:
-    """The KV pool in the second argument of ``setup_state_kv_args``. SGLang 1.0 wraps it in a
-    storage.
+def kv_pool(given: Any) -> KVCache:
+    """Return the KV pool in the second argument of ``setup_state_kv_args``.
+
+    SGLang 1.0 wraps it in a storage.
     """
     return given.view(given.owner) if hasattr(given, "owner") else given
 
 
-def state_pool(given: Any, requests: Any) -> Any:
-    """The pool of recurrent states, or None. It belongs to the pool of requests, and in SGLang 1.0
-    to the storage.
+def state_pool(given: Any, requests: object) -> MambaPool | None:
+    """Return the pool of recurrent states, or None.
+
+    It belongs to the pool of requests, and in SGLang 1.0 to the storage.
     """
-    state = getattr(getattr(given, "_allocator", None), "state", None)
-    return getattr(state, "pool", getattr(requests, "mamba_pool", None))
+    allocator = getattr(given, "_allocator", None)
+    state = getattr(allocator, "state", None)
+    pool_before_1_0 = getattr(requests, "mamba_pool", None)
+    return getattr(state, "pool", pool_before_1_0)
 
 
 # -- the scheduler
 
 
-def is_paused(scheduler: Any) -> bool:
-    """True between ``/pause_generation`` and ``/continue_generation``. SGLang 1.0 keeps this in an
-    object.
-    """
-    return bool(
-        scheduler.pause_state.paused
-        if hasattr(scheduler, "pause_state")
-        else scheduler._engine_paused
-    )
+def is_paused(scheduler: Scheduler) -> bool:
+    """Return True between ``/pause_generation`` and ``/continue_generation``."""
+    if hasattr(scheduler, "pause_state"):  # SGLang has this from 1.0 on.
+        return bool(scheduler.pause_state.paused)
+    return bool(scheduler._engine_paused)
 
 
 def stops_receiving() -> bool:
-    """Whether decode leaves its transfers alone while a retracted request waits. SGLang 1.0 moves
-    them in each step.
+    """Return whether decode leaves its transfers alone while a retracted request waits.
+
+    SGLang 1.0 moves them in each step.
     """
     queue = getattr(import_module("sglang.srt.disaggregation.decode"), "DecodeTransferQueue", None)
     return hasattr(queue, "pop_transferred") and not hasattr(queue, "move_transferred")
 
 
 def waits_to_publish() -> bool:
-    """Whether decode holds new pages back until the pass in flight has ended, as SGLang
-    1.0 does.
+    """Return whether decode holds new pages back until the pass in flight has ended, as SGLang 1.0
+    does.
     """
     return hasattr(resolve_name(f"sglang.srt.{PREALLOCATION}"), "_send_waits_for_forward")
 
 
 def waits_to_send() -> bool:
-    """Whether a pipeline stage gives the sender an event for each chunk, as SGLang 1.0 does."""
+    """Return whether a pipeline stage gives the sender an event for each chunk, as in 1.0."""
     return hasattr(
         resolve_name("sglang.srt.managers.scheduler.Scheduler"), "disagg_prefill_result_wait_event"
     )
 
 
 def restores_too_early() -> bool:
-    """Whether decode copies a retracted request back without waiting for the pass in flight, as
-    0.5.21 does.
+    """Return whether decode copies a retracted request back without waiting for the pass in flight,
+    as 0.5.21 does.
     """
     names = _names_in(f"{PREALLOCATION}.resume_retracted_reqs")
     return "restore_kv_cache" in names and "wait_stream" not in names
 
 
 def sends_prefix_too_early() -> bool:
-    """Whether prefill sends a cached prefix that HiCache may still be loading, as 0.5.21 does."""
+    """Return whether prefill sends a prefix that HiCache may still be loading, as in 0.5.21."""
     names = _names_in(hooks.SEND_PREFIX)
     return "send_kv_chunk" in names and "allow_send" not in names
 
 
 def _names_in(function: str) -> tuple[str, ...]:
-    """The names that a function uses; none if this release lacks it."""
+    """Return the names that a function uses; none if this release lacks it."""
     try:
         code = inspect.unwrap(resolve_name(f"sglang.srt.{function}")).__code__
     except (ImportError, AttributeError):
@@ -445,20 +462,21 @@ def _names_in(function: str) -> tuple[str, ...]:
 
 @cache
 def needs_room_to_route() -> bool:
-    """Whether the DP controller asserts that a request has a room. SGLang 1.0 routes it by round
-    robin.
+    """Return whether the DP controller asserts that a request has a room.
+
+    SGLang 1.0 routes it by round robin.
     """
     controller = import_module("sglang.srt.managers.data_parallel_controller")
     return "assert req.bootstrap_room" in inspect.getsource(controller)
 
 
 def match_prefix_target() -> str:
-    """The function with which decode looks a prompt up in its prefix cache."""
+    """Return the function with which decode looks a prompt up in its prefix cache."""
     return _newer_or(MATCH_PREFIX, MATCH_PREFIX_0_5_21)
 
 
 def retract_target() -> str:
-    """The function that retracts running requests when decode's pool is full."""
+    """Return the function that retracts running requests when decode's pool is full."""
     return _newer_or(RETRACT, RETRACT_0_5)
 
 
@@ -470,20 +488,23 @@ def _newer_or(newer: str, older: str) -> str:
     return newer
 
 
-def match_prefix_hook(limit_of: Callable[[Any], int | None]) -> dict[str, Callable[..., Any]]:
-    """The hook that limits a request's cache hit to ``limit_of(req)`` tokens, unless that
-    is None.
+def match_prefix_hook(limit_of: Callable[[Req], int | None]) -> dict[str, Hook]:
+    """Return the hook that limits a request's cache hit to ``limit_of(req)`` tokens, unless that is
+    None.
     """
 
-    def with_limit(match: Callable[..., Any], req: Any, *rest: Any, **more: Any) -> Any:
+    def with_limit(match: Callable[..., Any], req: Req, *rest: Any, **more: Any) -> Any:
         if (limit := limit_of(req)) is not None:
-            more["max_prefix_len"] = min(
-                each for each in (more.get("max_prefix_len"), limit) if each is not None
-            )
+            sglang_limit = more.get("max_prefix_len")
+            more["max_prefix_len"] = limit if sglang_limit is None else min(sglang_limit, limit)
         return match(req, *rest, **more)
 
     def with_fewer_tokens(
-        match: Callable[..., Any], tree_cache: Any, req: Any, token_ids: Any = None, **more: Any
+        match: Callable[..., Any],
+        tree_cache: BasePrefixCache,
+        req: Req,
+        token_ids: Sequence[int] | None = None,
+        **more: Any,
     ) -> Any:
         if token_ids is not None and (limit := limit_of(req)) is not None:
             token_ids = token_ids[:limit]
@@ -493,9 +514,10 @@ def match_prefix_hook(limit_of: Callable[[Any], int | None]) -> dict[str, Callab
     return {target: with_limit if target == MATCH_PREFIX else with_fewer_tokens}
 
 
-def drop_cache_lock(req: Any) -> None:
-    """Remove the prefix cache lock from a request whose copy will release it. In 0.5.21 a request
-    has no such lock.
+def drop_cache_lock(req: Req) -> None:
+    """Remove the prefix cache lock from a request whose copy will release it.
+
+    In 0.5.21 a request has no such lock.
     """
     if hasattr(req, "lock"):
         req.lock = None
@@ -508,23 +530,27 @@ def _has_stage_store() -> bool:
     return find_spec(STAGE_STORE) is not None
 
 
-def stage_store(parallel: Any) -> Any:
-    """The store through which pipeline stages report to stage 0. SGLang has it from 0.5.23 on. A
-    collective.
+def stage_store(parallel: ParallelContext) -> PPConsensusStore:
+    """Return the store through which pipeline stages report to stage 0.
+
+    SGLang has it from 0.5.23 on. This is a collective.
     """
     return import_module(STAGE_STORE).PPConsensusStore(
         parallel.pp_size, parallel.pp_rank, parallel.pp_group
     )
 
 
-def relay_failures(retire: Callable[..., Any], scheduler: Any, release_rids: Any) -> Any:
-    """Hook: a decode stage tells the next one which transfers it has ended. SGLang 0.5.23 names
-    only the successes, so later stages would keep every failed request and its pages. Later
-    releases pass outcomes, in a dict.
+def relay_failures(retire: Callable[..., Any], scheduler: Scheduler, release_rids: Any) -> Any:
+    """Add the failed transfers to those that a decode stage reports as ended to the next one.
+
+    SGLang 0.5.23 lists only the successes, so later stages would keep every failed request and
+    its pages. Later releases pass all outcomes in a dict, which is left alone.
     """
     ended = retire(scheduler, release_rids)
     if isinstance(ended, list):
         with logged("relaying failures to the next pipeline stage"):
-            waiting = {each.req.rid for each in scheduler.disagg_decode_transfer_queue.queue}
+            waiting = {
+                decode_req.req.rid for decode_req in scheduler.disagg_decode_transfer_queue.queue
+            }
             ended = [rid for rid in release_rids if rid not in waiting]
     return ended

@@ -6,17 +6,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvpoll.engines.sglang import hooks, releases
 
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import NextBatchPlan, ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
 
-def keep_receiving(process: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
-    """Hook: before 1.0, SGLang ends no transfer while a retracted request waits. If that request
-    needs the pages of a transfer, decode never serves anything again.
+    from kvpoll.engines.sglang.hooks import Hook
+
+
+def keep_receiving(
+    process: Callable[..., Any], scheduler: Scheduler, *rest: Any, **more: Any
+) -> Any:
+    """Keep ending transfers while a retracted request waits, which SGLang before 1.0 does not.
+
+    If that request needs the pages of a transfer, decode would never serve anything again.
     """
     result = process(scheduler, *rest, **more)
-    if scheduler.disagg_decode_prealloc_queue.retracted_queue:  # the same on all ranks
+    if scheduler.disagg_decode_prealloc_queue.retracted_queue:  # This is equal on all ranks.
         scheduler.waiting_queue.extend(scheduler.disagg_decode_transfer_queue.pop_transferred())
     return result
 
@@ -34,32 +43,40 @@ class SettledRetraction:
 
     def __init__(self) -> None:
         self._is_in_flight = False
-        self._postponed: Any = None
-        self.hooks: dict[str, Callable[..., Any]] = {
+        self._postponed: ScheduleBatch | None = None
+        self.hooks: dict[str, Hook] = {
             hooks.PLAN_DECODE: self._plan,
             hooks.UPDATE_BATCH: self._update,
             releases.retract_target(): self._retract,
         }
 
-    def _plan(self, plan: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
-        # with DP attention, a rank that skips a step runs an idle batch
-        last = scheduler.last_batch
-        self._is_in_flight = last is not None and not last.forward_mode.is_idle()
+    def _plan(
+        self, plan: Callable[..., Any], scheduler: Scheduler, *rest: Any, **more: Any
+    ) -> NextBatchPlan:
+        """Plan a step. If its retraction was postponed, put the real running batch back."""
+        last_batch = scheduler.last_batch
+        # With DP attention, a rank that skips a step runs an idle batch.
+        self._is_in_flight = last_batch is not None and not last_batch.forward_mode.is_idle()
         planned = plan(scheduler, *rest, **more)
-        batch, self._postponed = self._postponed, None
-        return (
-            planned
-            if batch is None
-            else type(planned)(batch_to_run=planned.batch_to_run, running_batch=batch)
-        )
+        postponed = self._postponed
+        self._postponed = None
+        if postponed is None:
+            return planned
+        return type(planned)(batch_to_run=planned.batch_to_run, running_batch=postponed)
 
     def _update(
-        self, update: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any
+        self,
+        update: Callable[..., Any],
+        scheduler: Scheduler,
+        batch: ScheduleBatch,
+        *rest: Any,
+        **more: Any,
     ) -> Any:
         try:
             return update(scheduler, batch, *rest, **more)
         except _TooEarlyError:
             self._postponed = batch
+            # A batch that looks empty makes SGLang skip this step's forward pass.
             return SimpleNamespace(is_empty=lambda: True)
 
     def _retract(self, retract: Callable[..., Any], *arguments: Any, **more: Any) -> Any:

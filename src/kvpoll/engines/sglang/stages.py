@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import count, islice
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import torch
 import torch.distributed as dist
@@ -28,6 +28,11 @@ from kvpoll.engines.sglang import releases
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.scheduling.verdicts import Staged, Verdict, Verdicts
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.io_struct import BaseReq
+    from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
+
 
 CARRIER: Final = "kvpoll-verdicts"
 """Verdicts travel as the abort of a request with this id, which SGLang relays and otherwise
@@ -50,7 +55,16 @@ Column = Sequence[int | None]
 """The reports of one TP rank of each stage."""
 
 
-def _is_carrier(request: Any) -> bool:
+def _encode(verdict: Verdict) -> int:
+    """Pack a report into an integer, which is what the store carries."""
+    return verdict.poll * 2 + int(verdict.is_quiet)
+
+
+def _decode(code: int) -> Verdict:
+    return Verdict(poll=code // 2, is_quiet=bool(code % 2))
+
+
+def _is_carrier(request: object) -> bool:
     return isinstance(request, AbortReq) and request.rid == CARRIER
 
 
@@ -58,7 +72,7 @@ class Stage(Staged, Protocol):
     """A sender or receiver, as the stages see it."""
 
     def own_verdict(self) -> Verdict:
-        """The transfer's verdict on this rank alone."""
+        """Return the transfer's verdict on this rank alone."""
 
     def report_changes(self, on_change: Callable[..., None]) -> None:
         """Have a function called, in any thread, whenever ``own_verdict`` may have changed."""
@@ -68,21 +82,26 @@ class Stage(Staged, Protocol):
 
 
 class Stages:
-    """The undecided transfers of one rank, by a number that is the same on all ranks. Creating it
-    is a collective.
+    """Tracks the undecided transfers of one rank. Creating it is a collective.
+
+    A transfer is identified by a number that is the same on all ranks.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         parallel = get_parallel()
-        self._is_first, self._group = parallel.pp_rank == 0, group
+        self._is_first = parallel.pp_rank == 0
+        self._group = group
         self._store = releases.stage_store(parallel)
         self._numbers = count()
         self._profile = load().profile(REFERENCE)
         self._verdicts: Verdicts[int, Stage] = Verdicts()
         self._changed = deque[int]()
-        self._written, self._journal = 0, dict[int, int]()
+        # A later stage keeps its journal's length, and the key of each transfer's entry.
+        self._written = 0
+        self._journal: dict[int, int] = {}
         self._repeated_s = time.monotonic()
-        self._read: dict[int, int] = {}  # on stage 0: how much of each stage's journal
+        # Stage 0 keeps how far it has read each journal, and each transfer's latest reports.
+        self._read: dict[int, int] = {}
         self._columns: dict[int, list[Column]] = {}
 
     def watch(self, transfer: Stage) -> None:
@@ -92,115 +111,129 @@ class Stages:
         self._changed.append(number)
         transfer.report_changes(partial(self._note_change, number))
 
-    def _note_change(self, number: int, *news: Any) -> None:
+    def _note_change(self, number: int, *unused: object) -> None:
         self._changed.append(number)
 
-    def step(self, received: list[Any]) -> list[Any]:
-        """Report, and apply the new verdicts. Takes this step's requests, and returns those for the
-        next stage.
+    def step(self, received: list[BaseReq]) -> list[BaseReq]:
+        """Report this rank's changes, and apply the new verdicts.
+
+        It takes this step's requests, and returns those for the next stage.
         """
-        changed, written = (
-            {self._changed.popleft() for _ in range(len(self._changed))},
-            self._written,
-        )
-        for number in sorted(changed):
-            if (transfer := self._verdicts.open.get(number)) is not None:
-                with transfer.failing_on_error():
-                    self._report(number, transfer.own_verdict())
-        if self._journal and time.monotonic() > self._repeated_s + REPEAT_S:
-            self._repeated_s = time.monotonic()
-            for number in list(islice(self._journal, REPEATS_MAX)):
-                self._write(number, self._store[number])
-        if self._written != written:
-            self._store[JOURNAL_LENGTH] = self._written
-        if (
-            self._is_first
-            and self._verdicts.open
-            and (changes := self._decide(changed | self._journaled()))
-        ):
-            received = [*received, AbortReq(rid=CARRIER, abort_message=json.dumps(changes))]
+        # Other threads may append meanwhile. Their changes stay queued for the next step.
+        changed = {self._changed.popleft() for _ in range(len(self._changed))}
+        self._send_reports(changed)
+        if self._is_first and self._verdicts.open:
+            changes = self._decide(changed | self._journaled())
+            if changes:
+                received = [*received, AbortReq(rid=CARRIER, abort_message=json.dumps(changes))]
         for carrier in filter(_is_carrier, received):
             for number, *fields in json.loads(carrier.abort_message or "[]"):
                 with logged("applying the verdict of the pipeline stages"):
                     self._apply(number, Verdict(*fields))
         return received
 
+    def _send_reports(self, changed: set[int]) -> None:
+        """Write the changed reports to the store, and repeat the oldest ones when that is due."""
+        written_before = self._written
+        for number in sorted(changed):
+            transfer = self._verdicts.open.get(number)
+            if transfer is not None:
+                with transfer.failing_on_error():
+                    self._report(number, transfer.own_verdict())
+        if self._journal and time.monotonic() > self._repeated_s + REPEAT_S:
+            self._repeated_s = time.monotonic()
+            # Writing moves an entry to the journal's end, so all entries get their turn.
+            for number in list(islice(self._journal, REPEATS_MAX)):
+                self._write(number, self._store[number])
+        if self._written != written_before:
+            self._store[JOURNAL_LENGTH] = self._written
+
     @staticmethod
     def split_input(
-        split: Callable[..., Any], receiver: Any, recv_reqs: list[Any]
-    ) -> tuple[list[Any], list[Any]]:
-        """Count verdicts as work. With DP attention, SGLang gives all DP ranks the control requests
-        of the first.
+        split: Callable[..., Any], receiver: SchedulerRequestReceiver, recv_reqs: list[BaseReq]
+    ) -> tuple[list[BaseReq], list[BaseReq]]:
+        """Count verdicts as work.
+
+        With DP attention, SGLang gives all DP ranks the control requests of the first.
         """
-        work, control = split(receiver, [each for each in recv_reqs if not _is_carrier(each)])
+        work, control = split(
+            receiver, [request for request in recv_reqs if not _is_carrier(request)]
+        )
         return [*work, *filter(_is_carrier, recv_reqs)], control
 
     def _report(self, number: int, own: Verdict) -> None:
-        # the store carries integers
-        if self._store.get(number) != (code := own.poll * 2 + own.is_quiet):
+        code = _encode(own)
+        if self._store.get(number) != code:
             self._write(number, code)
 
     def _write(self, number: int, code: int) -> None:
         self._store[number] = code
         if not self._is_first:
-            self._store.pop(self._journal.pop(number, None))
+            self._drop_journal_entry(number)
             self._written += 1
-            self._store[-self._written], self._journal[number] = number, -self._written
+            key = -self._written
+            self._store[key] = number
+            self._journal[number] = key
+
+    def _drop_journal_entry(self, number: int) -> None:
+        key = self._journal.pop(number, None)
+        self._store.pop(key)
 
     def _apply(self, number: int, verdict: Verdict) -> None:
         self._verdicts.apply(number, verdict)
         if verdict.is_final:
             self._columns.pop(number, None)
-            self._store.pop(self._journal.pop(number, None))
+            self._drop_journal_entry(number)
             del self._store[number]
 
     def _journaled(self) -> set[int]:
-        """The transfers on which a later stage has reported since the last call; all, if that
-        cannot be read.
-        """
+        """Return the transfers on which a later stage has reported since the last call."""
         with logged("reading the reports of the pipeline stages"):
-            found = set()
+            numbers = set()
             for stage, length in enumerate(self._store.collect(JOURNAL_LENGTH)):
-                first, self._read[stage] = self._read.get(stage, 0), length or 0
-                found |= {
-                    self._store.collect(-1 - place)[stage] for place in range(first, length or 0)
-                }
-            return found
+                read_before = self._read.get(stage, 0)
+                self._read[stage] = length or 0
+                for entry in range(read_before + 1, self._read[stage] + 1):
+                    numbers.add(self._store.collect(-entry)[stage])
+            return numbers
+        # The journals could not be read, so any transfer may have changed.
         return set(self._verdicts.open)
 
     def _decide(self, changed: set[int]) -> list[tuple[int, int, bool]]:
-        """The verdicts that have changed. A collective of stage 0; each of its TP ranks has the
-        reports of a column.
+        """Merge the reports, and return the changed verdicts as (number, poll, is_quiet).
+
+        This is a collective of stage 0, each of whose TP ranks has the reports of one column.
         """
         transfers = self._verdicts.open
-        ranks = self._gather(
-            {number: self._collect(number) for number in changed if number in transfers}
-        )
-        merged = dict.fromkeys(sorted(set().union(*ranks)), Verdict(int(KVPoll.Failed)))
-        for number in merged:
-            known = self._columns.get(number) or [(None,)] * len(ranks)
-            columns = self._columns[number] = [
-                new.get(number, old) for new, old in zip(ranks, known, strict=True)
-            ]
+        own = {number: self._collect(number) for number in changed if number in transfers}
+        by_rank = self._gather(own)
+        numbers = sorted(set().union(*by_rank))
+        # A transfer keeps this verdict if its merge raises.
+        merged = dict.fromkeys(numbers, Verdict(poll=int(KVPoll.Failed)))
+        for number in numbers:
+            known = self._columns.get(number) or [(None,)] * len(by_rank)
+            columns = [new.get(number, old) for new, old in zip(by_rank, known, strict=True)]
+            self._columns[number] = columns
             with transfers[number].failing_on_error():
                 codes = {code for column in columns for code in column}
-                reports = [
-                    None if code is None else Verdict(code // 2, bool(code % 2)) for code in codes
-                ]
+                reports = [None if code is None else _decode(code) for code in codes]
                 merged[number] = self._verdicts.merge(self._profile, reports)
         changes = [
             (number, verdict.poll, verdict.is_quiet)
             for number, verdict in self._verdicts.changes(merged)
         ]
-        # all ranks take the first one's result, in case a merge has raised on some
-        if merged and len(ranks) > 1:
-            results = [changes] * len(ranks)
+        # All ranks take the first one's result, in case a merge has raised on only some of them.
+        if merged and len(by_rank) > 1:
+            results = [changes] * len(by_rank)
             dist.all_gather_object(results, changes, group=self._group)
             return results[0]
         return changes
 
     def _gather(self, own: dict[int, Column]) -> list[dict[int, Column]]:
-        """The changed columns of every rank. If there are none, that takes one small collective."""
+        """Return the changed columns of every rank.
+
+        If there are none, that takes one small collective.
+        """
         ranks = [own] * dist.get_world_size(self._group)
         if len(ranks) > 1:
             is_idle = torch.tensor([not own], dtype=torch.uint8, device="cpu")
@@ -210,9 +243,10 @@ class Stages:
         return ranks
 
     def _collect(self, number: int) -> Column:
-        """The reports of this rank's column. If they cannot be read, the transfer has failed and is
-        not quiet.
+        """Return the reports of this rank's column.
+
+        If they cannot be read, the transfer has failed and is not quiet.
         """
         with self._verdicts.open[number].failing_on_error():
             return list(self._store.collect(number))
-        return [int(KVPoll.Failed) * 2]
+        return [_encode(Verdict(poll=int(KVPoll.Failed), is_quiet=False))]

@@ -31,16 +31,18 @@ HEARTBEAT_INTERVAL_MIN_S: Final = 2.0
 
 
 def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The option ``numbers``, completed from SGLang's settings. What was given wins, and the
-    defaults follow it.
+    """Complete the option ``numbers`` from SGLang's settings.
 
-    Raises BadInput for an unknown name, or for a value or variable that is no valid number.
+    A value that was given wins, and related defaults follow it. Raises BadInput for an unknown
+    name, or for a value or variable that is not a valid number.
     """
     own = {name: load().value(name, value) for name, value in given.items()}
     bootstrap_s = own.get("bootstrap_timeout_s")
     if bootstrap_s is None:
         bootstrap_s = _timeout("BOOTSTRAP_TIMEOUT", "bootstrap_timeout_s")
-        if (admission_s := float(own.get("admission_timeout_s", 0))) >= bootstrap_s:
+        admission_s = float(own.get("admission_timeout_s", 0))
+        # Prefill must not give up while decode is still allowed to wait for memory.
+        if admission_s >= bootstrap_s:
             bootstrap_s = admission_s / ADMISSION_SHARE
     waiting_s = own.get("waiting_timeout_s")
     if waiting_s is None:
@@ -55,17 +57,16 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
     return {**ADAPTERS["sglang"].defaults(chosen), **timeouts, **chosen}
 
 
-def _variable(name: str) -> Any:
-    """The value of ``SGLANG_DISAGGREGATION_<name>``; None if it is not set, or this release has no
-    such variable.
-    """
+def _variable(name: str) -> float | None:
+    """Return ``SGLANG_DISAGGREGATION_<name>``, or None if it is unset or not in this release."""
     variable = getattr(envs, f"SGLANG_DISAGGREGATION_{name}", None)
     return variable.get() if variable is not None and variable.is_set() else None
 
 
 def _timeout(variable: str, name: str) -> float:
-    """The seconds in one of SGLang's variables, or the default of the number ``name``."""
-    seconds = float(DEFAULTS[name] if (value := _variable(variable)) is None else value)
+    """Return the seconds in one of SGLang's variables, or the default of the number ``name``."""
+    value = _variable(variable)
+    seconds = float(DEFAULTS[name] if value is None else value)
     if seconds <= 0:
         raise BadInput(
             f"SGLANG_DISAGGREGATION_{variable} is {seconds:g}; "
@@ -75,10 +76,9 @@ def _timeout(variable: str, name: str) -> float:
 
 
 def _heartbeats() -> dict[str, float]:
-    """SGLang's heartbeat variables, only where they are set: its defaults would report a killed
-    peer later.
-    """
-    interval, failures = _variable("HEARTBEAT_INTERVAL"), _variable("HEARTBEAT_MAX_FAILURE")
+    """Return the heartbeat variables that are set. SGLang's defaults find a dead peer later."""
+    interval = _variable("HEARTBEAT_INTERVAL")
+    failures = _variable("HEARTBEAT_MAX_FAILURE")
     found: dict[str, float] = {}
     if interval is not None:
         found["heartbeat_interval_s"] = max(interval, HEARTBEAT_INTERVAL_MIN_S)

@@ -1,5 +1,6 @@
-"""The sender and the receiver that SGLang's scheduler gets for each request. Each wraps one kvpoll
-transfer.
+"""The sender and the receiver that SGLang's scheduler gets for each request.
+
+Each wraps one kvpoll transfer.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVTransferMetric
 from sglang.srt.disaggregation.common.conn import KVTransferError
@@ -18,11 +19,18 @@ from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang import hooks
 from kvpoll.engines.weights import stamps
-from kvpoll.runtime import KVPoll
+from kvpoll.runtime import KVPoll, Stamp
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.agreement import needs_quarantine
 from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
 from kvpoll.statemachine.scheduling.verdicts import Verdict, own_verdict
+
+if TYPE_CHECKING:
+    import torch
+
+    from kvpoll.engines.sglang.backend import Manager
+    from kvpoll.engines.sglang.groups import PageIndices, StateIndices
+
 
 logger = logging.getLogger(__name__)
 
@@ -55,25 +63,35 @@ count them for.
 
 
 class Transfer:
-    """What sender and receiver have in common. A defect of kvpoll costs this one request:
-    no method that SGLang calls raises, except ``failure_exception``.
+    """Implements what a sender and a receiver have in common.
 
-    prompt: its digest. adapter: the weights of its LoRA adapter. verdict: of all pipeline stages,
-    if there are several; the scheduler then sees only that. on_change: is called, in any thread,
-    when ``own_verdict`` may have changed.
+    A bug in kvpoll costs only this request: no method that SGLang calls raises, except
+    ``failure_exception``.
+
+    transfer: the endpoint's transfer, or None if it could not be admitted.
+    row: the request's index in SGLang's metadata buffers.
+    prompt: the digest of the request's prompt.
+    adapter: the weights of its LoRA adapter.
+    cause: why the request was given up, or None.
+    verdict: the merged state of all pipeline stages, if any. The scheduler then sees only that.
+    on_change: is called, in any thread, when ``own_verdict`` may have changed.
     """
 
-    def __init__(self, manager: Any, room: int, *where: str) -> None:
+    def __init__(self, manager: Manager, room: int, *where: str) -> None:
         self.kv_mgr = manager
-        self.room = self.bootstrap_room = room
+        self.room = room
+        self.bootstrap_room = room
         self.row = -1
         self.prompt = b""
         self.adapter: stamps.Adapter | None = None
         self.cause: str | None = None
         self.verdict: Verdict | None = None
         self.transfer: Any = None
-        self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
-        self._ending = threading.RLock()  # a sender's pages may be sent by another thread
+        # These two follow only the scheduler's calls, so they are equal on all ranks.
+        self.was_given_pages = False
+        self.was_dropped = False
+        # Another thread may be sending pages while the scheduler gives the request up.
+        self._lock = threading.RLock()
         self._has_logged = False
         self.on_change: Callable[..., None] | None = None
         manager.causes.opened(room)
@@ -85,8 +103,9 @@ class Transfer:
             manager.openings.is_due = True
 
     def report_changes(self, on_change: Callable[..., None]) -> None:
-        """Set ``on_change``. A pipeline needs no shared causes: a verdict of Failed gives every
-        rank one.
+        """Set ``on_change``.
+
+        A pipeline needs no shared causes: a verdict of Failed gives every rank one.
         """
         self.on_change = on_change
         if self.transfer is not None:
@@ -99,9 +118,7 @@ class Transfer:
 
     @property
     def pages_free(self) -> bool:
-        """True if nothing can read or write the request's pages on this rank, or on any stage, any
-        more.
-        """
+        """True once nothing can touch the request's pages, on this rank or on any stage."""
         return self._is_quiet() if self.verdict is None else self.verdict.is_final
 
     @property
@@ -120,14 +137,12 @@ class Transfer:
             return self.transfer is None or bool(self.transfer.pages_free)
         return False
 
-    def contained(self, order: Callable[[], Any]) -> None:
-        """Carry out an order of the scheduler, unless the request was given up. What it raises
-        fails the request.
-        """
-        with self._ending:
+    def contained(self, action: Callable[[], object]) -> None:
+        """Run an action unless the request was given up. An exception fails the request."""
+        with self._lock:
             try:
                 if self.cause is None:
-                    order()
+                    action()
             except Exception as error:
                 self.give_up(self.report(error))
 
@@ -139,16 +154,16 @@ class Transfer:
         except Exception as error:
             self.give_up(self.report(error))
 
-    def _fail_if_any(self, unknown: dict[str, Any]) -> None:
-        """An unknown keyword argument may change what the pages mean, so it cannot be ignored."""
+    def _reject_unknown(self, unknown: dict[str, Any]) -> None:
+        """Fail the request on an unknown keyword argument, which may change what pages mean."""
         if unknown:
-            self.give_up(
-                self.report(TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}"))
-            )
+            error = TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}")
+            self.give_up(self.report(error))
 
     def report(self, error: Exception) -> str:
-        """Log an unexpected exception with the room, once per request. Returns it as a cause of
-        failure.
+        """Log an unexpected exception with the room, once per request.
+
+        Returns it as a cause of failure.
         """
         if not self._has_logged:
             self._has_logged = True
@@ -156,11 +171,13 @@ class Transfer:
         return cause_of(error)
 
     def give_up(self, cause: str) -> None:
-        """Fail the request with this cause, whatever the other side reports. An earlier cause is
-        kept.
+        """Fail the request with this cause, whatever the other side reports.
+
+        An earlier cause is kept.
         """
-        with self._ending:
-            is_first, self.cause = self.cause is None, self.cause or cause
+        with self._lock:
+            is_first = self.cause is None
+            self.cause = self.cause or cause
             try:
                 if is_first:
                     self._abort(cause)
@@ -175,16 +192,19 @@ class Transfer:
         if transfer is not None:
             self.cause = transfer.failure or cause
             transfer.abort(self.cause)
-        if cause.startswith(ADAPTER_CAUSES) and (
-            transfer is None or transfer.poll() == KVPoll.Success
-        ):
-            self.kv_mgr.endpoint.note_failure(
-                cause, (self.room, 0) if transfer is None else transfer.pair
-            )
+        if not cause.startswith(ADAPTER_CAUSES):
+            return
+        # The endpoint counts only the failures of live transfers by itself.
+        if transfer is None:
+            self.kv_mgr.endpoint.note_failure(cause, (self.room, 0))
+        elif transfer.poll() == KVPoll.Success:
+            self.kv_mgr.endpoint.note_failure(cause, transfer.pair)
 
     def release(self) -> None:
-        """Release the endpoint's transfer. If that raises, the manager repeats it in the next step,
-        because the endpoint would refuse these pages to every later request.
+        """Release the endpoint's transfer.
+
+        If that raises, the manager repeats it in the next step, because the endpoint would refuse
+        these pages to every later request.
         """
         try:
             if self.transfer is not None:
@@ -194,7 +214,8 @@ class Transfer:
             self.kv_mgr.unreleased.append(self)
 
     def _own_poll(self) -> int:
-        try:  # no context manager, because this runs for every request in every step
+        # This runs for every request in every step, so it avoids the cost of ``failing_on_error``.
+        try:
             if self.cause is not None:
                 return int(KVPoll.Failed)
             if self.kv_mgr.openings.is_due and self.transfer.poll() == KVPoll.Bootstrapping:
@@ -205,28 +226,30 @@ class Transfer:
             return int(KVPoll.Failed)
 
     def poll(self) -> int:
-        """The state as one of SGLang's five ``KVPoll`` numbers, which equal kvpoll's."""
+        """Return the state as one of SGLang's five ``KVPoll`` numbers, which equal kvpoll's."""
         if self.verdict is None:
             return self._own_poll()
         return int(KVPoll.Failed) if self.was_dropped else self.verdict.poll
 
-    poll_pp_consensus = poll_pp_release = poll
+    # SGLang's pipeline loops poll through these names.
+    poll_pp_consensus = poll
+    poll_pp_release = poll
 
     def own_verdict(self) -> Verdict:
-        """The transfer's verdict on this rank alone."""
-        poll, is_given_up = self._own_poll(), self.cause is not None
+        """Return the transfer's verdict on this rank alone."""
+        poll = self._own_poll()
+        is_given_up = self.cause is not None
         return own_verdict(poll, is_given_up, is_given_up and self._is_quiet())
 
     def failed_in_pipeline(self, cause: str | None) -> None:
-        """The verdict of all stages is Failed."""
+        """Give the request up, because the merged verdict of the stages is Failed."""
         self.give_up(cause or ELSEWHERE)
 
     def failure_exception(self) -> None:
-        """Raises the cause of the failure. The client reads that of rank 0, which may not be the
-        rank that failed.
+        """Raise the cause of the failure.
 
-        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective
-        together.
+        The client reads rank 0's cause, but another rank may have failed, so the ranks exchange
+        theirs. SGLang calls this only after a merged poll of Failed, so all ranks take part.
         """
         has_cause_everywhere = self.verdict is not None and self.verdict.poll == KVPoll.Failed
         self.was_dropped = True
@@ -237,39 +260,56 @@ class Transfer:
             if not has_cause_everywhere:
                 own = self.kv_mgr.causes.shared(self.room, own or self.cause, self.kv_mgr.group)
             self.give_up(own or "given up by SGLang")
-        raise KVTransferError(
-            self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else "")
-        )
+        message = str(self.cause)
+        if self.cause == "room_in_use":
+            message += SAME_ROOM
+        raise KVTransferError(self.room, message)
 
     def abort(self) -> None:
         """Abort the transfer: the client has disconnected, or SGLang will not serve the request."""
-        is_news, self.was_dropped = not self.was_dropped, True
+        was_dropped_before = self.was_dropped
+        self.was_dropped = True
         self.give_up(ABORTED)
-        if is_news:
-            self.kv_mgr.causes.failed(self.room, self.cause)
+        if not was_dropped_before:
+            self.kv_mgr.causes.failed(self.room, self.cause or ABORTED)
 
     def clear(self) -> None:
-        """SGLang is done with the transfer."""
+        """Release a transfer that SGLang is done with. One that has not succeeded is failed."""
         if self._own_poll() == KVPoll.Success:
             self.release()
         else:
             self.give_up("given up by SGLang")
 
 
+class _PendingRow(NamedTuple):
+    """Holds what travels with the last chunk.
+
+    read: waits for the copy of the metadata row, and returns it (see ``Rows.start_reading``).
+    stamp: identifies the weights that have computed the KV.
+    """
+
+    read: Callable[[], tuple[bytes, bytes]]
+    stamp: Stamp
+
+
 class Sender(Transfer, BaseKVSender):
-    """A request on prefill. mark: ``Weights.mark`` before the first update that found a part of it
-    computed.
+    """Sends the KV of one request from prefill.
+
+    pages: the number of pages in the prompt.
+    sent: how many of them the scheduler has passed to ``send``.
+    mark: ``Weights.mark`` before the first update that found a part of the prompt computed.
     """
 
     def __init__(
         self,
-        mgr: Any,
+        mgr: Manager,
         bootstrap_addr: str,
         bootstrap_room: int,
         req_has_disagg_prefill_dp_rank: bool = False,
-        **unused: Any,
+        **unused: object,
     ) -> None:
-        self.pages = self.sent = 0
+        self.pages = 0
+        self.sent = 0
         self.mark: int | None = None
         self._is_own_abort = False
         self.supports_host_tensor_indices = mgr.copies is not None
@@ -277,83 +317,98 @@ class Sender(Transfer, BaseKVSender):
 
     def init(self, num_kv_indices: int, aux_index: int = -1) -> None:
         """Record the number of pages that will be sent, and the request's metadata row."""
-        self.pages, self.row = num_kv_indices, aux_index
+        self.pages = num_kv_indices
+        self.row = aux_index
 
     def send(
         self,
-        kv_indices: Any,
-        state_indices: Any = None,
+        kv_indices: PageIndices,
+        state_indices: StateIndices = None,
         num_kv_tokens: int | None = None,
-        indices_event: Any = None,
-        **unknown: Any,
+        indices_event: torch.Event | None = None,
+        **unknown: object,
     ) -> None:
-        """Send the next pages, int32 [pages]. With ``indices_event``, their numbers are still being
-        copied from the GPU.
+        """Send the next pages, int32 [pages].
+
+        With ``indices_event``, their numbers are still being copied from the GPU.
         """
         self.was_given_pages = True
-        self._fail_if_any(unknown)
-        self.contained(partial(self._order, kv_indices, state_indices, indices_event))
+        self._reject_unknown(unknown)
+        self.contained(partial(self._queue_chunk, kv_indices, state_indices, indices_event))
 
-    def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
-        """Take what the scheduler may change after this call: the metadata row, the weights, and
-        the GPU's event.
+    def _queue_chunk(
+        self, pages: PageIndices, state_indices: StateIndices, copied: torch.Event | None
+    ) -> None:
+        """Send a chunk now, or on a GPU as soon as its page numbers have been copied.
+
+        The metadata row, the weights and the GPU event are captured here, because the scheduler
+        may change them after this call.
         """
-        first, self.sent = self.sent, self.sent + len(pages)
+        first = self.sent
+        self.sent += len(pages)
         row = None
         if self.sent == self.pages:
-            row = (
-                self.kv_mgr.rows.start_reading(self.row),
-                self.kv_mgr.weights.stamp(self.mark, self.adapter),
+            row = _PendingRow(
+                read=self.kv_mgr.rows.start_reading(self.row),
+                stamp=self.kv_mgr.weights.stamp(self.mark, self.adapter),
             )
-        after = next(
-            filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None
-        )
-        after = after or self.kv_mgr.streams.before_send
+        after = self._take_wait_event() or self.kv_mgr.streams.before_send
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
             send()
         else:
             self.kv_mgr.copies.submit(self._send_when_copied, copied, send)
 
-    def _send_when_copied(self, copied: Any, send: Callable[[], None]) -> None:
+    def _take_wait_event(self) -> torch.Event | None:
+        """Remove and return the event that SGLang has left on this sender for the next chunk."""
+        events = [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]
+        return next(filter(None, events), None)
+
+    def _send_when_copied(self, copied: torch.Event | None, send: Callable[[], None]) -> None:
         try:
             if copied is not None:
                 copied.synchronize()
-        except Exception as error:  # a device error
+        except Exception as error:  # The device has reported an error.
             self.give_up(f"not_computed: {type(error).__name__}: {error}")
         self.contained(send)
 
     def _send(
-        self, first: int, pages: Any, state_indices: Any, row: tuple[Any, Any] | None, after: Any
+        self,
+        first: int,
+        pages: PageIndices,
+        state_indices: StateIndices,
+        row: _PendingRow | None,
+        after: torch.Event | None,
     ) -> None:
-        """Send the last pages, which decode lacks. row: with the last chunk, its reader
-        and stamp.
+        """Send those pages of a chunk that decode lacks.
+
+        first: the position of the chunk's first page in the prompt.
+        row: is given only with the last chunk.
+        after: the event that marks the pages as computed.
         """
         wanted = self.transfer.wanted_by_group
-        if wanted is None:  # it failed before decode published
+        if wanted is None:  # The transfer failed before decode published its pages.
             return
-        new = self.kv_mgr.pages.sent(
-            wanted, pages, self.pages - first, state_indices if row else None
-        )
-        if row:
-            read, stamp = row
-            payload, draft = read()
+        is_last = row is not None
+        left = self.pages - first
+        missing = self.kv_mgr.pages.sent(wanted, pages, left, state_indices if is_last else None)
+        if row is not None:
+            payload, draft_payload = row.read()
             self.transfer.send(
-                new,
-                True,
+                missing,
+                is_last,
                 payload=self.prompt + payload,
-                optional_payload=draft,
-                stamp=stamp,
+                optional_payload=draft_payload,
+                stamp=row.stamp,
                 after=after,
             )
-        elif new:
-            self.transfer.send(new, after=after)
+        elif missing:
+            self.transfer.send(missing, after=after)
 
     def abort(self) -> None:
-        """As ``Transfer.abort``. SGLang also calls it for failures of its own, which keep their
-        status.
-        """
-        self._is_own_abort |= not self.failed_by_requested_abort()
+        """Abort the transfer. SGLang also does so for its own failures, which keep their status."""
+        if not self.failed_by_requested_abort():
+            self._is_own_abort = True
         super().abort()
 
     @property
@@ -362,16 +417,18 @@ class Sender(Transfer, BaseKVSender):
         return self.cause == ABORTED and not self._is_own_abort
 
     def failed_by_requested_abort(self) -> bool:
-        """True if either server has aborted the request. SGLang 1.0 then counts no
-        failed transfer.
+        """Return True if either server has aborted the request.
+
+        SGLang 1.0 then counts no failed transfer.
         """
         with self.failing_on_error():
             return bool((self.cause or self.transfer.failure) == ABORTED)
         return False
 
-    def get_transfer_metric(self) -> Any:
-        """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its
-        metrics.
+    def get_transfer_metric(self) -> KVTransferMetric:
+        """Return the size of a transfer that has succeeded.
+
+        SGLang leaves an unknown size out of its metrics.
         """
         with logged("measuring a transfer"):
             return KVTransferMetric(transfer_total_bytes=self._total_bytes())
@@ -383,10 +440,13 @@ class Sender(Transfer, BaseKVSender):
 
 
 class Receiver(Transfer, BaseKVReceiver):
-    """A request on decode."""
+    """Receives the KV of one request on decode."""
 
-    def __init__(self, mgr: Any, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
-        self.has_reported_success, self.bootstrap_addr = False, bootstrap_addr
+    def __init__(
+        self, mgr: Manager, bootstrap_addr: str, bootstrap_room: int | None = None
+    ) -> None:
+        self.has_reported_success = False
+        self.bootstrap_addr = bootstrap_addr
         self._stamp: bytes | None = None
         super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
 
@@ -395,37 +455,38 @@ class Receiver(Transfer, BaseKVReceiver):
 
     def send_metadata(
         self,
-        kv_indices: Any,
+        kv_indices: PageIndices,
         aux_index: int = -1,
-        state_indices: Any = None,
+        state_indices: StateIndices = None,
         decode_prefix_len: int | None = None,
-        destination: Any = None,
-        **unknown: Any,
+        destination: object = None,
+        **unknown: object,
     ) -> None:
-        """Publish the pages, int32 [pages], that decode has allocated for the uncached part of the
-        prompt.
-        """
-        self.row, self.was_given_pages = aux_index, True
-        self._fail_if_any(unknown)
+        """Publish the pages, int32 [pages], that are allocated for the prompt's uncached part."""
+        self.row = aux_index
+        self.was_given_pages = True
+        self._reject_unknown(unknown)
         self.contained(partial(self._publish, kv_indices, state_indices))
 
-    def _publish(self, kv_indices: Any, state_indices: Any) -> None:
-        # equal adapters can have other files, so ``_tell`` compares
+    def _publish(self, kv_indices: PageIndices, state_indices: StateIndices) -> None:
+        # Equal LoRA adapters can come from different files, and so give different digests.
+        # With an adapter, ``_check_and_commit`` therefore compares the prompts after the transfer.
         expect = b"" if self.adapter else self.prompt
         pages = self.kv_mgr.pages.published(kv_indices, state_indices)
         self.transfer.publish(pages, expect=expect, after=self.kv_mgr.streams.before_publish())
 
     def recompute_failed(self, problem: str | Exception) -> None:
-        """Fail the request, unless the scheduler has already polled Success. Any thread."""
-        defect = self.report(problem) if isinstance(problem, Exception) else None
-        with self._ending:
+        """Fail the request, from any thread, unless the scheduler has already polled Success."""
+        if isinstance(problem, Exception):
+            cause = self.report(problem)
+        else:
+            cause = f"recompute_failed: {problem}"
+        with self._lock:
             if not self.has_reported_success:
-                self.give_up(defect if defect else f"recompute_failed: {problem}")
+                self.give_up(cause)
 
     def compare_weights_again(self) -> None:
-        """Fail the request if its KV has arrived, the scheduler has not taken it yet, and the
-        weights have changed.
-        """
+        """Fail the request if the weights have changed while its KV waited for the scheduler."""
         with self.failing_on_error():
             is_waiting = self.has_reported_success and not self.transfer.is_released
             if is_waiting and (problem := self.kv_mgr.weights.problem(self._stamp, self.adapter)):
@@ -435,16 +496,19 @@ class Receiver(Transfer, BaseKVReceiver):
         poll = super()._own_poll()
         if poll == KVPoll.Success and not self.has_reported_success:
             self.has_reported_success = True
-            self.contained(self._tell)
+            self.contained(self._check_and_commit)
+            # The checks may have failed the request.
             return super()._own_poll()
         return poll
 
-    def _tell(self) -> None:
+    def _check_and_commit(self) -> None:
+        """Check the prompt, the weights and the row of the KV that has arrived, and accept it."""
         payload = self.transfer.aux().payload
-        rows, data = self.kv_mgr.rows, payload[identity.DIGEST_BYTES :]
+        rows = self.kv_mgr.rows
+        data = payload[identity.DIGEST_BYTES :]
         self._stamp = self.transfer.stamp()
-        is_same = not self.adapter or payload.startswith(self.prompt)
-        if not is_same and not stamps.has_prompt(self._stamp, self.adapter):
+        is_same_prompt = not self.adapter or payload.startswith(self.prompt)
+        if not is_same_prompt and not stamps.has_prompt(self._stamp, self.adapter):
             self.give_up(OTHER_PROMPT)
         elif problem := self.kv_mgr.weights.problem(self._stamp, self.adapter):
             self.give_up(problem)

@@ -14,12 +14,27 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
 from kvpoll.engines.weights import stamps, tensors
+
+if TYPE_CHECKING:
+    import torch
+    from sglang.srt.configs.model_config import ModelConfig
+    from sglang.srt.lora.lora import LoRAAdapter
+    from sglang.srt.lora.lora_manager import LoRAManager
+    from sglang.srt.lora.lora_registry import LoRARef
+    from sglang.srt.managers.io_struct import BaseReq
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.managers.scheduler_components.weight_updater import (
+        SchedulerWeightUpdaterManager,
+    )
+
+    from kvpoll.engines.sglang.hooks import Hook
+
 
 LOADS: Final = re.compile(r"update_weights_from_\w+|plugin_weight_update")
 """The updater's methods that load weights."""
@@ -32,67 +47,80 @@ SEEN_FORMATS: Final = (None, "flattened_bucket")
 
 NO_VERSION: Final = "default"
 
-_created: Final[list[tuple[bool, Any, tensors.Loaded]]] = []
-"""Whether it is a draft, a weak reference and the record of each model of this process."""
+
+class _CreatedModel(NamedTuple):
+    """Holds a model of this process weakly, with the record of the tensors that it has loaded."""
+
+    is_draft: bool
+    reference: weakref.ref[torch.nn.Module]
+    loaded: tensors.Loaded
 
 
-def watch(model: Any, model_config: Any) -> None:
-    """A model has been created, and is about to be loaded. Adapters of the command line follow
-    before the backend.
-    """
+_created: Final[list[_CreatedModel]] = []
+
+
+def watch(model: torch.nn.Module, model_config: ModelConfig) -> None:
+    """Start recording the tensors that a new model loads."""
     loaded = tensors.Loaded.of(model, model_config.dtype, model_config.num_hidden_layers)
-    _created.append((bool(model_config.is_draft_model), weakref.ref(model), loaded))
+    is_draft = bool(model_config.is_draft_model)
+    _created.append(_CreatedModel(is_draft=is_draft, reference=weakref.ref(model), loaded=loaded))
     if len(_created) == 1:
-        hooks.install(
-            {hooks.TAKE_ADAPTER_TENSOR: partial(_take_adapter_tensor, model_config.dtype)}
-        )
+        # The LoRA adapters of the command line are loaded before the backend exists.
+        take_tensor = partial(_take_adapter_tensor, model_config.dtype)
+        hooks.install({hooks.TAKE_ADAPTER_TENSOR: take_tensor})
 
 
-def served(is_draft: bool) -> tuple[Any, tensors.Loaded]:
-    """The model that is served, or None, and its record. The first draft stands for all.
-
-    A loader may also create a model without memory, only to learn its shapes.
-    """
-    for is_a_draft, reference, loaded in _created:
-        model = reference()
-        if (
-            is_a_draft == is_draft
-            and model is not None
-            and not all(each.is_meta for each in model.parameters())
-        ):
-            return model, loaded
+def served(is_draft: bool) -> tuple[torch.nn.Module | None, tensors.Loaded]:
+    """Return the served model, or None, and its record. The first draft stands for all."""
+    for created in _created:
+        model = created.reference()
+        if created.is_draft != is_draft or model is None:
+            continue
+        # A loader may also create a model without memory, only to learn its shapes.
+        if not all(parameter.is_meta for parameter in model.parameters()):
+            return model, created.loaded
     return None, tensors.Loaded()
 
 
 def was_watched() -> bool:
-    """Whether this process has created a model. The answer is the same on all ranks."""
+    """Return whether this process has created a model. The answer is the same on all ranks."""
     return bool(_created)
 
 
 def _take_adapter_tensor(
-    dtype: Any, take: Any, adapter: Any, name: str, tensor: Any, *rest: Any, **more: Any
+    dtype: torch.dtype,
+    take: Callable[..., Any],
+    adapter: LoRAAdapter,
+    name: str,
+    tensor: torch.Tensor,
+    *rest: Any,
+    **more: Any,
 ) -> Any:
+    """Keep a sample of each tensor on the LoRA adapter that loads it."""
     vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype)
     return take(adapter, name, tensor, *rest, **more)
 
 
 class Updates:
-    """The hooks of one scheduler. before, after: called around everything that may change
-    ``weights``.
+    """Follows the weight updates of one scheduler.
+
+    before, after: are called around everything that may change ``weights``.
     """
 
     def __init__(
         self, weights: stamps.Weights, before: Callable[[], None], after: Callable[[], None]
     ) -> None:
-        self._weights, self._before, self._after = weights, before, after
+        self._weights = weights
+        self._before = before
+        self._after = after
         self._is_hooked = releases.has("updates")
         self._session: list[stamps.Weights] = []
         self._has_loaded = False
         self._adapters: dict[str, stamps.Adapter] = {}
 
-    def hooks(self, has_lora: bool) -> dict[str, Callable[..., Any]]:
-        """The hooks, for ``hooks.install``."""
-        found: dict[str, Callable[..., Any]] = {}
+    def hooks(self, has_lora: bool) -> dict[str, Hook]:
+        """Return the hooks, for ``hooks.install``."""
+        found: dict[str, Hook] = {}
         if self._is_hooked:
             loads = filter(LOADS.fullmatch, dir(resolve_name(f"{hooks.PACKAGE}.{hooks.UPDATER}")))
             found |= {f"{hooks.UPDATER}.{name}": partial(self._load, name) for name in loads}
@@ -110,11 +138,11 @@ class Updates:
         """Take SGLang's weight version."""
         self._weights.named("" if version == NO_VERSION else version)
 
-    def step(self, received: Iterable[Any]) -> None:
-        """Where the updater cannot be hooked, each update in a step's input makes the weights
-        unknown.
-        """
-        for request in () if self._is_hooked else received:
+    def step(self, received: Iterable[BaseReq]) -> None:
+        """Treat the weights as unknown after each update, if the updater cannot be hooked."""
+        if self._is_hooked:
+            return
+        for request in received:
             if REQUESTS.search(type(request).__name__):
                 self._overwrite(filter(None, [self._weights, self._weights.draft]))
                 self.name(getattr(request, "weight_version", None))
@@ -127,11 +155,12 @@ class Updates:
         self,
         method: str,
         load: Callable[..., Any],
-        updater: Any,
-        request: Any,
+        updater: SchedulerWeightUpdaterManager,
+        request: BaseReq,
         *rest: Any,
         **more: Any,
     ) -> Any:
+        """Record what one of the updater's ``LOADS`` does to the weights."""
         updates = None
         with ExitStack() as stack:
             with logged("preparing for a weight update"):
@@ -140,9 +169,9 @@ class Updates:
                     stack.enter_context(weights.update())
                     for weights in self._selected(updater, request)
                 ]
-            if updates is None:
+            if updates is None:  # The preparation has raised, so the update cannot be followed.
                 self._weights.overwritten()
-            self._has_loaded = False
+            self._has_loaded = False  # ``_record_version`` sets it during a successful load.
             result = load(updater, request, *rest, **more)
             # An update also reports a failure if it has loaded everything, and then could not flush
             # the cache.
@@ -152,25 +181,33 @@ class Updates:
                 and getattr(request, "load_format", None) not in SEEN_FORMATS
             )
             for update in updates or ():
-                update.is_refused, update.is_hidden = not has_loaded, has_loaded and is_hidden
+                update.is_refused = not has_loaded
+                update.is_hidden = has_loaded and is_hidden
         self._changed()
         return result
 
-    def _selected(self, updater: Any, request: Any) -> list[stamps.Weights]:
-        """The weights that a request applies to."""
-        roles = {
-            role == "target"
-            for role, _ in updater._select_runners(getattr(request, "selector", "all"))
-        }
-        return list(
-            filter(
-                None, [self._weights if is_target else self._weights.draft for is_target in roles]
-            )
-        )
+    def _selected(
+        self, updater: SchedulerWeightUpdaterManager, request: BaseReq
+    ) -> list[stamps.Weights]:
+        """Return the weights that a request applies to."""
+        runners = updater._select_runners(getattr(request, "selector", "all"))
+        roles = {role for role, _ in runners}
+        selected = []
+        if roles - {"target"} and self._weights.draft:
+            selected.append(self._weights.draft)
+        if "target" in roles:
+            selected.append(self._weights)
+        return selected
 
     def _begin(
-        self, begin: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any
+        self,
+        begin: Callable[..., Any],
+        updater: SchedulerWeightUpdaterManager,
+        request: BaseReq,
+        *rest: Any,
+        **more: Any,
     ) -> Any:
+        """Open an update that consists of several loads."""
         result = begin(updater, request, *rest, **more)
         if getattr(result, "success", True):
             self._session = [self._weights]
@@ -182,33 +219,40 @@ class Updates:
         return result
 
     def _end(self, end: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+        """Close an update of several loads. If that fails, its weights count as unknown."""
         result = end(*arguments, **more)
-        session, self._session = self._session, []
+        session = self._session
+        self._session = []
         for weights in session:
             weights.end()
-        self._overwrite(() if getattr(result, "success", True) else session)
+        unknown = [] if getattr(result, "success", True) else session
+        self._overwrite(unknown)
         return result
 
     def _check(
-        self, check: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any
+        self,
+        check: Callable[..., Any],
+        updater: SchedulerWeightUpdaterManager,
+        request: BaseReq,
+        *rest: Any,
+        **more: Any,
     ) -> Any:
-        """SGLang's weight checker can fill the tensors with random numbers."""
+        """Notice when SGLang's weight checker fills the tensors with random numbers."""
         with logged("following the weight checker"):
             if request.action == "reset_tensors":
                 self._overwrite(self._selected(updater, request))
         return check(updater, request, *rest, **more)
 
     def _record_version(
-        self, record: Callable[..., Any], scheduler: Any, new_version: Any, **more: Any
+        self, record: Callable[..., Any], scheduler: Scheduler, new_version: str | None, **more: Any
     ) -> Any:
-        """SGLang calls this after each update that has succeeded, and for
-        ``/update_weight_version``.
-        """
+        """Take the version after a successful update, or from ``/update_weight_version``."""
         self._has_loaded = True
         self.name(new_version)
         return record(scheduler, new_version, **more)
 
     def _overwrite(self, affected: Iterable[stamps.Weights]) -> None:
+        """Mark these weights as unknown, and check the open transfers again."""
         with logged("preparing for a weight update"):
             self._before()
         for weights in affected:
@@ -221,28 +265,29 @@ class Updates:
 
     # -- LoRA adapters
 
-    def adapter(self, lora: Any) -> stamps.Adapter:
-        """The weights of the adapter with this ``LoRARef``, for a stamp."""
+    def adapter(self, lora: LoRARef) -> stamps.Adapter:
+        """Return the weights of the adapter with this ``LoRARef``, for a stamp."""
         return self._adapters.get(lora.lora_id, stamps.Adapter())
 
-    def describe_adapters(self, manager: Any) -> None:
-        """Describe the adapters of SGLang's ``LoRAManager`` that are new, and forget those that it
-        has unloaded.
-        """
+    def describe_adapters(self, manager: LoRAManager) -> None:
+        """Describe the manager's new LoRA adapters, and forget those that it has unloaded."""
         with logged("describing the LoRA adapters"):
-            known, refs = self._adapters, manager.lora_refs
+            known = self._adapters
+            refs = manager.lora_refs
             self._adapters = {
                 name: known.get(name) or _adapter(refs[name], manager.loras[name]) for name in refs
             }
 
-    def _load_adapter(self, load: Callable[..., Any], manager: Any, *rest: Any, **more: Any) -> Any:
+    def _load_adapter(
+        self, load: Callable[..., Any], manager: LoRAManager, *rest: Any, **more: Any
+    ) -> Any:
         result = load(manager, *rest, **more)
         self.describe_adapters(manager)
         return result
 
 
-def _adapter(lora: Any, loaded: Any) -> stamps.Adapter:
-    # the prompt's digest needs it later
+def _adapter(lora: LoRARef, loaded: LoRAAdapter) -> stamps.Adapter:
+    # The result is cached, and a prompt's digest needs it later.
     identity.adapter(lora.lora_name, lora.lora_path, lora.lora_id)
     return stamps.Adapter.of(
         getattr(loaded, "kvpoll_samples", {}), loaded.config.hf_config, loaded.config.path or ""

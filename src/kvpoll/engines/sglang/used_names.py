@@ -35,6 +35,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "reading the server's settings": [
+        Mention("srt.server_args", "ServerArgs"),
         Use("srt.arg_groups.fields.device:Device", "device"),
         Use(
             "srt.arg_groups.fields.disagg:Disagg",
@@ -58,6 +59,7 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.managers.data_parallel_controller", "FOLLOW_BOOTSTRAP_ROOM"),
     ],
     "finding a rank's place": [
+        Mention("srt.runtime_context", "ParallelContext"),
         Use("srt.arg_groups.fields.device:Device", "gpu_id"),
         Use(
             "srt.arg_groups.fields.parallel:Parallel",
@@ -152,6 +154,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "reading a request": [
+        Mention("srt.managers.io_struct", "BaseReq"),
         Use(
             "srt.managers.req:Req",
             "rid bootstrap_host bootstrap_port bootstrap_room return_logprob",
