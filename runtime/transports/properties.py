@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+MemorySharing = Literal["registration", "fabric", "legacy_ipc"]
 
 
 class Library(NamedTuple):
@@ -48,6 +50,11 @@ class Properties:
       library for its own use.
     * extensible_cache_variables: the defaults of environment variables, for a KV cache that the
       engine maps piece by piece.
+    * memory_sharing: returns how peers reach registered GPU memory: by the "registration" alone,
+      by "fabric" handles, or by "legacy_ipc". Without it, vLLM allocates for legacy CUDA IPC.
+    * carried_options: its options that are filled from the settings of the engines' built-in
+      connectors (``docs/recipes.md``): any of "nics", "protocol", "backend" and "parameters".
+    * library_variables: a regular expression for the environment variables that its library reads.
     """
 
     between_hosts: bool = True
@@ -58,3 +65,6 @@ class Properties:
     library: Library | None = None
     before_model_loads: Callable[[Mapping[str, Any]], object] | None = None
     extensible_cache_variables: Mapping[str, str] = field(default_factory=dict)
+    memory_sharing: Callable[[], MemorySharing] | None = None
+    carried_options: tuple[str, ...] = ()
+    library_variables: str = ""

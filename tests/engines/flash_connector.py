@@ -4,11 +4,11 @@ backend.
 
 from types import SimpleNamespace
 
-from kvpoll.engines.vllm import connector as vllm
+from kvpoll.engines.vllm import model_identity
 from kvpoll.engines.vllm.connector import KvpollConnector
 
 __all__ = ["KvpollConnector"]
 
-vllm.get_current_attn_backends = lambda config, layers: [
+model_identity.get_current_attn_backends = lambda config, layers: [
     SimpleNamespace(get_name=lambda: "FLASH_ATTN")
 ]

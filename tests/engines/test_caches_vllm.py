@@ -327,7 +327,7 @@ def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
     """The hooks are called as vLLM's GPU worker calls them. tcp stands in for such a transport
     where NIXL is missing.
     """
-    monkeypatch.setattr(internals, "IN_PROCESS", ())
+    monkeypatch.setattr(internals, "registers_memory", lambda transport: True)
     pair, counter = start(CASES["dsa-mtp-tp2-to-tp1"], transport=transport), mock.MagicMock()
     exporter = Exporter()
     monkeypatch.setattr(exporter, "_create", lambda *about: counter)

@@ -1,10 +1,26 @@
 """The properties of the transport ``mooncake``."""
 
+import os
 from typing import Final
 
-from kvpoll.runtime.transports.properties import Library, Properties
+from kvpoll.runtime.transports.properties import Library, MemorySharing, Properties
+
+
+def _memory_sharing() -> MemorySharing:
+    # Mooncake chooses its path by whether these variables exist, whatever their values.
+    within_node = "MC_INTRANODE_NVLINK" in os.environ
+    between_nodes = "MC_FORCE_MNNVL" in os.environ
+    if "MC_FORCE_TCP" in os.environ or not (within_node or between_nodes):
+        return "registration"
+    if within_node or "MC_USE_NVLINK_IPC" in os.environ:
+        return "legacy_ipc"
+    return "fabric"
+
 
 PROPERTIES: Final = Properties(
+    memory_sharing=_memory_sharing,
+    carried_options=("nics", "protocol"),
+    library_variables="MC_.*",
     listens_everywhere=True,
     note="only in its own network namespace: unshare -rn",
     library=Library(

@@ -6,6 +6,10 @@ from kvpoll.runtime.transports.nixl import ipc_cache
 from kvpoll.runtime.transports.properties import Library, Properties
 
 PROPERTIES: Final = Properties(
+    memory_sharing=lambda: "fabric",
+    carried_options=("nics", "backend", "parameters"),
+    # Container images and vLLM always set these three, so they show no intent to use UCX.
+    library_variables="UCX_(?!HOME|VERSION|RCACHE_MAX_UNRELEASED).*",
     library=Library(
         title="NIXL",
         package="nixl",

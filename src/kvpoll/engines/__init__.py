@@ -1,3 +1,1 @@
-"""The adapters for serving engines: one package for each engine, and the modules that
-both share.
-"""
+"""The adapters for serving engines: a package for each engine, and the modules that both share."""

@@ -18,13 +18,14 @@ _logged_s: dict[tuple[str, type], float] = {}
 
 
 def cause_of(error: Exception) -> str:
-    """An unexpected exception as the cause of a failed request."""
+    """Format an unexpected exception as the cause of a failed request."""
     return f"internal_error: {type(error).__name__}: {error}"
 
 
 class logged:  # noqa: N801  (named like the context managers of contextlib)
-    """Log an exception of the block, and continue after the block. A generator would be slow for
-    every step.
+    """Log an exception of the block, and continue after the block.
+
+    This runs in every step, and a class is faster than ``contextlib.contextmanager``.
     """
 
     __slots__ = ("_activity",)
@@ -42,19 +43,20 @@ class logged:  # noqa: N801  (named like the context managers of contextlib)
         return False
 
 
-def contained(fallback: Callable[..., Any] = lambda *arguments, **more: None) -> Callable[[F], F]:
-    """Decorate a method so that an exception is logged, and the caller gets
-    ``fallback(self, cause, *arguments)``.
+def contained(fallback: Callable[..., Any] = lambda *args, **kwargs: None) -> Callable[[F], F]:
+    """Decorate a method so that it logs an exception instead of raising it.
+
+    The caller then gets the result of ``fallback(self, cause, *args, **kwargs)``.
     """
 
     def decorate(method: F) -> F:
         @functools.wraps(method)
-        def call(self: Any, *arguments: Any, **more: Any) -> Any:
+        def call(self: Any, *args: Any, **kwargs: Any) -> Any:
             try:
-                return method(self, *arguments, **more)
+                return method(self, *args, **kwargs)
             except Exception as error:
                 _log(f"running {method.__qualname__}", error)
-                return fallback(self, cause_of(error), *arguments, **more)
+                return fallback(self, cause_of(error), *args, **kwargs)
 
         return cast(F, call)
 
@@ -62,7 +64,8 @@ def contained(fallback: Callable[..., Any] = lambda *arguments, **more: None) ->
 
 
 def _log(activity: str, error: Exception) -> None:
-    kind, now_s = (activity, type(error)), time.monotonic()
+    kind = (activity, type(error))
+    now_s = time.monotonic()
     if kind not in _logged_s or now_s - _logged_s[kind] >= REPEAT_S:
         _logged_s[kind] = now_s
         logger.error("kvpoll: internal_error while %s", activity, exc_info=error)

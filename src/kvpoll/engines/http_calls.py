@@ -1,5 +1,4 @@
-"""Watches the HTTP calls of an engine's API, which can refuse a request before any scheduler has
-heard of it.
+"""Watches an engine's HTTP API, which can refuse a request before any scheduler has received it.
 
 The watch is the innermost middleware. It sees no call that authentication has refused: the body of
 such a call must not make a server contact the address in it.
@@ -23,8 +22,10 @@ Message = dict[str, Any]
 
 
 class Call(ABC):
-    """One POST. status: of its response; until that begins, the one that an exception would give
-    it.
+    """One POST request.
+
+    * status: the status of its response. Until that begins, the one that an exception would give.
+    * chunks: the request's body so far.
     """
 
     def __init__(self, scope: Message) -> None:
@@ -33,7 +34,7 @@ class Call(ABC):
         self.chunks: list[bytes] = []
 
     def fields(self, having: str) -> Message:
-        """The JSON object that the client has sent, if it has this field; else an empty one."""
+        """Return the request's JSON object if it has the field ``having``, or else an empty one."""
         body = b"".join(self.chunks)
         try:
             found = json.loads(body) if having.encode() in body else None
@@ -42,11 +43,11 @@ class Call(ABC):
         return found if isinstance(found, dict) and having in found else {}
 
     def answered(self, chunk: bytes) -> None:  # noqa: B027
-        """A part of the response's body is being sent."""
+        """Inspect a part of the response's body, which is about to be sent."""
 
     @abstractmethod
     async def ended(self) -> None:
-        """The response is complete, or will never be. Called once."""
+        """Act on the end of the call, whether its response is complete or not. Called once."""
 
 
 class Watch:
@@ -55,30 +56,34 @@ class Watch:
     def __init__(
         self, app: Callable[..., Awaitable[None]], kind: Callable[[Message], Call]
     ) -> None:
-        self._app, self._kind = app, kind
+        self._app = app
+        self._kind = kind
 
     async def __call__(
-        self, scope: Message, receive: Callable[..., Any], send: Callable[..., Any]
+        self,
+        scope: Message,
+        receive: Callable[[], Awaitable[Message]],
+        send: Callable[[Message], Awaitable[None]],
     ) -> None:
-        if (
-            scope["type"] != "http"
-            or scope["method"] != "POST"
-            or not scope["path"].endswith(GENERATING)
-        ):
+        is_post = scope["type"] == "http" and scope["method"] == "POST"
+        if not is_post or not scope["path"].endswith(GENERATING):
             await self._app(scope, receive, send)
             return
-        call, is_open = self._kind(scope), True
+        call = self._kind(scope)
+        is_open = True
 
         async def end() -> None:
             nonlocal is_open
-            was_open, is_open = is_open, False
+            was_open = is_open
+            is_open = False
             if was_open and getattr(scope.get("route"), "path", "").endswith(GENERATING):
                 with logged("reporting a request that the API has ended"):
                     await call.ended()
 
-        async def read() -> Any:
+        async def read() -> Message:
             message = await receive()
-            if chunk := message.get("body"):
+            chunk = message.get("body")
+            if chunk:
                 call.chunks.append(chunk)
             return message
 
@@ -86,7 +91,7 @@ class Watch:
             call.status = message.get("status", call.status)
             if message["type"] == "http.response.body":
                 call.answered(message.get("body", b""))
-                # a background task may keep the call open for seconds more
+                # A background task may keep the call open for seconds more.
                 if not message.get("more_body"):
                     await end()
             await send(message)

@@ -1,5 +1,4 @@
-"""What must be equal on prefill and decode for a KV cache to mean the same, beside the weights
-(``stamps``).
+"""Describes what must be equal on prefill and decode, apart from the weights (see ``weights``).
 
 A cache of the right shape and the wrong meaning gives wrong tokens and no error. The model's
 settings travel in the layout and are compared before any write (``identify``). The prompt
@@ -71,39 +70,28 @@ def identify(
     """
     rope = ("RoPE configuration", described(_rope(config, context)))
     if given.get("model"):
-        return Identity(str(given["model"])[:MODEL_CHARS_MAX], (rope,))
-    traits = [
-        rope,
-        (
-            "model configuration",
-            described({key: config[key] for key in config if MATH_KEY.search(key)}),
-        ),
-    ]
+        return Identity(weights=str(given["model"])[:MODEL_CHARS_MAX], traits=(rope,))
+    math_settings = {key: config[key] for key in config if MATH_KEY.search(key)}
+    traits = [rope, ("model configuration", described(math_settings))]
     samples = checkpoints.ranges(path, revision, cache)
     # A fine-tune often changes only some projections of the attention, which an even sample can
     # miss.
     attention = checkpoints.head_digest(
-        [each for each in samples if ATTENTION_TENSOR.search(each.name)]
+        [tensor for tensor in samples if ATTENTION_TENSOR.search(tensor.name)]
     )
     if attention:
         traits.append((STAMPED[0], attention))
-    return Identity(checkpoints.head_digest(samples[:: len(samples) // SAMPLED + 1]), tuple(traits))
+    stride = len(samples) // SAMPLED + 1
+    return Identity(weights=checkpoints.head_digest(samples[::stride]), traits=tuple(traits))
 
 
 def described(settings: Mapping[str, Any]) -> str:
-    """Settings as the value of a trait: readable, and if they are too long for that, with a digest
-    of all of them.
-    """
-    text = json.dumps(
-        {key: value for key, value in settings.items() if value is not None},
-        sort_keys=True,
-        default=str,
-    )
-    return (
-        text
-        if len(text) <= 120
-        else f"{text[:100]}... #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
-    )
+    """Format settings as a trait's value. A long text is cut, and ends with a digest of it all."""
+    present = {key: value for key, value in settings.items() if value is not None}
+    text = json.dumps(present, sort_keys=True, default=str)
+    if len(text) <= 120:
+        return text
+    return f"{text[:100]}... #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
 
 def _rope(config: Mapping[str, Any], context: int) -> dict[str, Any]:
@@ -117,16 +105,15 @@ def _rope(config: Mapping[str, Any], context: int) -> dict[str, Any]:
     )
     if kind == "dynamic" or (kind == "yarn" and not original):
         found["max_position_embeddings"] = config.get("max_position_embeddings")
-    # the server's context length selects the factors of every request
+    # The server's context length selects the factors of every request.
     if kind in ("longrope", "su") and original:
         found["long_context"] = context > original
     return found
 
 
 @lru_cache(1024)
-def adapter(name: str, path: str, instance: Any) -> str:
-    """A LoRA adapter in a prompt's digest, as older peers expect it: by its files, or else by its
-    name.
+def adapter(name: str, path: str, instance: object) -> str:
+    """Name a LoRA adapter as older peers do in a prompt's digest: by its files, or by its name.
 
     instance: changes when it is reloaded.
     """
@@ -134,23 +121,24 @@ def adapter(name: str, path: str, instance: Any) -> str:
 
 
 def digest(prompt: Iterable[int] | None, more: Iterable[str | bytes] = ()) -> bytes:
-    """``DIGEST_BYTES`` that tell prompts apart. more: what else the KV depends on, such as an
-    adapter or images.
+    """Hash a prompt to ``DIGEST_BYTES`` bytes.
+
+    * more: what else the KV depends on, such as a LoRA adapter or images.
     """
     found = hashlib.sha256(_packed(prompt or ()))
-    for each in more:
-        found.update(hashlib.sha256(each.encode() if isinstance(each, str) else each).digest())
+    for extra in more:
+        found.update(hashlib.sha256(extra.encode() if isinstance(extra, str) else extra).digest())
     return found.digest()
 
 
 def _packed(tokens: Iterable[int]) -> array[int]:
-    """Tokens as 64-bit integers. Python converts a list to unsigned ones several times faster, with
-    the same bytes.
-    """
+    """Pack tokens as 64-bit integers."""
     if type(tokens) is list:
         try:
-            (found := array("Q")).fromlist(tokens)
-            return found
-        except OverflowError:  # some models mark images with negative tokens
+            # Python converts a list to unsigned integers several times faster, with the same bytes.
+            packed = array("Q")
+            packed.fromlist(tokens)
+            return packed
+        except OverflowError:  # Some models mark images with negative tokens.
             pass
     return array("q", tokens)

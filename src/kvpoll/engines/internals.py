@@ -1,5 +1,4 @@
-"""The start-up check of an adapter: does the installed engine have every internal that the adapter
-uses?
+"""Checks at startup that the installed engine has every internal that its adapter uses.
 
 It runs before the adapter is imported, so that a missing name gives one clear error and no
 ``ImportError``. The names that the adapter imports are read from its source. Those that it only
@@ -37,10 +36,12 @@ Members = Mapping[str, Sequence[str]]
 class Feature:
     """A part of an adapter that only some servers need.
 
-    name: in messages, such as "LoRA adapters". remedy: how to run without it, such as "drop
-    --enable-lora"; "" for a feature that no server requires. members, if_present: as in
-    ``Internals``. A name that is listed here does not refuse the release even if a file of the
-    adapter imports it, so import that file only if the feature is there.
+    * name: its name in messages, such as "LoRA adapters".
+    * remedy: how to run without it, such as "drop --enable-lora"; "" if no server requires it.
+    * members, if_present: as in ``Internals``.
+
+    A name that is listed here does not refuse the release even if a file of the adapter imports it,
+    so import that file only if the feature is there.
     """
 
     name: str
@@ -53,12 +54,14 @@ class Feature:
 class Internals:
     """What an adapter needs from its engine.
 
-    engine: its name in messages. package: its import name, with which the adapter's files begin.
-    tested: the releases that have run. members: "module:Class.member" -> the parameters that it
-    must start with, or () for any member. Members that differ between releases are written as
-    alternatives: "module:old|module:new". if_present: members that are needed only by a release
-    that has the member under which they are listed. features: the parts that a missing name turns
-    off. uses: all other names, by what the adapter needs them for.
+    * engine: the engine's name in messages.
+    * package: its import name, which is also the name of the adapter's folder.
+    * tested: the releases that the test suite runs.
+    * members: maps "module:Class.member" to the parameters that it must start with, or to () for
+      any member. One that differs between releases is written as "module:old|module:new".
+    * if_present: members that are needed only if the release has the member that is their key.
+    * features: the parts that a missing name turns off.
+    * uses: all other names, by what the adapter needs them for.
     """
 
     engine: str
@@ -73,9 +76,9 @@ class Internals:
     )
 
     def check(self, version: str, log: logging.Logger, problems: Iterable[str] = ()) -> None:
-        """Raises BadInput, naming everything that is missing for any server, and these further
-        problems. Warns about each feature that is off, about each missing name of ``uses``, and
-        about a release that is untested.
+        """Raise BadInput, naming all missing members and the caller's own ``problems``, if any.
+
+        A feature that is off, a missing name of ``uses`` and an untested release give warnings.
         """
         optional = {
             name
@@ -97,7 +100,7 @@ class Internals:
         for feature in off:
             text = "kvpoll runs without support for %s in %s %s: %s"
             log.warning(text, feature.name, self.engine, version, "; ".join(self.lacks(feature)))
-        if not any(re.match(rf"{re.escape(each)}(?!\d)", version) for each in self.tested):
+        if not any(re.match(rf"{re.escape(release)}(?!\d)", version) for release in self.tested):
             if missing:
                 outcome = "and has not found some internals"
             elif off:
@@ -113,9 +116,9 @@ class Internals:
         An untested release is compared with the last tested one before it. A build from a checkout
         without tags has a version such as 0.1.dev7, and is compared with the newest.
         """
-        tested = [release_of(each) for each in self.tested]
+        tested = [release_of(release) for release in self.tested]
         reference = max(
-            (each for each in tested if each <= release_of(version)), default=tested[-1]
+            (release for release in tested if release <= release_of(version)), default=tested[-1]
         )
         for purpose, rows in self.uses.items():
             yield from ((purpose, row) for row in rows if row.applies_to(reference))
@@ -129,19 +132,17 @@ class Internals:
         return missing
 
     def lacks(self, feature: Feature) -> list[str]:
-        """What is wrong with the members of a feature. Looked up once after each ``check``."""
+        """Return what is wrong with a feature's members. The result is cached until ``check``."""
         if feature not in self._lacking:
             self._lacking[feature] = _problems(feature.members, feature.if_present)
         return self._lacking[feature]
 
     def has(self, feature: Feature) -> bool:
-        """Does the installed release have everything that this feature needs?"""
+        """Return whether the installed release has everything that this feature needs."""
         return not self.lacks(feature)
 
     def require(self, version: str, used: Iterable[Feature]) -> None:
-        """Raises BadInput, with cause and remedy, if any of the features that a server uses
-        is off.
-        """
+        """Raise BadInput, with cause and remedy, if a feature that the server uses is off."""
         refused = [
             f"{feature.name}, because {' and '.join(self.lacks(feature))} ({feature.remedy})"
             for feature in dict.fromkeys(used)
@@ -154,7 +155,7 @@ class Internals:
             )
 
     def refusal(self, version: str, problems: Iterable[str]) -> BadInput:
-        """The error for a release that kvpoll cannot run in."""
+        """Return the error for a release that kvpoll cannot run in."""
         return BadInput(
             f"kvpoll cannot run in {self.engine} {version}: {'; '.join(problems)}; "
             f"{self._install()}"
@@ -171,23 +172,21 @@ class Internals:
                     isinstance(node, ast.ImportFrom)
                     and (node.module or "").partition(".")[0] == self.package
                 ):
-                    yield from (f"{node.module}:{each.name}" for each in node.names)
+                    yield from (f"{node.module}:{alias.name}" for alias in node.names)
 
 
 def _problems(members: Members, if_present: Mapping[str, Members]) -> list[str]:
-    """What is wrong with these members, and with those that are listed under a member that the
-    release has.
-    """
+    """Return what is wrong with these members, and with those of ``if_present`` that apply."""
     needed = dict(members)
-    for present, more in if_present.items():
-        needed |= more if _problem(present, ()) is None else {}
-    return [
-        problem for name, parameters in needed.items() if (problem := _problem(name, parameters))
-    ]
+    for condition, dependents in if_present.items():
+        if _problem(condition, ()) is None:
+            needed.update(dependents)
+    problems = [_problem(name, parameters) for name, parameters in needed.items()]
+    return [problem for problem in problems if problem]
 
 
 def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
-    """What is wrong with each of the alternatives, or None if one is as expected."""
+    """Return what is wrong with each of the alternatives, or None if one is as expected."""
     problems = []
     for name in alternatives.split("|"):
         shown = name.replace(":", ".")
@@ -201,7 +200,7 @@ def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
             problems.append(
                 f"{shown} is missing" if is_own else f"{shown} cannot be imported ({error})"
             )
-        except Exception as error:  # an engine's module runs any code when it is imported
+        except Exception as error:  # An engine's module runs any code when it is imported.
             problems.append(f"{shown} cannot be imported ({type(error).__name__}: {error})")
         else:
             if found[: len(parameters)] == tuple(parameters):
@@ -213,8 +212,9 @@ def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
 
 
 def _find(name: str) -> Any:
-    """The member of that name; None for an attribute that only instances have. Raises ImportError,
-    AttributeError.
+    """Return the member of that name; None for an attribute that only instances have.
+
+    Raises ImportError, AttributeError.
     """
     module, _, path = name.partition(":")
     found: Any = import_module(module)
@@ -223,7 +223,7 @@ def _find(name: str) -> Any:
             found = getattr(found, part)
         elif inspect.ismodule(found):
             found = import_module(f"{found.__name__}.{part}")
-        elif inspect.isclass(found) and any(_declares(each, part) for each in found.__mro__):
+        elif inspect.isclass(found) and any(_declares(base, part) for base in found.__mro__):
             found = None
         else:
             raise AttributeError(name)
@@ -231,14 +231,14 @@ def _find(name: str) -> Any:
 
 
 def _declares(kind: type, attribute: str) -> bool:
-    """Does the source of a class annotate this attribute, or assign it to ``self``?"""
+    """Return whether a class's source annotates this attribute, or assigns it to ``self``."""
     pattern = rf"^ {{4}}{attribute}: |\bself\.{attribute}(: [^=\n]+)? = "
     return re.search(pattern, _source(kind), re.MULTILINE) is not None
 
 
 @cache
 def _source(kind: type) -> str:
-    """The source of a class, or "". Finding it parses its whole module."""
+    """Return the source of a class, or "". Finding it parses its whole module."""
     try:
         return inspect.getsource(kind)
     except (OSError, TypeError):

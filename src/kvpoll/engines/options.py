@@ -1,6 +1,4 @@
-"""kvpoll's options inside a serving engine, which are the same in every engine
-(``docs/engine-options.md``).
-"""
+"""kvpoll's options, which are the same in every serving engine (``docs/engine-options.md``)."""
 
 from __future__ import annotations
 
@@ -94,16 +92,19 @@ class Place(NamedTuple):
         return math.prod(self.sizes) * max(self.replicas, self.replica + 1)
 
     def rank(self, tp: int) -> int:
-        """The number of a rank in its server. It counts TP ranks first, then CP ranks, stages and
-        DP ranks.
+        """Return the number of a rank in its server.
+
+        It counts TP ranks first, then CP ranks, stages and DP ranks.
         """
         stage = (self.dp + self.replica) * self.sizes.pp + self.pp
         return (stage * self.sizes.cp + self.cp) * self.sizes.tp + tp
 
 
 def check(given: Mapping[str, Any], where: str, *more: str) -> None:
-    """Raise BadInput for an unknown or malformed option. where: their source, for messages. more:
-    this engine's extras.
+    """Raise BadInput for an unknown or malformed option.
+
+    * where: the source of the options, for messages.
+    * more: the names of the options that only this engine has.
     """
     if not isinstance(given.get("numbers", {}), dict):
         raise BadInput(
@@ -112,13 +113,14 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
     if not isinstance(given.get("options", {}), dict):
         raise BadInput(f'{where}: options is {given["options"]!r}; write {{"port": 7200}}')
     ports = {name: given[name] for name in PORTS if name in given}
-    for name, port in (
-        ports | {"port in options": given.get("options", {}).get("port", 0)}
-    ).items():
-        if type(port) is not int or not (name == "ready_port") <= port <= PORT_MAX:
+    ports["port in options"] = given.get("options", {}).get("port", 0)
+    for name, port in ports.items():
+        # Port 0 means any free port, where no readiness probe would find the server.
+        port_min = 1 if name == "ready_port" else 0
+        if type(port) is not int or not port_min <= port <= PORT_MAX:
             raise BadInput(f"{where}: {name} is {port!r}; give a port number, without quotes")
     skipped = given.get("skip_checks", [])
-    if not isinstance(skipped, list | tuple) or any(each not in CHECKS for each in skipped):
+    if not isinstance(skipped, list | tuple) or any(name not in CHECKS for name in skipped):
         raise BadInput(
             f"{where}: skip_checks is {skipped!r}; give a list with any of {json.dumps(CHECKS)}"
         )
@@ -135,19 +137,18 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
 
 
 def host(given: Mapping[str, Any], option: str = "host") -> str:
-    """The host that kvpoll listens on. It is independent of the engine's ``--host``, which API
-    clients can reach.
+    """Return the host that kvpoll listens on.
+
+    It is independent of the engine's ``--host``, which API clients can reach.
     """
     return parse_host(str(given.get(option) or "127.0.0.1"), option)
 
 
 def bootstrap_hosts(given: Mapping[str, Any]) -> tuple[str, str]:
-    """The host on which prefill's bootstrap server listens, and the one that it advertises. Raises
-    BadInput.
-    """
-    named = (
-        None if given.get("bootstrap") is None else parse_address(str(given["bootstrap"]), 0).host
-    )
+    """Return the hosts that prefill's bootstrap server binds and advertises. Raises BadInput."""
+    named = None
+    if given.get("bootstrap") is not None:
+        named = parse_address(str(given["bootstrap"]), 0).host
     if named is not None and named not in WILDCARDS:
         return named, named
     listens = named or host(given)
@@ -155,9 +156,7 @@ def bootstrap_hosts(given: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def check_node(given: Mapping[str, Any], first_machine: str) -> None:
-    """Raises BadInput if this rank is on another machine than its engine's first one, and listens
-    on loopback.
-    """
+    """Raise BadInput if this rank listens on loopback, but is not on its engine's first node."""
     if first_machine != socket.gethostname() and is_loopback(host(given)):
         raise BadInput(
             f"this server spans several nodes, and kvpoll listens on {host(given)}; "
@@ -166,8 +165,9 @@ def check_node(given: Mapping[str, Any], first_machine: str) -> None:
 
 
 def start_bootstrap(given: Mapping[str, Any], address: Address, option: str) -> BootstrapServer:
-    """Start prefill's bootstrap server. Raises BadInput, which names the option that sets
-    its port.
+    """Start prefill's bootstrap server.
+
+    Raises BadInput, which names the option that sets its port.
     """
     server = BootstrapServer(load(), load().profile(REFERENCE), *address, read(given, "token"))
     try:
@@ -186,14 +186,19 @@ def settings(
     name: str = "",
     place: Place | None = None,
 ) -> Settings:
-    """Build the settings of one endpoint. bootstrap: prefill's own server. name: decode's default
-    name.
+    """Build the settings of one endpoint.
+
+    * bootstrap: on prefill, the address of its own bootstrap server.
+    * name: on decode, its default name.
     """
-    secret, tp = read(given, "secret"), pool.layout.tp_rank
+    secret = read(given, "secret")
+    tp = pool.layout.tp_rank
     place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
     more |= _ports(given, place, tp)
     name = "" if bootstrap else given.get("name", name)
+    if name and place.replica:
+        name += f".dp{place.replica}"
     trace = Path(given["trace"]) if given.get("trace") else None
     indices = {"dp": place.dp + place.replica, "pp": place.pp, "cp": place.cp, "tp": tp}
     rank = "".join(f".{label}{at}" for label, at in indices.items() if at)
@@ -201,7 +206,7 @@ def settings(
         pool.layout,
         pool=pool,
         bootstrap=bootstrap,
-        name=name + f".dp{place.replica}" * bool(name and place.replica),
+        name=name,
         secret=secret.encode(errors="surrogateescape") if secret else None,
         token=read(given, "token"),
         monitored=bool(given.get("monitored")),
@@ -219,37 +224,38 @@ def settings(
 
 
 def _ports(given: Mapping[str, Any], place: Place, tp: int) -> dict[str, Any]:
-    """The settings for the fixed ports of one endpoint. Raises BadInput if the server's ports do
-    not fit.
+    """Return the settings for the fixed ports of one endpoint.
+
+    Raises BadInput if the server's ports do not fit.
     """
-    firsts = {name: given.get(name) for name in PORTS} | {
-        "port in options": given.get("options", {}).get("port")
-    }
+    firsts = {name: given.get(name) for name in PORTS}
+    firsts["port in options"] = given.get("options", {}).get("port")
+    # A server has one readiness port. Of each other kind, every rank takes one.
     counts = {"ready_port": 1}
     blocks = sorted(
         (first, first + counts.get(name, place.ranks) - 1, name)
         for name, first in firsts.items()
         if first
     )
-    for (first, last, name), (next_first, _, other) in pairwise(
-        [*blocks, (PORT_MAX + 1, 0, "the last port")]
-    ):
+    blocks.append((PORT_MAX + 1, 0, "the last port"))
+    for (first, last, name), (next_first, _, other) in pairwise(blocks):
         if last >= next_first:
             text = f"{name}: this server's {place.ranks} ranks need the ports {first} to {last}"
             raise BadInput(
                 f"{text}, which reach {other} ({min(next_first, PORT_MAX)}); choose others"
             )
     found: dict[str, Any] = {}
-    if first := firsts["port"]:
+    first = firsts["port"]
+    if first:
         found["port"] = first + place.rank(tp)
-    if first := firsts["port in options"]:
+    first = firsts["port in options"]
+    if first:
         found["options"] = {**given["options"], "port": first + place.rank(tp)}
     return found
 
 
 def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place) -> Admin | None:
-    """Start what runs beside a rank's endpoints: fault injection, and the operator's HTTP
-    interface, which is returned.
+    """Start fault injection and the operator's HTTP interface, if chosen. Returns the latter.
 
     It also lowers the switch interval to ``SWITCH_S``. Raises BadInput.
     """
@@ -271,14 +277,12 @@ def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place)
 
 
 def read(given: Mapping[str, Any], what: str) -> str | None:
-    """The secret or token in the file that the options name. Raises BadInput."""
+    """Return the secret or token in the file that the options name. Raises BadInput."""
     path = given.get(f"{what}_file")
+    if path is None:
+        return None
     try:
-        return (
-            None
-            if path is None
-            else Path(path).read_bytes().decode(errors="surrogateescape").strip()
-        )
+        return Path(path).read_bytes().decode(errors="surrogateescape").strip()
     except OSError as error:
         raise BadInput(
             f"{what}_file: {path}: {error.strerror}; give one that the server can read"

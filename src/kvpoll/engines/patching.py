@@ -1,6 +1,4 @@
-"""The table in which an adapter declares what it changes in its engine. An undeclared patch cannot
-be applied.
-"""
+"""The table of what an adapter changes in its engine. An undeclared patch cannot be applied."""
 
 from __future__ import annotations
 
@@ -11,10 +9,12 @@ from typing import Any, NamedTuple
 
 
 class Patch(NamedTuple):
-    """One row. targets: what is wrapped or replaced; "*" stands for any text. when: the servers
-    that get it.
+    """One declared patch.
 
-    why: what goes wrong without it. upstream: the hook or fix in the engine that would replace it.
+    * targets: what is wrapped or replaced; "*" stands for any text.
+    * when: the servers that get it.
+    * why: what goes wrong without it.
+    * upstream: the hook or fix in the engine that would replace it.
     """
 
     targets: tuple[str, ...]
@@ -28,31 +28,32 @@ class Patches:
 
     def __init__(self, *rows: Patch) -> None:
         self.rows = rows
-        self._targets = {each for row in rows for each in row.targets}
+        self._targets = {target for row in rows for target in row.targets}
 
     def require(self, target: str) -> None:
         """Raise LookupError unless a row has this target."""
-        if target not in self._targets and not any(
-            fnmatchcase(target, each) for each in self._targets
-        ):
+        if target in self._targets:
+            return
+        if not any(fnmatchcase(target, pattern) for pattern in self._targets):
             raise LookupError(
                 f"{target} is patched, but is not in the adapter's table PATCHES; "
                 "add it with its reason"
             )
 
-    def replace(self, owner: Any, target: str, value: Any) -> None:
+    def replace(self, owner: object, target: str, value: object) -> None:
         """Set the attribute of a module, class or object that is the last part of ``target``."""
         self.require(target)
         setattr(owner, target.rpartition(".")[2], value)
 
-    def around(self, owner: Any, target: str, wrapper: Callable[..., Any]) -> None:
+    def around(self, owner: object, target: str, wrapper: Callable[..., Any]) -> None:
         """Have a function or method run as ``wrapper(original, *arguments)``."""
         original = getattr(owner, target.rpartition(".")[2])
-        self.replace(
-            owner,
-            target,
-            functools.wraps(original)(lambda *given, **more: wrapper(original, *given, **more)),
-        )
+
+        @functools.wraps(original)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        self.replace(owner, target, patched)
 
 
 LOAD_WEIGHTS = Patch(

@@ -2,8 +2,10 @@
 
 One process on the server's first node opens the board, and every rank reports to it:
 
-    board = readiness.open_board(options) if "ready_port" in options and place.rank(tp) == 0 else None
-    reporter = readiness.report(endpoints, options, place, Address(first_node, options["ready_port"]))
+    if place.rank(tp) == 0:
+        board = readiness.open_board(options)
+    address = Address(first_node, options["ready_port"])
+    reporter = readiness.report(endpoints, options, place, address)
 
 ``first_node`` is ``readiness.board_host(options)`` of the process that has the board. Close both
 with the endpoints. ``place.replicas`` must count the engines behind the server's API port, if each
@@ -45,21 +47,21 @@ class RemoteBoard:
         self._last: tuple[float, dict[str, str]] = -math.inf, {}
 
     def problems(self) -> dict[str, str]:
-        """Why the server is not ready. If the board is slow, its last answer counts for
-        ``SILENCE_S``.
+        """Return why the server is not ready.
+
+        If the board is slow, its last answer counts for ``SILENCE_S``.
         """
         now_s = time.monotonic()
-        if (found := self._ask(READY)) is not None:
-            self._last = now_s, found
-        answered_s, found = self._last
-        return (
-            found
-            if now_s - answered_s <= SILENCE_S
-            else {f"the process at {self._address}": "does not answer"}
-        )
+        answer = self._ask(READY)
+        if answer is not None:
+            self._last = now_s, answer
+        answered_s, problems = self._last
+        if now_s - answered_s > SILENCE_S:
+            return {f"the process at {self._address}": "does not answer"}
+        return problems
 
     def faults(self) -> dict[str, str]:
-        """Why the server needs a restart. Silence is no reason: load can cause it."""
+        """Return why the server needs a restart. Silence is no reason: load can cause it."""
         return self._ask(LIVE) or {}
 
     def _ask(self, route: str) -> dict[str, str] | None:
@@ -75,6 +77,7 @@ class RemoteBoard:
 
 def open_board(given: Mapping[str, Any], has_one_node: bool = False) -> Board:
     """Listen at ``ready_port`` of the option ``host``, or without that option at any free port.
+
     Raises BadInput.
 
     has_one_node: without ``ready_port``, listen on loopback only.
@@ -87,16 +90,12 @@ def open_board(given: Mapping[str, Any], has_one_node: bool = False) -> Board:
 
 
 def board_host(given: Mapping[str, Any], has_one_node: bool = False) -> str:
-    """The host at which the server's ranks reach a board that this process opens with the same
-    arguments.
-    """
-    if has_one_node and ("ready_port" not in given or options.host(given) in ("0.0.0.0", "::")):
+    """Return the host at which the ranks reach the board of ``open_board`` with these arguments."""
+    if not has_one_node:
+        return advertised(options.host(given), given.get("advertise"))
+    if "ready_port" not in given or options.host(given) in ("0.0.0.0", "::"):
         return "127.0.0.1"
-    return (
-        options.host(given)
-        if has_one_node
-        else advertised(options.host(given), given.get("advertise"))
-    )
+    return options.host(given)
 
 
 def report(
@@ -116,10 +115,10 @@ def report_refusals(
 
 
 def is_on_health(given: Mapping[str, Any]) -> bool:
-    """Is the engine's ``/health`` to report readiness, instead of liveness?"""
+    """Return whether the engine's ``/health`` reports readiness instead of liveness."""
     return given.get("health") == "readiness"
 
 
 def _token(given: Mapping[str, Any]) -> str:
-    """Without ``token_file``, all ranks are on one machine."""
+    """Return the board's token. Without ``token_file``, all ranks are on one machine."""
     return options.read(given, "token") or own_token()

@@ -10,10 +10,12 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from kvpoll.engines import options
+from kvpoll.runtime import transports
 from kvpoll.runtime.system.addresses import WILDCARDS, is_loopback, is_own
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
@@ -25,12 +27,14 @@ VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
 
 
 class Translation(NamedTuple):
-    """The option that replaces a setting, such as ``options.nics``. transports: those that have it,
-    if not all do.
+    """How a setting of a built-in connector becomes one of kvpoll's options.
+
+    * option: the option's path. One below ``options`` belongs to the transport, and is set only if
+      that lists it in its property ``carried_options``.
+    * convert: turns the setting's value into the option's.
     """
 
     option: str
-    transports: tuple[str, ...] = ()
     convert: Callable[[Any], Any] = lambda value: value
 
 
@@ -47,11 +51,11 @@ still has its effect. The first match applies, and of two settings for one optio
 """
 
 
-def _parameters(value: Any) -> dict[str, str]:
+def _parameters(value: object) -> dict[str, str]:
     table = json.loads(value) if isinstance(value, str) else value
     if not isinstance(table, dict):
         raise ValueError("give a JSON object")
-    return {name: str(each) for name, each in table.items()}
+    return {name: str(setting) for name, setting in table.items()}
 
 
 def _only_backend(names: Any) -> str:
@@ -61,9 +65,9 @@ def _only_backend(names: Any) -> str:
 
 
 ADVERTISE: Final = Translation("advertise")
-NICS: Final = Translation("options.nics", ("nixl", "mooncake"))
-PROTOCOL: Final = Translation("options.protocol", ("mooncake",))
-PARAMETERS: Final = Translation("options.parameters", ("nixl",), _parameters)
+NICS: Final = Translation("options.nics")
+PROTOCOL: Final = Translation("options.protocol")
+PARAMETERS: Final = Translation("options.parameters", convert=_parameters)
 LEASE: Final = Translation("numbers.bootstrap_timeout_s", convert=float)
 
 THREADS: Final = "each peer has a thread of its own"
@@ -74,16 +78,16 @@ NO_COUNTERPART: Final = "it has no such setting"
 SGLANG: Final[Rules] = {
     "--disaggregation-ib-device": NICS,
     "MOONCAKE_PROTOCOL": PROTOCOL,
-    "SGLANG_DISAGGREGATION_NIXL_BACKEND": Translation("options.backend", ("nixl",)),
+    "SGLANG_DISAGGREGATION_NIXL_BACKEND": Translation("options.backend"),
     "SGLANG_DISAGGREGATION_NIXL_BACKEND_PARAMS": PARAMETERS,
     "SGLANG_HOST_IP": ADVERTISE,
     "HOST_IP": ADVERTISE,
     "SGLANG_LOCAL_IP_NIC": "set the option advertise, or SGLANG_HOST_IP",
-    # sglang/timeouts.py
+    # ``sglang/timeouts.py`` reads these.
     "SGLANG_DISAGGREGATION_((BOOTSTRAP|WAITING)_TIMEOUT|HEARTBEAT_(INTERVAL|MAX_FAILURE))": None,
     "SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK|SGLANG_MOONCAKE_CUSTOM_MEM_POOL": None,
-    "SGLANG_DISAGGREGATION_SAMPLING_MASK_.*": None,  # the scheduler's
-    # expert parallelism's
+    "SGLANG_DISAGGREGATION_SAMPLING_MASK_.*": None,  # SGLang's scheduler reads these.
+    # These belong to expert parallelism.
     "SGLANG_(MOONCAKE|NIXL)_EP_.*|SGLANG_MORI_.*(EP_|MOE|DISPATCH|COMBINE|RECV).*": None,
     "SGLANG_DISAGGREGATION_(THREAD_POOL|QUEUE)_SIZE": THREADS,
     "SGLANG_DISAGGREGATION_.*_RELEASE.*": (
@@ -91,14 +95,16 @@ SGLANG: Final[Rules] = {
     ),
     "SGLANG_DISAGGREGATION_ALL_CP_RANKS_TRANSFER": "the first CP rank sends",
     "SGLANG_(ENABLE_)?FAILED_SESSION_.*": HEARTBEATS,
-    "SGLANG_((DISAGG_)?STAGING|PLB_SCATTER|(ENABLE_)?NIXL_KV_PACK).*": "it gathers slices in buffers of its own",
+    "SGLANG_((DISAGG_)?STAGING|PLB_SCATTER|(ENABLE_)?NIXL_KV_PACK).*": (
+        "it gathers slices in buffers of its own"
+    ),
     "SGLANG_(DISAGGREGATION|MOONCAKE|NIXL|MORI)_.*": NO_COUNTERPART,
 }
 
 VLLM: Final[Rules] = {
     "device_name": NICS,
     "mooncake_protocol": PROTOCOL,
-    "backends": Translation("options.backend", ("nixl",), _only_backend),
+    "backends": Translation("options.backend", convert=_only_backend),
     "ucx_backend_params": PARAMETERS,
     "kv_lease_duration": LEASE,
     "VLLM_(NIXL|MOONCAKE)_ABORT_REQUEST_TIMEOUT": LEASE,
@@ -108,7 +114,9 @@ VLLM: Final[Rules] = {
     "VLLM_NIXL_SIDE_CHANNEL_PORT|VLLM_MOONCAKE_BOOTSTRAP_PORT|bootstrap_server_address": BOOTSTRAP,
     "num_threads|num_workers": THREADS,
     "engine_ttl": HEARTBEATS,
-    "bidirectional_kv_xfer|decoder_kv_blocks_ttl|kv_recompute_threshold": "KV moves only from prefill to decode",
+    "bidirectional_kv_xfer|decoder_kv_blocks_ttl|kv_recompute_threshold": (
+        "KV moves only from prefill to decode"
+    ),
     "enforce_handshake_compat": (
         "the servers are always compared; see the options model and skip_checks"
     ),
@@ -116,18 +124,14 @@ VLLM: Final[Rules] = {
         "the transport tcp copies through the host, and the others register the cache itself"
     ),
     "enable_permute_local_kv|canonical_kv": "it asks vLLM for the same cache layout on both sides",
-    "push_registration_timeout|mamba_checkpoint_backoff|transfer_mode|layerwise_transfer_interval": NO_COUNTERPART,
+    "layerwise_transfer_interval|mamba_checkpoint_backoff": NO_COUNTERPART,
+    "push_registration_timeout|transfer_mode": NO_COUNTERPART,
     "tent_config|preferred_segment|VLLM_(NIXL|MOONCAKE)_.*": NO_COUNTERPART,
 }
 
-LIBRARIES: Final = {"mooncake": "MC_.*", "nixl": "UCX_(?!HOME|VERSION|RCACHE_MAX_UNRELEASED).*"}
-"""The variables that each transport's library reads by itself, without those that images and vLLM
-always set.
-"""
-
 
 def json_object(text: str, where: str) -> dict[str, Any]:
-    """Parse options. where: their source, for messages. Raises BadInput."""
+    """Parse options. Raises BadInput, whose message names their source as ``where``."""
     try:
         given = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -144,55 +148,51 @@ def of_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
 
 
 def of_vllm(extra: Mapping[str, Any], **settings: Any) -> Recipe:
-    """Check and complete the ``kv_connector_extra_config`` of a vLLM server with these settings.
-    Raises BadInput.
-    """
+    """Check and complete vLLM's ``kv_connector_extra_config``. Raises BadInput."""
     own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
     options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
     return carry_over(own, theirs | settings, VLLM)
 
 
 def from_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
-    """Complete checked options from SGLang's variables and ``--disaggregation-ib-device``. Raises
-    BadInput.
+    """Complete checked options from SGLang's variables and ``--disaggregation-ib-device``.
+
+    Raises BadInput.
     """
     return carry_over(given, {"--disaggregation-ib-device": ib_device}, SGLANG)
 
 
 def split_vllm(extra: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Divide ``kv_connector_extra_config`` into kvpoll's options and those of the built-in
-    connectors.
-    """
+    """Split ``kv_connector_extra_config`` into kvpoll's options and the built-in connectors'."""
     theirs = {
         name: value
         for name, value in extra.items()
-        if any(re.fullmatch(each, name) for each in VLLM)
+        if any(re.fullmatch(pattern, name) for pattern in VLLM)
     }
     return {name: value for name, value in extra.items() if name not in theirs}, theirs
 
 
 def carry_over(given: Mapping[str, Any], settings: Mapping[str, Any], rules: Rules) -> Recipe:
-    """Complete checked options from these settings and the environment. What was given wins. Raises
-    BadInput.
+    """Complete checked options from these settings and the environment.
+
+    What was given wins. Raises BadInput.
     """
     found = {
         name: value for name, value in {**os.environ, **settings}.items() if value not in (None, "")
     }
     own = dict(given)
-    others = {names: _needs(own, (kind,)) for kind, names in LIBRARIES.items()}
     unused: dict[str, list[str]] = {}
-    for pattern, rule in {**rules, **others}.items():
+    for pattern, rule in {**rules, **_library_rules(own)}.items():
         for name in sorted(filter(re.compile(pattern).fullmatch, found)):
             value = found.pop(name)
-            if (
-                reason := _translate(own, name, value, rule)
-                if isinstance(rule, Translation)
-                else rule
-            ):
+            reason = _translate(own, name, value, rule) if isinstance(rule, Translation) else rule
+            if reason:
                 unused.setdefault(reason, []).append(name)
     return Recipe(
-        own,
-        [f"kvpoll does not use {', '.join(names)}: {reason}" for reason, names in unused.items()],
+        options=own,
+        warnings=[
+            f"kvpoll does not use {', '.join(names)}: {reason}" for reason, names in unused.items()
+        ],
     )
 
 
@@ -201,11 +201,16 @@ def _translate(own: dict[str, Any], name: str, value: Any, rule: Translation) ->
     if rule is ADVERTISE:
         if value == options.host(own) or value == own.get("advertise"):
             return None
-        if reason := _against_advertising(own, value):
+        reason = _against_advertising(own, value)
+        if reason:
             return reason
-    if reason := _needs(own, rule.transports):
-        return reason
     group, _, key = rule.option.rpartition(".")
+    if group == "options":
+        declared = _declared_properties(own)
+        takers = [kind for kind in reversed(declared) if key in declared[kind].carried_options]
+        reason = _needs(own, takers)
+        if reason:
+            return reason
     table = dict(own.get(group, {})) if group else own
     try:
         converted = rule.convert(value)
@@ -218,15 +223,36 @@ def _translate(own: dict[str, Any], name: str, value: Any, rule: Translation) ->
     return None
 
 
-def _needs(own: Mapping[str, Any], transports: tuple[str, ...]) -> str | None:
-    if not transports or own["transport"] in transports:
+def _declared_properties(own: Mapping[str, Any]) -> dict[str, transports.Properties]:
+    """Return the properties of the built-in transports, and of the chosen one."""
+    declared = {}
+    for kind in (*transports.NAMES, str(own["transport"])):
+        with suppress(BadInput):  # An unknown transport is reported when it is created.
+            declared[kind] = transports.properties_of(kind)
+    return declared
+
+
+def _library_rules(own: Mapping[str, Any]) -> Rules:
+    """Return rules that warn about the variables of a transfer library which is not in use."""
+    readers: dict[str, list[str]] = {}
+    for kind, properties in _declared_properties(own).items():
+        if properties.library_variables:
+            readers.setdefault(properties.library_variables, []).append(kind)
+    return {pattern: _needs(own, kinds) for pattern, kinds in readers.items()}
+
+
+def _needs(own: Mapping[str, Any], kinds: Sequence[str]) -> str | None:
+    """Return why a setting for these transports has no effect, or None if one is in use."""
+    if own["transport"] in kinds:
         return None
-    return f"the option transport is {own['transport']}, not {' or '.join(transports)}"
+    return f"the option transport is {own['transport']}, not {' or '.join(kinds)}"
 
 
 def _against_advertising(own: Mapping[str, Any], host: str) -> str | None:
-    """A variable never makes kvpoll listen elsewhere. Launchers may copy the first node's value to
-    all nodes.
+    """Return why a variable's host must not be advertised, or None.
+
+    A variable never makes kvpoll listen elsewhere. Launchers may copy the first node's value to all
+    nodes.
     """
     if options.host(own) not in WILDCARDS:
         return f"it listens on {options.host(own)}; to change that, set the option host"

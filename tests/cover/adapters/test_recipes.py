@@ -16,6 +16,7 @@ import pytest
 from support import nixl_double
 
 from kvpoll.engines import options, recipes
+from kvpoll.runtime import transports
 from kvpoll.runtime.pools.pool import zeros
 from kvpoll.runtime.transports import checked, make
 from kvpoll.runtime.transports.agents import nics
@@ -162,3 +163,16 @@ def test_mooncake_is_given_its_nics_without_spaces(monkeypatch, variables, liste
 def test_rdma_counters_are_in_words_of_four_bytes(tmp_path):
     (tmp_path / "infiniband/mlx5_1/ports/1/counters/port_rcv_data").write_text("25\n")
     assert [nics.traffic(is_sent)["mlx5_1 (RDMA)"] for is_sent in (False, True)] == [100, 0]
+
+
+def test_a_transport_of_another_package_gets_the_settings_that_it_declares(monkeypatch):
+    declared = transports.Properties(carried_options=("nics",), library_variables="MC_.*")
+    monkeypatch.setattr(
+        transports, "_load_entry_point", lambda name: mock.Mock(properties=declared)
+    )
+    os.environ["MC_SLICE_SIZE"] = "1"
+    recipe = from_vllm({"transport": "mine", "device_name": "mlx5_0", "backends": ["UCX"]})
+    assert recipe.options["options"] == {"nics": "mlx5_0"}
+    assert recipe.warnings == [
+        "kvpoll does not use backends: the option transport is mine, not nixl"
+    ]

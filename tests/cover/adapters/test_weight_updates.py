@@ -477,7 +477,7 @@ def modules_of(commit: str, *names: str) -> dict[str, Any]:
                 pytest.skip("needs a clone")
             found[name] = ModuleType(f"kvpoll.engines.{name}")
             patch.setitem(sys.modules, found[name].__name__, found[name])
-            patch.setattr(f"kvpoll.engines.{name}", found[name])
+            patch.setattr(f"kvpoll.engines.{name}", found[name], raising=False)
             exec(source.stdout, vars(found[name]))
     return found
 

@@ -1,5 +1,4 @@
-"""Keeps the requests that share a transfer on one DP rank, where vLLM's API process balances the
-load.
+"""Keeps requests that share a transfer on one DP rank, under vLLM's internal load balancer.
 
 vLLM balances each sample, each prompt of a list and each notice of a rejection separately, although
 they all carry the same ``kv_transfer_params``. The rule is
@@ -10,14 +9,20 @@ from __future__ import annotations
 
 import copy
 import functools
+from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import params, releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.scheduling.room_choice import Arrival, RoomOwners
+
+if TYPE_CHECKING:
+    from vllm.v1.engine import EngineCoreRequest
+    from vllm.v1.engine.core_client import DPLBAsyncMPClient
+
 
 KEY: Final = "kv_transfer_params"
 
@@ -30,18 +35,20 @@ def join_balancer() -> None:
         PATCHES.replace(client, "DPLBAsyncMPClient.get_core_engine_for_request", choose)
 
 
-def with_owners(choose: Any) -> Any:
+def with_owners(choose: Callable[..., bytes]) -> Callable[..., bytes]:
     """Wrap ``get_core_engine_for_request``. A request that shares nothing is balanced as before."""
     owners = RoomOwners()
 
     @functools.wraps(choose)
-    def choose_owner(self: Any, request: Any) -> Any:
-        if (arrival := _arrival(request)) is None:
+    def choose_owner(self: DPLBAsyncMPClient, request: EngineCoreRequest) -> bytes:
+        arrival = _arrival(request)
+        if arrival is None:
             return choose(self, request)
-        request.data_parallel_rank, transfers = owners.place(
+        dp_rank, may_transfer = owners.place(
             arrival, request.data_parallel_rank, len(self.core_engines)
         )
-        if not transfers:
+        request.data_parallel_rank = dp_rank
+        if not may_transfer:
             _drop_transfer(request)
         engine = choose(self, request)
         owners.placed(arrival, self.core_engines.index(engine))
@@ -51,27 +58,26 @@ def with_owners(choose: Any) -> Any:
 
 
 @contained()
-def _arrival(request: Any) -> Arrival | None:
+def _arrival(request: EngineCoreRequest) -> Arrival | None:
     """Describe a request that asks for a transfer. The scheduler reports invalid parameters."""
+    extra_args = getattr(request.sampling_params, "extra_args", None) or {}
     try:
-        asked = params.read(
-            (getattr(request.sampling_params, "extra_args", None) or {}).get(KEY), "kv_both"
-        )
+        asked = params.read(extra_args.get(KEY), "kv_both")
     except BadInput:
         return None
     if not (asked.sends or asked.loads):
         return None
     return Arrival(
-        asked.room if asked.loads else 0,
-        request.arrival_time,
-        hash(tuple(request.prompt_token_ids or ())),
+        room=asked.room if asked.loads else 0,
+        call=request.arrival_time,
+        prompt=hash(tuple(request.prompt_token_ids or ())),
     )
 
 
-def _drop_transfer(request: Any) -> None:
-    """Have a request computed without a transfer. Other requests of its call may share its
-    parameters' objects.
-    """
-    sampling = request.sampling_params = copy.copy(request.sampling_params)
+def _drop_transfer(request: EngineCoreRequest) -> None:
+    """Turn off a request's transfer, so that the engine computes its prompt."""
+    # Other requests of the same API call may share these objects, so each level is copied.
+    sampling = copy.copy(request.sampling_params)
+    request.sampling_params = sampling
     own = {**sampling.extra_args[KEY], "do_remote_prefill": False, "do_remote_decode": False}
     sampling.extra_args = {**sampling.extra_args, KEY: own}

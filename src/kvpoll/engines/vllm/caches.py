@@ -14,7 +14,7 @@ import re
 import zlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import torch
 
@@ -27,6 +27,12 @@ from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import DISTINCT_HEADS, LAYERS_MAX
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.spec.source import BadInput
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
+    from vllm.v1.worker.gpu_worker import Worker
+
 
 ROWS: Final = 1024
 """The number of aux rows, which limits a worker's transfers in flight."""
@@ -48,19 +54,24 @@ GROUP_BY_HEADS: Final = "group_by_heads"
 head of each. It is off by default, because peers of release 0.2.0 have them in one group.
 """
 
+_Order = Literal["HND", "NHD"]
+
 _log = logging.getLogger(__name__)
 
 
 class _Alike(NamedTuple):
-    """The caches of one of vLLM's groups that have this shape."""
+    """The key under which caches share a layout group: vLLM's group, and the cache's shape."""
 
     group: int
     shape: Layout
 
 
 class _Part(NamedTuple):
-    """One group of the layout. group: vLLM's. first: the number of its first page. ratio: its pages
-    per block.
+    """One group of the layout.
+
+    * group: the index of vLLM's group.
+    * first: the number of its first page in the pool.
+    * ratio: its pages per block.
     """
 
     layout: Layout
@@ -69,7 +80,7 @@ class _Part(NamedTuple):
     ratio: int
 
     def pages(self, blocks: Blocks) -> list[int]:
-        """The pages of those of the blocks that it has, counted from 0."""
+        """Return the pages of a request's blocks in this group, counted from the group's start."""
         numbers = blocks[self.group]
         if self.ratio == 1:
             return numbers
@@ -77,102 +88,119 @@ class _Part(NamedTuple):
 
 
 class Caches:
-    """The caches of one worker. tensors: by layer name, [kernel blocks, heads of this rank, tokens,
-    content].
+    """The KV caches of one worker. Raises BadInput for a cache that cannot be transferred.
 
-    model: its identity, to which the traits of the caches are added. Raises BadInput for what
-    cannot be transferred.
+    * tensors: each layer's cache, as [kernel blocks, heads of this rank, tokens, content].
+    * model: the model's identity, to which the traits of the caches are added.
+    * tp: this worker's TP rank, and the TP size.
     """
 
     def __init__(
         self,
-        tensors: Mapping[str, Any],
-        vllm_config: Any,
-        config: Any,
+        tensors: Mapping[str, torch.Tensor],
+        vllm_config: VllmConfig,
+        config: KVCacheConfig,
         model: identity.Identity,
         tp: tuple[int, int],
         group_by_heads: bool = False,
-        worker: Any = None,
+        worker: Worker | None = None,
     ) -> None:
         if not isinstance(group_by_heads, bool):
             raise BadInput(
                 f"{GROUP_BY_HEADS} is {group_by_heads!r}; write true or false, without quotes"
             )
-        self._tp, self._config, self._group_by_heads = tp, vllm_config, group_by_heads
+        self._tp_rank, self._tp_size = tp
+        self._config = vllm_config
+        self._group_by_heads = group_by_heads
         self._heads = Heads(vllm_config, worker)
         self._distinct_heads: dict[str, int] = {}
         self._side = SideStream(next(iter(tensors.values()), None))
         self._groups = releases.groups(config, vllm_config)
         self._parts: list[_Part] = []
-        self._planes: dict[tuple[int, str], Any] = {}
+        self._planes: dict[tuple[int, str], torch.Tensor] = {}
         self._traits = self._settings()
-        alike = self._sort(tensors)
-        numbers = _layer_numbers([name for names in alike.values() for name in names])
-        for key, name in self._names(alike, numbers).items():
-            views = alike[key]
-            layers = tuple(sorted(numbers[each] for each in views))
-            drafts = tuple(sorted(numbers[each] for each in views if is_draft(each, vllm_config)))
+        self._add_parts(tensors, config.num_blocks)
+        self._layout = self._join_parts(model)
+
+    def _add_parts(self, tensors: Mapping[str, torch.Tensor], num_blocks: int) -> None:
+        """Make one layout group for each shape in each of vLLM's groups."""
+        by_shape = self._sort(tensors)
+        numbers = _layer_numbers([layer for views in by_shape.values() for layer in views])
+        first_page = 0
+        for key, group_name in self._names(by_shape, numbers).items():
+            views = by_shape[key]
+            layers = sorted(numbers[layer] for layer in views)
+            drafts = sorted(numbers[layer] for layer in views if is_draft(layer, self._config))
             layout = replace(
                 key.shape,
-                layers=layers,
-                name=name,
+                layers=tuple(layers),
+                name=group_name,
                 optional=drafts == layers,
-                optional_layers=drafts,
+                optional_layers=tuple(drafts),
             )
             layout = replace(layout, traits=self._head_traits(views, layout.heads))
-            first = sum(each.layout.pages for each in self._parts)
-            self._parts.append(
-                _Part(layout, key.group, first, max(1, layout.pages // config.num_blocks))
-            )
-            self._planes |= {(numbers[each], layout.parts[0]): view for each, view in views.items()}
-        kind = vllm_config.cache_config.cache_dtype.removesuffix("_e4m3")
-        quantized = f"{kind} KV, " if kind not in UNQUANTIZED else ""
-        count = releases.layer_count(vllm_config.model_config)
-        self._layout = replace(
+            ratio = max(1, layout.pages // num_blocks)
+            self._parts.append(_Part(layout=layout, group=key.group, first=first_page, ratio=ratio))
+            first_page += layout.pages
+            for layer, view in views.items():
+                self._planes[numbers[layer], layout.parts[0]] = view
+
+    def _join_parts(self, model: identity.Identity) -> Layout:
+        """Return the pool's layout: the first group, with the others and all traits attached."""
+        cache_dtype = self._config.cache_config.cache_dtype.removesuffix("_e4m3")
+        quantized = f"{cache_dtype} KV, " if cache_dtype not in UNQUANTIZED else ""
+        num_layers = releases.layer_count(self._config.model_config)
+        return replace(
             self._parts[0].layout,
-            more=tuple(each.layout for each in self._parts[1:]),
+            more=tuple(part.layout for part in self._parts[1:]),
             rows=ROWS,
             row_bytes=ROW_BYTES + identity.DIGEST_BYTES + identity.STAMP_BYTES,
             stamped=(*identity.STAMPED, DRAFT_WEIGHTS),
             weights=model.weights,
-            model=f"{count} layers, {quantized}vLLM {releases.version()}",
+            model=f"{num_layers} layers, {quantized}vLLM {releases.version()}",
             traits=(*model.traits, *self._traits.items(), *self._parts[0].layout.traits),
-            per_rank_traits=(STATE,) * (STATE in self._traits),
+            per_rank_traits=(STATE,) if STATE in self._traits else (),
         )
 
     def pool(self) -> KVPool:
-        """vLLM's own tensors as a pool, with new aux rows."""
+        """Wrap vLLM's own tensors as a pool, with new aux rows."""
         return KVPool.adopt(self._layout, self._planes)
 
     def pages(self, blocks: Blocks, wanted: Mapping[str, int] | None = None) -> list[int]:
-        """The pages of these blocks. wanted: how many of each group's last pages to keep; decode
-        has the others cached.
+        """Return the pool's pages for these blocks.
+
+        * wanted: how many of each group's last pages to keep. Decode has the others cached.
         """
         found = []
         for part in self._parts:
             own = part.pages(blocks)
             skipped = 0 if wanted is None else max(0, len(own) - wanted[part.layout.name])
-            found += [part.first + page for page in own[skipped:]] if part.first else own[skipped:]
+            if part.first:
+                found += [part.first + page for page in own[skipped:]]
+            else:  # Most models have only this group, and a slice is faster than the loop.
+                found += own[skipped:]
         return found
 
     def clear(self, blocks: Blocks, layers: Collection[int]) -> None:
-        """Zero these layers of the blocks. vLLM does not zero the blocks of a load, and old bytes
-        can be NaNs.
+        """Zero these layers of the blocks.
+
+        vLLM does not zero the blocks of a load, and old bytes can be NaNs.
 
         The zeros are in place on return: if they were queued behind the model, they could land on a
         later load.
         """
         with self._side.until_done(), torch.inference_mode():
             for part in self._parts:
-                for plane in (each for each in part.layout.planes if each.layer in layers):
-                    cache = self._planes[plane].view(torch.uint8)
-                    cache.index_fill_(
-                        0, torch.tensor(part.pages(blocks), dtype=torch.int64).to(cache.device), 0
-                    )
+                for plane in part.layout.planes:
+                    if plane.layer in layers:
+                        cache = self._planes[plane].view(torch.uint8)
+                        pages = torch.tensor(part.pages(blocks), dtype=torch.int64)
+                        cache.index_fill_(0, pages.to(cache.device), 0)
 
     def _settings(self) -> dict[str, str]:
-        """The traits that decide which blocks a prompt has."""
-        config, parallel = self._config, self._config.parallel_config
+        """Return the traits that decide which blocks a prompt has."""
+        config = self._config
+        parallel = self._config.parallel_config
         shards = parallel.decode_context_parallel_size
         runs = f", in runs of {parallel.cp_kv_cache_interleave_size} tokens" if shards > 1 else ""
         found = {
@@ -190,45 +218,49 @@ class Caches:
             found["vLLM's grouping of layers (--speculative-config can change it)"] = grouping
         return found
 
-    def _sort(self, tensors: Mapping[str, Any]) -> dict[_Alike, dict[str, Any]]:
-        """The tensors by vLLM's group and by shape. A layer that uses another one's cache is left
-        out.
-        """
-        alike: dict[_Alike, dict[str, Any]] = {}
+    def _sort(self, tensors: Mapping[str, torch.Tensor]) -> dict[_Alike, dict[str, torch.Tensor]]:
+        """Group the tensors by vLLM's group and by shape."""
+        alike: dict[_Alike, dict[str, torch.Tensor]] = {}
         for at, group in enumerate(self._groups):
             names = [name for name in group.specs if name in tensors]
-            for name in {tensors[name].data_ptr(): name for name in reversed(names)}.values():
+            # Of the layers that share one cache, only the first is transferred.
+            by_address = {tensors[name].data_ptr(): name for name in reversed(names)}
+            for name in by_address.values():
                 spec = group.specs[name]
                 kind = kinds.kind_of(group, spec)
                 assert kind is not None, "the start-up check refuses unknown kinds"
                 shape, view = self._describe(name, tensors[name], spec, kind)
-                alike.setdefault(_Alike(at, shape), {})[name] = view
+                alike.setdefault(_Alike(group=at, shape=shape), {})[name] = view
         return alike
 
     def _names(
         self, alike: Mapping[_Alike, Collection[str]], numbers: Mapping[str, int]
     ) -> dict[_Alike, str]:
-        """The groups of the layout in the order that a peer without names expects, with names that
-        a draft model does not change. A model's only group needs none.
+        """Name the layout's groups, in the order that a peer without names expects.
+
+        A draft model does not change the target's names. A model's only group has no name.
         """
+        # The target's layers sort before the draft's, so a draft never shifts their position.
         layers = {
-            key: sorted((is_draft(each, self._config), numbers[each]) for each in alike[key])
+            key: sorted((is_draft(layer, self._config), numbers[layer]) for layer in alike[key])
             for key in alike
         }
-        found = {}
-        for key in sorted(
-            alike, key=lambda key: (key.group, min(number for _, number in layers[key]))
-        ):
-            place = sum(other.group == key.group and layers[other] < layers[key] for other in alike)
-            kind = "draft" if layers[key][0][0] else kinds.keeps(self._groups[key.group])
-            found[key] = (
-                f"{kind} {key.group}.{place}" if max(len(alike), len(self._groups)) > 1 else ""
-            )
-        return found
+        first_layer = {key: min(number for _, number in layers[key]) for key in alike}
+        needs_names = len(alike) > 1 or len(self._groups) > 1
+        names = {}
+        for key in sorted(alike, key=lambda key: (key.group, first_layer[key])):
+            siblings = [other for other in alike if other.group == key.group]
+            position = sum(layers[other] < layers[key] for other in siblings)
+            is_draft_only, _ = layers[key][0]
+            kind = "draft" if is_draft_only else kinds.keeps(self._groups[key.group])
+            names[key] = f"{kind} {key.group}.{position}" if needs_names else ""
+        return names
 
-    def _describe(self, name: str, tensor: Any, spec: Any, kind: Kind) -> tuple[Layout, Any]:
-        """The layout of one layer's cache, and the tensor in that layout's order and dtype."""
-        order: Any = "HND" if tensor.ndim != 4 or tensor[0].is_contiguous() else "NHD"
+    def _describe(
+        self, name: str, tensor: torch.Tensor, spec: KVCacheSpec, kind: Kind
+    ) -> tuple[Layout, torch.Tensor]:
+        """Return the layout of one layer's cache, and its tensor in that order and dtype."""
+        order: _Order = "HND" if tensor.ndim != 4 or tensor[0].is_contiguous() else "NHD"
         view = tensor if order == "HND" else tensor.transpose(1, 2)
         if tensor.ndim != 4 or not view[0].is_contiguous():
             form = f"shape {tuple(tensor.shape)} and strides {tensor.stride()}"
@@ -236,61 +268,79 @@ class Caches:
                 f"KvpollConnector does not support this attention backend: {name} has a cache of "
                 f"{form}; choose another one, or set VLLM_KV_CACHE_LAYOUT=LBHNC"
             )
-        (rank, size), (pages, heads, tokens, content) = self._tp, tensor.shape
-        dtype = str(tensor.dtype).removeprefix("torch.")
         as_bytes = tensor.view(torch.uint8)
         if kind.split == "segments":
-            is_dim_first = releases.is_state_dim_first()
-            self._traits["order of Mamba's state (VLLM_SSM_CONV_STATE_LAYOUT)"] = (
-                "DS" if is_dim_first else "SD"
-            )
-            self._traits["dtypes of Mamba's state"] = identity.described({"dtypes": spec.dtypes})
-            tokens = self._config.num_speculative_tokens
-            self._traits["number of speculative tokens (they widen Mamba's state)"] = str(tokens)
-            self._traits[STATE] = identity.described({"shapes": spec.shapes, "dtypes": spec.dtypes})
-            segments = kinds.described_segments(spec, as_bytes) or kinds.segments(
-                spec, is_dim_first
-            )
+            self._add_state_traits(spec)
+            segments = kinds.described_segments(spec, as_bytes)
+            if not segments:
+                segments = kinds.segments(spec, releases.is_state_dim_first())
             return self._whole(view, order, STATE, segments)
         if self._config.parallel_config.decode_context_parallel_size > 1 and spec.dcp_sharded:
             return self._whole(view, order, "context-parallel KV")
-        if kind.split == "latent" and heads == 1:
-            return Layout((0,), pages, tokens, 1, content, dtype, "mla", order, rank, size), view
-        if not kinds.is_made_of_heads(spec, as_bytes):
+
+        pages, heads, tokens, content = tensor.shape
+        is_latent = kind.split == "latent" and heads == 1
+        if is_latent:
+            total_heads = 1
+        elif not kinds.is_made_of_heads(spec, as_bytes):
             return self._whole(view, order, "packed KV", kinds.described_segments(spec, as_bytes))
-        total = heads * size if heads > 1 or size == 1 else self._total_heads(name, spec)
-        return Layout((0,), pages, tokens, total, content, dtype, "kv", order, rank, size), view
+        elif heads > 1 or self._tp_size == 1:
+            total_heads = heads * self._tp_size
+        else:  # A rank's only head may be a copy of another rank's.
+            total_heads = self._total_heads(name, spec)
+        layout = Layout(
+            layers=(0,),
+            pages=pages,
+            page_tokens=tokens,
+            heads=total_heads,
+            head_dim=content,
+            dtype=str(tensor.dtype).removeprefix("torch."),
+            kind="mla" if is_latent else "kv",
+            order=order,
+            tp_rank=self._tp_rank,
+            tp_size=self._tp_size,
+        )
+        return layout, view
+
+    def _add_state_traits(self, spec: KVCacheSpec) -> None:
+        """Record the format of a recurrent state, which its layout of plain bytes cannot show."""
+        order = "DS" if releases.is_state_dim_first() else "SD"
+        tokens = self._config.num_speculative_tokens
+        self._traits["order of Mamba's state (VLLM_SSM_CONV_STATE_LAYOUT)"] = order
+        self._traits["dtypes of Mamba's state"] = identity.described({"dtypes": spec.dtypes})
+        self._traits["number of speculative tokens (they widen Mamba's state)"] = str(tokens)
+        self._traits[STATE] = identity.described({"shapes": spec.shapes, "dtypes": spec.dtypes})
 
     def _whole(
-        self, view: Any, order: Any, what: str, segments: tuple[int, ...] = ()
-    ) -> tuple[Layout, Any]:
-        """A cache whose axis does not count heads. Without segments, each rank's page can only be
-        copied whole.
+        self, view: torch.Tensor, order: _Order, what: str, segments: tuple[int, ...] = ()
+    ) -> tuple[Layout, torch.Tensor]:
+        """Describe a cache without a head axis as plain bytes, with one "head" for each TP rank.
+
+        Without segments, a rank's page can only be copied whole, so the TP sizes must be equal.
         """
-        rank, size = self._tp
         if not segments:
-            self._traits[f"TP size ({what} cannot be resharded)"] = str(size)
+            self._traits[f"TP size ({what} cannot be resharded)"] = str(self._tp_size)
         layout = Layout(
-            (0,),
-            len(view),
-            1,
-            size,
-            view[0].nbytes,
-            "uint8",
-            "kv",
-            order,
-            rank,
-            size,
+            layers=(0,),
+            pages=len(view),
+            page_tokens=1,
+            heads=self._tp_size,
+            head_dim=view[0].nbytes,
+            dtype="uint8",
+            kind="kv",
+            order=order,
+            tp_rank=self._tp_rank,
+            tp_size=self._tp_size,
             segments=segments,
         )
         return layout, view.view(torch.uint8)
 
-    def _total_heads(self, name: str, spec: Any) -> int:
-        """``Layout.heads`` for a layer of which this rank has one head: as its spec has them, or
-        else its model.
-        """
-        config, size = self._config, self._tp[1]
-        if (shards := getattr(spec, "max_tp_shards", None)) is not None:
+    def _total_heads(self, name: str, spec: KVCacheSpec) -> int:
+        """Return ``Layout.heads`` for a layer of which this rank has one head."""
+        config = self._config
+        size = self._tp_size
+        shards = getattr(spec, "max_tp_shards", None)
+        if shards is not None:
             return min(size, int(shards))
         self._distinct_heads[name] = min(size, self._heads.of_layer(name, is_draft(name, config)))
         if self._group_by_heads:
@@ -303,9 +353,9 @@ class Caches:
         return min(size, int(model.get_total_num_kv_heads()))
 
     def _head_traits(self, names: Iterable[str], heads: int) -> tuple[tuple[str, str], ...]:
-        """``DISTINCT_HEADS`` for a group of these layers, unless ``heads`` is right."""
+        """Return the trait ``DISTINCT_HEADS`` for these layers, if it differs from ``heads``."""
         counts = {self._distinct_heads.get(name, heads) for name in names}
-        if len(counts) > 1 and self._tp[0] == 0:
+        if len(counts) > 1 and self._tp_rank == 0:
             text = (
                 'layers with %s KV heads share a cache group; if the TP sizes differ, set "%s": '
                 "true on both sides"
@@ -315,28 +365,26 @@ class Caches:
         return () if distinct == heads else ((DISTINCT_HEADS, str(distinct)),)
 
 
-def is_draft(name: str, vllm_config: Any) -> bool:
-    """Is this a layer of the draft model? EAGLE and most MTP modules continue the target's layer
-    numbers.
-    """
+def is_draft(name: str, vllm_config: VllmConfig) -> bool:
+    """Return whether a layer belongs to the draft model."""
     if not releases.has_draft_layers(vllm_config.speculative_config):
         return False
-    number, count = re.search(r"\.(\d+)\.", name), releases.layer_count(vllm_config.model_config)
-    return (
-        name.startswith(DRAFT) or "mtp" in name or (number is not None and int(number[1]) >= count)
-    )
+    if name.startswith(DRAFT) or "mtp" in name:
+        return True
+    # EAGLE and most MTP modules continue the target's layer numbers.
+    number = re.search(r"\.(\d+)\.", name)
+    return number is not None and int(number[1]) >= releases.layer_count(vllm_config.model_config)
 
 
 def _layer_numbers(names: list[str]) -> dict[str, int]:
-    """A number for each cache that is the same on all ranks: its layer's, or if layers have
-    several, a hash.
-    """
-    parts = {name: [int(part) for part in name.split(".") if part.isdecimal()] for name in names}
-    numbers = {
-        name: own[0] + LAYERS_MAX * name.startswith(DRAFT)
-        for name, own in parts.items()
-        if len(own) == 1
-    }
+    """Give each cache a number that is the same on all ranks."""
+    numbers = {}
+    for name in names:
+        in_name = [int(part) for part in name.split(".") if part.isdecimal()]
+        if len(in_name) == 1:
+            offset = LAYERS_MAX if name.startswith(DRAFT) else 0
+            numbers[name] = offset + in_name[0]
     if len(set(numbers.values())) < len(names):
+        # The layer numbers do not tell the caches apart, as when a layer has several.
         return {name: zlib.crc32(name.encode()) >> 1 for name in names}
     return numbers

@@ -21,9 +21,7 @@ MORE_KEY: Final = "more_kv_checksums"
 def describe_rooms(
     params: dict[str, Any], rooms: Sequence[int], by_room: Mapping[int, str]
 ) -> None:
-    """Prefill: replace the checksums in a response's parameters by those of the rooms that it
-    names.
-    """
+    """On prefill, give a response's parameters the checksums of the rooms that they name."""
     first, *further = (by_room.get(room, "") for room in rooms)
     _set(params, first)
     if any(further):
@@ -31,7 +29,7 @@ def describe_rooms(
 
 
 def select_further_room(params: dict[str, Any], index: int) -> None:
-    """Decode: have vLLM compare a sample's KV with the checksums of ``more_room_ids[index]``.
+    """On decode, have vLLM compare a sample's KV with the checksums of a further room.
 
     A prefill of kvpoll 0.5.0 does not give them. vLLM then compares with those that it has.
     """

@@ -1,8 +1,8 @@
 """kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
 
-vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes
-down orders (``offers`` on prefill, ``loads`` on decode); the one in the worker owns the endpoints
-(``workers``). An order travels with the metadata of the next step, and what became of it comes back
+vLLM makes two objects of ``KvpollConnector``, in two processes. The scheduler side decides what to
+transfer (``offers`` on prefill, ``loads`` on decode), and the worker side owns the endpoints
+(``workers``). The decisions travel in each step's connector metadata, ``Orders``. Results come back
 through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
 
 No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for
@@ -32,12 +32,11 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
-from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
     KVConnectorHandshakeMetadata,
@@ -47,7 +46,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 
-from kvpoll.engines import identity, library_settings, options, recipes
+from kvpoll.engines import library_settings, options, recipes
 from kvpoll.engines.containment import contained, logged
 from kvpoll.engines.vllm import (
     balancing,
@@ -55,6 +54,7 @@ from kvpoll.engines.vllm import (
     health,
     internals,
     kinds,
+    model_identity,
     plugin,
     prompts,
     refusals,
@@ -84,9 +84,21 @@ from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.scheduling.room_choice import RoomChoice
 
+if TYPE_CHECKING:
+    from vllm.config import KVTransferConfig, VllmConfig
+    from vllm.config.kv_transfer import KVCacheAccess
+    from vllm.forward_context import ForwardContext
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.outputs import KVConnectorOutput
+    from vllm.v1.request import Request
+
+
 dynamo.register("KvpollConnector")
 health.join_route()
-# for workers that are forked from this process, also if VLLM_PLUGINS leaves kvpoll out
+# Workers that are forked from this process inherit the plugin, even if VLLM_PLUGINS leaves it out.
 plugin.register()
 refusals.join_api()
 balancing.join_balancer()
@@ -99,26 +111,31 @@ instead of spinning.
 
 @dataclass
 class Bootstrap(KVConnectorHandshakeMetadata):
-    """From the workers to the scheduler, at start: the address at which decode finds
-    this prefill.
-    """
+    """The handshake metadata, which gives the scheduler this prefill's bootstrap address."""
 
     address: str
 
 
 @internals.fitted
 class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
-    """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when
-    each is called.
+    """The connector. Every public method is a hook, which ``KVConnectorBase_V1`` documents.
+
+    * extra: the options from ``kv_connector_extra_config``, with their defaults.
+    * bootstrap: the address at which decode finds this prefill; "" on decode, or until it is known.
+    * orders: the metadata that the scheduler side collects for the next step.
+    * sender, receiver: the worker side of prefill and of decode. ``kv_both`` has both.
+    * news: set by an endpoint's thread when a transfer has changed.
     """
 
     _cache_hit_source = releases.cache_hit_source() or getattr(
         KVConnectorBase_V1, "_cache_hit_source", None
     )
 
-    def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
+    def __init__(
+        self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig
+    ) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        # vLLM prints only the loggers below its own
+        # vLLM prints only the loggers below its own.
         for handler in logging.getLogger("vllm").handlers:
             logging.getLogger("kvpoll").addHandler(handler)
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
@@ -128,14 +145,17 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
         self.groups = releases.groups(kv_cache_config, vllm_config)
-        self.bootstrap = (
-            "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
-        )
+        self.bootstrap = ""
+        if self.kv_role != "kv_consumer":
+            self.bootstrap = self._reachable(self._listens_at().port)
         self._worker, scheduler, core = Owners.find()
-        self.orders, self.scheduler = Orders(), Scheduler(scheduler)
-        shared = (vllm_config, kv_cache_config), self.orders, self.scheduler, RoomChoice()
-        self.offers = Offers(*shared)
-        self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
+        self.orders = Orders()
+        self.scheduler = Scheduler(scheduler)
+        configs = (vllm_config, kv_cache_config)
+        room_choice = RoomChoice()
+        admission_timeout_s = self.extra["numbers"]["admission_timeout_s"]
+        self.offers = Offers(configs, self.orders, self.scheduler, room_choice)
+        self.loads = Loads(configs, self.orders, self.scheduler, room_choice, admission_timeout_s)
         self.kernels = QueuedKernels(vllm_config, self.groups, self.scheduler)
         if core is not None:
             weights.follow_engine_core(core)
@@ -160,91 +180,100 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._is_snapshot_due = False
 
     def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
-        """The options, completed from the settings of vLLM's own connectors. Raises BadInput."""
+        """Read the options, and carry over those of vLLM's own connectors. Raises BadInput."""
         config = self._kv_transfer_config
-        given = {
-            name: getattr(config, name, None)
-            for name in ("kv_buffer_device", "enable_permute_local_kv")
-        }
-        changed = {
-            name: value
-            for name, value in given.items()
-            if value != getattr(type(config)(), name, None)
-        }
+        defaults = type(config)()
+        changed = {}
+        for name in ("kv_buffer_device", "enable_permute_local_kv"):
+            value = getattr(config, name, None)
+            if value != getattr(defaults, name, None):
+                changed[name] = value
         recipe = recipes.of_vllm(config.kv_connector_extra_config, **changed)
-        for warning in recipe.warnings if role is KVConnectorRole.SCHEDULER else ():
-            logger.warning("%s", warning)
+        if role is KVConnectorRole.SCHEDULER:  # Every worker would repeat the warnings.
+            for warning in recipe.warnings:
+                logger.warning("%s", warning)
         if getattr(self._vllm_config.cache_config, "enable_extensible_kv_cache", False):
             library_settings.for_extensible_cache(recipe.options["transport"])
         return recipe.options
 
     @classmethod
-    def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
-        """Heads before tokens, as on a CPU; most GPU backends default to the opposite. MLA has only
-        one head.
+    def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
+        """Ask for heads before tokens, as on a CPU. Most GPU backends default to the opposite.
+
+        MLA has only one head, so the order makes no difference there.
         """
         return None if getattr(vllm_config.model_config, "use_mla", False) else "LBHNC"
 
     @classmethod
-    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
-        """How vLLM must allocate the cache so that the transport can reach it."""
+    def kv_cache_access(cls, kv_transfer_config: KVTransferConfig) -> KVCacheAccess:
+        """Return how vLLM must allocate the cache so that the transport can reach it."""
         extra = kv_transfer_config.kv_connector_extra_config
         return internals.cache_access(extra.get("transport", ADAPTERS["vllm"].transport))
 
     def _listens_at(self) -> Address:
-        """The address of the bootstrap server. Each DP rank has its own, at the next port.
+        """Return the address of the bootstrap server.
+
+        Each DP rank has its own, at the next port.
 
         With ``kv_both`` a decode server has one too, so its default is any free port.
         """
         given = self.extra.get("bootstrap")
         default = Address(options.host(self.extra), 0 if self.kv_role == "kv_both" else PORT)
         host, port = default if given is None else parse_address(str(given), 0)
-        return Address(host, port and port + self._vllm_config.parallel_config.data_parallel_index)
+        if port:
+            port += self._vllm_config.parallel_config.data_parallel_index
+        return Address(host, port)
 
     def _reachable(self, port: int) -> str:
-        """The address of the bootstrap server as decode is to use it; "" while its port is not
-        known.
-        """
+        """Return the bootstrap address to give to decode, or "" while the port is unknown."""
         _, host = options.bootstrap_hosts(self.extra)
         return str(Address(host, port)) if port else ""
 
-    # -- beside the scheduler
+    # -- Scheduler side
 
-    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Any]) -> None:
+    def set_xfer_handshake_metadata_pp_aware(
+        self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
+    ) -> None:
         if isinstance(first := metadata.get((0, 0)), Bootstrap):
             self.bootstrap = first.address
 
     def _abandon(
-        self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0
+        self,
+        cause: str,
+        request: Request,
+        blocks: KVCacheBlocks | None = None,
+        num_external_tokens: int = 0,
     ) -> None:
-        """Go on with a request without a transfer. The workers end its transfer, or else log and
-        count the cause.
-        """
+        """Let a request continue without its transfer. The workers abort it and count the cause."""
         rid = request.request_id
         self.orders.send.pop(rid, None)
-        rooms = self.offers.abandon(rid), self.loads.abandon(rid, num_external_tokens > 0)
-        self.orders.give_up.setdefault(rid, (max(rooms), cause))
+        offered_room = self.offers.abandon(rid)
+        claimed_room = self.loads.abandon(rid, is_awaited=num_external_tokens > 0)
+        self.orders.give_up.setdefault(rid, (max(offered_room, claimed_room), cause))
 
-    def _abandon_load(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[int, bool]:
+    def _abandon_load(
+        self, cause: str, request: Request, *rest: Any, **kwargs: Any
+    ) -> tuple[int, bool]:
         self._abandon(cause, request)
         return 0, False
 
     def _abandon_blocks(
-        self, cause: str, request: Any, *rest: Any, **more: Any
+        self, cause: str, request: Request, *rest: Any, **kwargs: Any
     ) -> tuple[bool, dict[str, Any] | None]:
         self._abandon(cause, request)
-        return request.request_id in self.loads.discarded, contained()(without_room)(request)
+        keeps_blocks = request.request_id in self.loads.discarded
+        # This is already a fallback, so nothing else would catch a second exception.
+        return keeps_blocks, contained()(without_room)(request)
 
     @contained(_abandon)
-    def on_new_request(self, request: Any) -> None:
-        """A request whose ``kv_transfer_params`` are invalid is served as if it had none."""
+    def on_new_request(self, request: Request) -> None:
+        """Route a request to prefill's or decode's side. Invalid parameters count as none."""
         given = request.kv_transfer_params
         is_from_prefill = isinstance(given, dict) and (
             given.get("do_remote_prefill") or given.get("kv_media")
         )
-        if (self.kv_role == "kv_consumer" or is_from_prefill) and not getattr(
-            request, "abort_immediately", False
-        ):
+        may_lack_inputs = self.kv_role == "kv_consumer" or is_from_prefill
+        if may_lack_inputs and not getattr(request, "abort_immediately", False):
             self._check_inputs(request)
         try:
             params = vllm_params.read(given, self.kv_role)
@@ -258,8 +287,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.loads.arrive(request, params)
 
     @contained(lambda self, cause, request: self.loads.refuse(request.request_id, cause))
-    def _check_inputs(self, request: Any) -> None:
-        """A request of which it is not known whether decode has its inputs must not be computed."""
+    def _check_inputs(self, request: Request) -> None:
+        """Record which inputs decode lacks. If that fails, the request is not safe to compute."""
         try:
             self.loads.check_inputs(request)
         except BadInput as error:
@@ -267,25 +296,29 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained(_abandon_load)
     def get_num_new_matched_tokens(
-        self, request: Any, num_computed_tokens: int
+        self, request: Request, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
         count = self.loads.matched(request, num_computed_tokens)
         if count is None:
             self.scheduler.pass_over(request)
         return count, bool(count)
 
-    def get_loaded_kv_cache_group_ids(self, request: Any) -> tuple[int, ...]:
-        """A load fills every group, also those without a prefix cache. vLLM would zero or recompute
+    def get_loaded_kv_cache_group_ids(self, request: Request) -> tuple[int, ...]:
+        """Return all groups.
+
+        A load fills every group, also those without a prefix cache. vLLM would zero or recompute
         any other.
         """
         return tuple(range(len(self.groups)))
 
     @contained(_abandon)
-    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+    def update_state_after_alloc(
+        self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int
+    ) -> None:
         self.offers.allocated(request.request_id)
         self.loads.allocated(request, blocks, num_external_tokens)
 
-    def build_connector_meta(self, scheduler_output: Any) -> Orders:
+    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> Orders:
         self.scheduler.end_step()
         for half in (self.loads, self.offers):
             if half.follows_steps:
@@ -293,7 +326,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                     half.scheduled(scheduler_output.num_scheduled_tokens)
         with logged("describing a step"):
             if not scheduler_output.total_num_scheduled_tokens:
-                self.orders.has_forward, self.orders.is_paused = False, self.scheduler.is_paused
+                self.orders.has_forward = False
+                self.orders.is_paused = self.scheduler.is_paused
             if self.pause.is_long:
                 self.loads.decline_queued()
         if self.kv_role != "kv_producer":
@@ -307,92 +341,92 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return self.orders.take()
 
     def request_finished(
-        self, request: Any, block_ids: list[int]
+        self, request: Request, block_ids: list[int]
     ) -> tuple[bool, dict[str, Any] | None]:
-        """Called instead of the next one inside a MultiConnector that has a member with only one
-        group.
-        """
+        """Serve a MultiConnector in which another member supports only one cache group."""
         return self.request_finished_all_groups(request, (block_ids,))
 
     @contained(_abandon_blocks)
     def request_finished_all_groups(
-        self, request: Any, block_ids: Any
+        self, request: Request, block_ids: Sequence[list[int]]
     ) -> tuple[bool, dict[str, Any] | None]:
         self.snapshots.note_change()
         if self.loads.finish(request.request_id):
             return True, None
         return self.offers.finish(request, block_ids, self.bootstrap)
 
-    def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
-        self.loads.pool, self.offers.null_block = gpu_block_pool, gpu_block_pool.null_block.block_id
+    def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
+        self.loads.pool = gpu_block_pool
+        self.offers.null_block = gpu_block_pool.null_block.block_id
 
     @contained()
-    def update_connector_output(self, connector_output: Any) -> None:
+    def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         self.loads.reported(connector_output)
         has_report = connector_output.kv_connector_worker_meta is not None
         if has_report or connector_output.finished_recving or connector_output.finished_sending:
             self.snapshots.note_change()
 
     def has_pending_push_work(self) -> bool:
-        """Have an idle engine step for what needs the workers: pinned blocks, loads to decline, and
-        metrics.
-        """
+        """Keep an idle engine stepping for pinned blocks, loads to decline, or metrics."""
         has_loads_to_decline = self.pause.is_long and bool(self.loads.queued())
         return self.loads.pins.has_work or has_loads_to_decline or self.snapshots.needs_step
 
-    # -- in the worker
+    # -- Worker side
 
-    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
-        ranks = tp.rank_in_group, tp.world_size
-        self._device = next((each.device for each in kv_caches.values()), self._device)
+    def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        config = self._vllm_config
+        tp = get_tp_group()
+        pp = get_pp_group()
+        parallel = config.parallel_config
+        self._device = next((cache.device for cache in kv_caches.values()), self._device)
         updates = weights.Updates(self.extra, config, self._worker)
-        by_heads = self.extra.get(vllm_caches.GROUP_BY_HEADS, False)
         caches = vllm_caches.Caches(
             kv_caches,
             config,
             self._kv_cache_config,
-            self._identify(),
-            ranks,
-            by_heads,
-            self._worker,
+            model=model_identity.identify(self.extra, config),
+            tp=(tp.rank_in_group, tp.world_size),
+            group_by_heads=self.extra.get(vllm_caches.GROUP_BY_HEADS, False),
+            worker=self._worker,
         )
-        self.readiness = readiness = health.Readiness(
-            self.extra, config.parallel_config, self._worker
-        )
-        first = (
-            (*self._lead(), readiness.open_board())
-            if tp.rank_in_group == pp.rank_in_group == 0
-            else None
-        )
-        epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(tp.broadcast_object(first))
+        readiness = health.Readiness(self.extra, parallel, self._worker)
+        self.readiness = readiness
+
+        # Peers see all ranks as one engine, so the first rank chooses its name and epoch.
+        shared = None
+        if tp.rank_in_group == pp.rank_in_group == 0:
+            shared = (*self._lead(), readiness.open_board())
+        on_first_stage = tp.broadcast_object(shared)
+        epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(on_first_stage)
         options.check_node(self.extra, machine)
-        sizes, parallel = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config
-        replicas = {
-            "replica": parallel.data_parallel_index,
-            "replicas": parallel.data_parallel_size,
-        }
 
         def reopen(place: options.Place) -> None:
             self._open_workers(caches, updates, f"decode@{machine}:{pid}", place)
-            readiness.report([each.endpoint for each in self.workers], place, board)
+            readiness.report([worker.endpoint for worker in self.workers], place, board)
 
         self._reopen = reopen
-        reopen(options.Place(sizes, epoch, pp=pp.rank_in_group, **replicas))
+        place = options.Place(
+            sizes=Sizes(pp=pp.world_size, tp=tp.world_size),
+            epoch=epoch,
+            pp=pp.rank_in_group,
+            replica=parallel.data_parallel_index,
+            replicas=parallel.data_parallel_size,
+        )
+        reopen(place)
 
     def _open_workers(
         self, caches: vllm_caches.Caches, updates: weights.Updates, name: str, place: options.Place
     ) -> None:
-        """Open this rank's endpoints. name: of decode."""
+        """Open this rank's endpoints. ``name`` is the default name of decode's."""
         self.place = place
         if self.kv_role != "kv_consumer":
             settings = options.settings(
-                self._options(place, 0), caches.pool(), self.bootstrap, place=place
+                self._options(place, is_decode=False), caches.pool(), self.bootstrap, place=place
             )
             self.sender = PrefillWorker(settings, caches, updates, self.news, self._event)
         if self.kv_role != "kv_producer":
             settings = options.settings(
-                self._options(place, 1), caches.pool(), name=name, place=place
+                self._options(place, is_decode=True), caches.pool(), name=name, place=place
             )
             self.receiver = DecodeWorker(settings, caches, updates, self.news, self._event)
             updates.weights.on_uncompared = self.receiver.endpoint.metrics.uncompared.update
@@ -400,22 +434,21 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                 logger.warning(
                     "vLLM's KV memory cannot be shared, so it is written over tcp in place of shm"
                 )
-        self.workers = [each for each in (self.sender, self.receiver) if each is not None]
-        self.admin = options.begin([each.endpoint for each in self.workers], self.extra, place)
+        self.workers = [worker for worker in (self.sender, self.receiver) if worker is not None]
+        self.admin = options.begin([worker.endpoint for worker in self.workers], self.extra, place)
 
-    def _options(self, place: options.Place, role: int) -> dict[str, Any]:
-        """The options of prefill's endpoint (0) or decode's (1). With both, each DP rank takes two
-        ports for each of its ranks: the workers of a dense model do not know how many DP ranks
-        there are.
-        """
+    def _options(self, place: options.Place, is_decode: bool) -> dict[str, Any]:
+        """Return the options of one endpoint. With ``kv_both``, the two need different ports."""
         if self.kv_role != "kv_both" or not self.extra.get("port"):
             return self.extra
-        return self.extra | {
-            "port": self.extra["port"] + (place.replica + role) * place.sizes.pp * place.sizes.tp
-        }
+        # A dense model's workers do not know the DP size, so each DP rank takes two adjacent
+        # ranges of ports. ``options.settings`` skips one range for each earlier DP rank itself.
+        skipped_ranges = place.replica + 1 if is_decode else place.replica
+        ranks = place.sizes.pp * place.sizes.tp
+        return self.extra | {"port": self.extra["port"] + skipped_ranges * ranks}
 
-    def _event(self) -> Any:
-        """An event behind the work that the model's stream has got so far; None on a CPU."""
+    def _event(self) -> torch.cuda.Event | None:
+        """Record an event behind the work queued on the model's stream. Returns None on a CPU."""
         if self._device.type != "cuda":
             return None
         event = torch.cuda.Event()  # type: ignore[no-untyped-call, unused-ignore]
@@ -425,36 +458,32 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def _close_workers(self) -> None:
         if self.readiness is not None:
             self.readiness.endpoints.clear()
-        for each in filter(None, [*(worker.endpoint for worker in self.workers), self.admin]):
-            each.close()
+        for worker in self.workers:
+            worker.endpoint.close()
+        if self.admin is not None:
+            self.admin.close()
         self.admin = None
 
     def unregister_kv_caches(self) -> None:
-        """Before sleep, which keeps the cache's addresses and replaces its memory. No block is in
-        use by then.
+        """Close the endpoints before sleep, if their transport holds on to the cache's memory.
 
-        An endpoint registers its memory once, so one whose transport holds on to that memory is
-        closed.
+        Sleep keeps the cache's addresses and replaces its memory, which an endpoint registers only
+        once. No block is in use by then.
         """
-        if (
-            self.extra["transport"] not in internals.IN_PROCESS
-            and self.workers
-            and not self._is_asleep
-        ):
+        is_open = bool(self.workers) and not self._is_asleep
+        if is_open and internals.registers_memory(self.extra["transport"]):
             self._last_samples = self._samples()
             self._close_workers()
             self._is_asleep = True
 
     def restore_kv_caches(self) -> None:
-        """After sleep. To its peers, this engine has restarted."""
+        """Reopen the endpoints after sleep. To its peers, this engine has restarted."""
         if self._is_asleep:
             self._reopen(self.place._replace(epoch=(self.place.epoch or 0) + 1))
             self._is_asleep = False
 
     def _lead(self) -> tuple[int, str, int, str]:
-        """What the first rank chooses for those of all nodes: the epoch, its host and pid, the
-        bootstrap address.
-        """
+        """Start prefill's bootstrap server. Returns the epoch, host, pid and bootstrap address."""
         process = next_epoch(), socket.gethostname(), os.getpid()
         if self.kv_role == "kv_consumer":
             return *process, ""
@@ -462,46 +491,13 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.bootstrap_server = options.start_bootstrap(self.extra, self._listens_at(), option)
         return *process, self._reachable(self.bootstrap_server.port)
 
-    def _identify(self) -> identity.Identity:
-        """The traits of the draft model are named only by a server that has one, so one side alone
-        may have it.
-        """
-        config, speculation = self._vllm_config, self._vllm_config.speculative_config
-
-        def identify(model: Any) -> identity.Identity:
-            files = model.model, model.revision, config.load_config.download_dir
-            return identity.identify(
-                self.extra, model.hf_text_config.to_dict(), model.max_model_len, *files
-            )
-
-        def backends(names: list[str]) -> str:
-            return ", ".join(
-                sorted({each.get_name() for each in get_current_attn_backends(config, names)})
-            )
-
-        digest, traits = identify(config.model_config)
-        layers = list(config.compilation_config.static_forward_context)
-        target = backends([name for name in layers if not vllm_caches.is_draft(name, config)])
-        everything = backends(layers)
-        more = {"attention backend" + " with the draft model" * (everything != target): everything}
-        more["attention backend of the target model"] = target
-        if releases.has_draft_layers(speculation):
-            draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"
-            more[vllm_caches.DRAFT_WEIGHTS] = draft[:200]
-            more["method of the draft model (--speculative-config)"] = str(speculation.method)
-        return identity.Identity(digest, (*traits, *more.items()))
-
     def get_handshake_metadata(self) -> Bootstrap | None:
-        """Only from the first stage: in a MultiConnector, most other members refuse metadata of a
-        later one.
-        """
+        """Answer from the first PP stage only: most members of a MultiConnector refuse others."""
         return Bootstrap(self.bootstrap) if self.bootstrap and not self.place.pp else None
 
     @contained()
-    def bind_connector_metadata(self, connector_metadata: Any) -> None:
-        """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only
-        after it.
-        """
+    def bind_connector_metadata(self, connector_metadata: Orders) -> None:
+        """Start prefill's sends before the forward pass. ``start_load_kv`` comes only after it."""
         super().bind_connector_metadata(connector_metadata)
         self._is_snapshot_due |= connector_metadata.takes_snapshot
         if self.receiver is not None and connector_metadata.receive:
@@ -509,43 +505,44 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.receiver is not None and not connector_metadata.is_paused:
             self.receiver.progressed()
         if self.sender is not None:
-            # also in a pause, which ends only when decode has fetched all blocks
+            # A paused step counts too: the pause completes only when decode has fetched all blocks.
             self.sender.progressed()
             self.sender.carry_out(connector_metadata)
 
     @contained()
-    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+    def start_load_kv(self, forward_context: ForwardContext, **kwargs: Any) -> None:
         orders = self._get_connector_metadata()
         if self.receiver is not None:
             self.receiver.carry_out(orders)
         for rid, (room, cause) in orders.give_up.items():
-            worker = next((each for each in self.workers if rid in each.live), self.workers[-1])
+            owners = [worker for worker in self.workers if rid in worker.live]
+            # Without a transfer there is only a cause to count, which either endpoint can do.
+            worker = owners[0] if owners else self.workers[-1]
             worker.give_up(rid, room, cause)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """No-op: a load is complete before its request is scheduled."""
 
     def save_kv_layer(
-        self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any
+        self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **kwargs: Any
     ) -> None:
         """No-op: blocks are sent when the prompt is complete."""
 
     @contained()
     def wait_for_save(self) -> None:
-        """Waits for nothing: vLLM keeps the blocks until they are sent. It calls this after the
-        draft model.
+        """Note that the step's kernels are queued, including those of the draft model.
+
+        There is nothing to wait for, because vLLM keeps the blocks until they are sent.
         """
         if self.sender is not None:
             self.sender.forward_enqueued()
 
     @property
     def supports_transfer_polling(self) -> bool:
-        """vLLM may ask for results between steps too, so that a load is reported with the step that
-        is running.
-        """
+        """Let vLLM poll between steps, so that a load is reported with the running step."""
         return True
 
-    @contained(lambda *arguments, **more: (None, None))
+    @contained(lambda *args, **kwargs: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         if self.news.is_set():
             self.news.clear()
@@ -553,10 +550,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         is_idle_step = (
             self.has_connector_metadata() and not self._get_connector_metadata().has_forward
         )
-        if is_idle_step and not any(done) and any(each.is_waiting for each in self.workers):
+        if is_idle_step and not any(done) and any(worker.is_waiting for worker in self.workers):
             self.news.wait(IDLE_S)
             done = self._finished(set())
-        # this snapshot may be the last, so it must miss no request
+        # This snapshot may be the last, so it must miss no request.
         if is_idle_step and self._is_snapshot_due:
             for worker in self.workers:
                 if worker.has_given_up:
@@ -571,24 +568,29 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return sent, received
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
-        """Name failed loads by request too. Only then does vLLM give up all their blocks, and not
-        recompute in them.
+        """Name failed loads by request too.
+
+        Only then does vLLM give up all their blocks, and not recompute in them.
         """
         results = super().get_transfer_results(finished_req_ids)
         if self.receiver is not None:
-            results.failed_recving, self.receiver.failed = self.receiver.failed, set()
+            results.failed_recving = self.receiver.failed
+            self.receiver.failed = set()
         return results
 
     def build_connector_worker_meta(self) -> Quarantine | None:
         return None if self.receiver is None else self.receiver.report()
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """vLLM acts on these without waiting for the other TP ranks. It accepts them only with one
+        """Take the blocks of the loads that have failed.
+
+        vLLM acts on these without waiting for the other TP ranks. It accepts them only with one
         group of caches.
         """
         if self.receiver is None:
             return set()
-        lost, self.receiver.lost = self.receiver.lost, set()
+        lost = self.receiver.lost
+        self.receiver.lost = set()
         return lost if len(self.groups) == 1 else set()
 
     @contained()
@@ -599,10 +601,16 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return Stats({"samples": self._samples()})
 
     def _samples(self) -> Snapshot:
-        """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints."""
-        endpoints = [each.endpoint for each in self.workers]
-        found = [sample for each in endpoints for sample in snapshot(each.metrics, each.node)]
-        last, self._last_samples = self._last_samples, []
+        """Return the endpoints' metrics.
+
+        After sleep they follow the last ones of the closed endpoints.
+        """
+        endpoints = [worker.endpoint for worker in self.workers]
+        found = [
+            sample for endpoint in endpoints for sample in snapshot(endpoint.metrics, endpoint.node)
+        ]
+        last = self._last_samples
+        self._last_samples = []
         return last + found
 
     @classmethod
@@ -611,7 +619,11 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def build_prom_metrics(
-        cls, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any
+        cls,
+        vllm_config: VllmConfig,
+        metric_types: dict[type, type],
+        labelnames: list[str],
+        per_engine_labelvalues: dict[int, list[object]],
     ) -> PromMetrics:
         return PromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 

@@ -8,9 +8,7 @@ from importlib import import_module
 
 
 def register(name: str) -> None:
-    """In a Dynamo worker, have ``kv_transfer_params`` passed from prefill to decode, as for
-    NixlConnector.
-    """
+    """Have a Dynamo worker pass ``kv_transfer_params`` on to decode, as for NixlConnector."""
     if "dynamo.vllm" not in sys.modules:
         return
     try:

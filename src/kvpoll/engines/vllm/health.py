@@ -18,7 +18,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from vllm.logger import init_logger
 
@@ -30,19 +30,31 @@ from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.operations.readiness import READY, SILENCE_S, Board, Reporter
 from kvpoll.runtime.system.addresses import Address, is_loopback, parse_address
 
+if TYPE_CHECKING:
+    from vllm.config import ParallelConfig
+    from vllm.v1.engine.async_llm import AsyncLLM
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.engine.core_client import AsyncMPClient
+    from vllm.v1.worker.gpu_worker import Worker
+
+
 logger = init_logger("vllm.kvpoll")
 
 
 class Readiness:
-    """A worker's part. endpoints: those that are reported; none while the server sleeps.
+    """Reports the health of a worker's ``endpoints``, of which a sleeping server has none.
 
     With ``ready_port``, the DP ranks behind one API server share the board of the first. Where each
     node has an API server of its own, each DP rank has a board, at that port plus its number on the
     node.
     """
 
-    def __init__(self, given: Mapping[str, Any], parallel: Any, worker: Any) -> None:
-        self._given, self._parallel, self._worker = given, parallel, worker
+    def __init__(
+        self, given: Mapping[str, Any], parallel: ParallelConfig, worker: Worker | None
+    ) -> None:
+        self._given = given
+        self._parallel = parallel
+        self._worker = worker
         is_balanced_outside = parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb
         self._is_shared = "ready_port" in given and not is_balanced_outside
         self.endpoints: list[Endpoint] = []
@@ -50,15 +62,17 @@ class Readiness:
         self._reporter: Reporter | None = None
 
     def open_board(self) -> str:
-        """In an engine's first worker. Returns the address to report to. Raises BadInput."""
-        given, parallel = dict(self._given), self._parallel
-        replica, on_node = parallel.data_parallel_index, parallel.data_parallel_rank_local or 0
+        """Open the board in an engine's first worker, and return its address. Raises BadInput."""
+        given = dict(self._given)
+        parallel = self._parallel
+        replica = parallel.data_parallel_index
+        on_node = parallel.data_parallel_rank_local or 0
         if self._is_shared and replica:
-            host = (
-                readiness.board_host(given, True)
-                if replica == on_node
-                else parallel.data_parallel_master_ip
-            )
+            is_on_first_node = replica == on_node
+            if is_on_first_node:
+                host = readiness.board_host(given, has_one_node=True)
+            else:
+                host = parallel.data_parallel_master_ip
             return str(Address(host, given["ready_port"]))
         if "ready_port" in given:
             given["ready_port"] += on_node
@@ -84,10 +98,11 @@ class Readiness:
             self._reporter.close()
         if self._board is not None:
             self._board.close()
-        self._reporter = self._board = None
+        self._reporter = None
+        self._board = None
 
 
-def answer_in_engine_core(core: Any, given: Mapping[str, Any]) -> None:
+def answer_in_engine_core(core: EngineCore, given: Mapping[str, Any]) -> None:
     """Give vLLM's ``EngineCore`` the method by which the API server asks for its board.
 
     An engine with a process of its own also reports its refusals to that board, for the life of the
@@ -99,46 +114,51 @@ def answer_in_engine_core(core: Any, given: Mapping[str, Any]) -> None:
         lambda: next(iter(core.model_executor.collective_rpc(_board_of)), ""),
     )
     with logged("adding the scheduler's state to /ready"):
-        if hasattr(core, "shutdown_state") and (board := core.kvpoll_board()):
+        has_own_process = hasattr(core, "shutdown_state")
+        board = core.kvpoll_board() if has_own_process else ""
+        if board:
             replica = core.vllm_config.parallel_config.data_parallel_index
             readiness.report_refusals(lambda: _refusal(core), given, replica, parse_address(board))
 
 
-def _refusal(core: Any) -> str:
-    """Why an engine refuses every new request, or "". Sleep, a pause that keeps, and any before
-    0.36 queue them.
+def _refusal(core: EngineCore) -> str:
+    """Return why an engine refuses every new request, or "" if it does not.
+
+    Requests are only queued during sleep, a pause in the mode "keep", and any pause before 0.36.
     """
     if core.shutdown_state.name != "RUNNING":
         return "is shutting down"
     return "is paused" if getattr(core, "reject_new_requests", False) else ""
 
 
-def _board_of(worker: Any) -> str:
+def _board_of(worker: Worker) -> str:
     return str(getattr(worker, "kvpoll_board", ""))
 
 
 class Probe:
-    """The API server's part. boards: the question for each engine's address. remotes: the boards,
-    by address.
-    liveness: the latest inquiry about that.
+    """Checks the engines' health from the API server.
+
+    * boards: by engine, the RPC that asks for its board's address.
+    * remotes: the boards, by address.
+    * liveness: the latest liveness check, which may still be running.
     """
 
     def __init__(self) -> None:
-        self.boards: dict[Any, asyncio.Future[str]] = {}
+        self.boards: dict[bytes, asyncio.Future[str]] = {}
         self.remotes: dict[str, readiness.RemoteBoard] = {}
         self.liveness: asyncio.Future[str] | None = None
         self._logged: dict[str, str] = {}
 
-    async def problem(self, core: Any) -> str:
-        """Why the engines of this ``EngineCoreClient`` are not ready; "" if they are."""
+    async def problem(self, core: AsyncMPClient) -> str:
+        """Return why the engines of this ``EngineCoreClient`` are not ready; "" if they are."""
         boards, is_complete = await self._find_boards(core)
-        found = await _ask(each.problems for each in boards)
-        return self._log(
-            "is not ready", [*found, *["an engine does not answer"] * (not is_complete)]
-        )
+        reasons = await _ask(board.problems for board in boards)
+        if not is_complete:
+            reasons.append("an engine does not answer")
+        return self._log("is not ready", reasons)
 
-    async def fault(self, core: Any) -> str:
-        """Why these engines need a restart; "" if they do not.
+    async def fault(self, core: AsyncMPClient) -> str:
+        """Return why these engines need a restart; "" if they do not.
 
         A probe that is late fails too, so this waits for no worker, except to confirm what the last
         inquiry has found.
@@ -147,31 +167,30 @@ class Probe:
         if last is not None and not last.done():
             return ""
         self.liveness = asyncio.ensure_future(self._inquire(core))
-        return (
-            await self.liveness
-            if last is not None and not last.cancelled() and last.result()
-            else ""
-        )
+        had_fault = last is not None and not last.cancelled() and last.result()
+        if had_fault:
+            return await self.liveness
+        return ""
 
-    async def _inquire(self, core: Any) -> str:
+    async def _inquire(self, core: AsyncMPClient) -> str:
         boards, _ = await self._find_boards(core)
         return self._log(
-            "needs a restart of this server", await _ask(each.faults for each in boards)
+            "needs a restart of this server", await _ask(board.faults for board in boards)
         )
 
-    async def _find_boards(self, core: Any) -> tuple[list[readiness.RemoteBoard], bool]:
-        """The boards, and whether every engine has answered."""
+    async def _find_boards(self, core: AsyncMPClient) -> tuple[list[readiness.RemoteBoard], bool]:
+        """Return the boards, and whether every engine has answered."""
         for engine in set(core.core_engines) - self.boards.keys():
             self.boards[engine] = asyncio.ensure_future(
                 core._call_utility_async("kvpoll_board", engine=engine)
             )
         done, waiting = await asyncio.wait(
-            [self.boards[each] for each in core.core_engines], timeout=SILENCE_S
+            [self.boards[engine] for engine in core.core_engines], timeout=SILENCE_S
         )
-        addresses = sorted({each.result() for each in done if each.exception() is None} - {""})
-        return [
-            self.remotes.setdefault(each, readiness.RemoteBoard(each)) for each in addresses
-        ], not waiting
+        addresses = sorted({reply.result() for reply in done if reply.exception() is None} - {""})
+        for address in addresses:
+            self.remotes.setdefault(address, readiness.RemoteBoard(address))
+        return [self.remotes[address] for address in addresses], not waiting
 
     def _log(self, state: str, reasons: Sequence[str]) -> str:
         """Join the reasons, and log them if they are new."""
@@ -183,16 +202,17 @@ class Probe:
 
 
 async def _ask(checks: Iterable[Callable[[], dict[str, str]]]) -> list[str]:
-    """The problems that these checks find. They run at once, outside the event loop."""
+    """Return the problems that these checks find. They run at once, outside the event loop."""
     answers = await asyncio.gather(*map(asyncio.to_thread, checks))
-    return [f"{rank}: {problem}" for each in answers for rank, problem in each.items()]
+    return [f"{rank}: {problem}" for answer in answers for rank, problem in answer.items()]
 
 
 class _Checked:
     """vLLM's engine client as the route ``/health`` sees it."""
 
-    def __init__(self, client: Any, probe: Probe) -> None:
-        self._client, self._probe = client, probe
+    def __init__(self, client: AsyncLLM, probe: Probe) -> None:
+        self._client = client
+        self._probe = probe
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -204,35 +224,37 @@ class _Checked:
             is_strict = _wants_readiness(
                 self._client.vllm_config.kv_transfer_config.kv_connector_extra_config
             )
-            problem = await (self._probe.problem if is_strict else self._probe.fault)(
-                self._client.engine_core
-            )
-        if problem:  # the route turns only this exception into a 503
+            check = self._probe.problem if is_strict else self._probe.fault
+            problem = await check(self._client.engine_core)
+        if problem:  # The route turns only this exception into a 503.
             raise import_module("vllm.v1.engine.exceptions").EngineDeadError()
 
 
 def _wants_readiness(extra: Mapping[str, Any]) -> bool:
-    """The option ``health``, also inside a MultiConnector."""
-    members = (each.get("kv_connector_extra_config", {}) for each in extra.get("connectors", ()))
+    """Return whether the option ``health`` asks for readiness, also inside a MultiConnector."""
+    members = (
+        member.get("kv_connector_extra_config", {}) for member in extra.get("connectors", ())
+    )
     return readiness.is_on_health(extra) or any(map(_wants_readiness, members))
 
 
 def join_route() -> None:
-    """Make vLLM's ``/health`` ask kvpoll too, and add ``/ready``, should this process
-    serve them.
-    """
+    """Add kvpoll's check to ``/health``, and add ``/ready``, if this process serves the API."""
     if not releases.has(releases.HEALTH):
         return
-    route: Any = import_module("vllm.entrypoints.serve.instrumentator.health")
-    find, probe = route.engine_client, Probe()
-    PATCHES.replace(
-        route,
-        "health.engine_client",
-        lambda request: None if (client := find(request)) is None else _Checked(client, probe),
-    )
+    route = import_module("vllm.entrypoints.serve.instrumentator.health")
+    find = route.engine_client
+    probe = Probe()
 
-    async def ready(request: Any) -> Any:
-        problem, client = "", find(request)
+    def checked_client(request: object) -> _Checked | None:
+        client = find(request)
+        return None if client is None else _Checked(client, probe)
+
+    PATCHES.replace(route, "health.engine_client", checked_client)
+
+    async def ready(request: object) -> object:
+        problem = ""
+        client = find(request)
         if client is not None:
             problem = (
                 "the engine has died" if client.errored else await probe.problem(client.engine_core)

@@ -1,5 +1,4 @@
-"""The kinds of cache that can be transferred, as a table, and which blocks of a request each one
-needs.
+"""The kinds of cache that can be transferred, and which blocks of a request each one needs.
 
 To support another kind, add its row to ``KINDS``. A kind without a row is refused at startup. From
 vLLM 0.36 on, a spec describes how it is split over TP ranks (``described_segments``), so only its
@@ -11,10 +10,16 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeVar
 
 from kvpoll.engines.vllm.releases import Group
 from kvpoll.runtime.pools.layout import SEGMENTS_MAX
+
+if TYPE_CHECKING:
+    import torch
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheSpec
+
 
 T = TypeVar("T")
 
@@ -37,37 +42,52 @@ class Kind(NamedTuple):
 
 
 KINDS: Final = (
-    Kind("FullAttentionSpec", ("AttentionSpec under FullAttentionManager",), "prompt", "heads"),
     Kind(
-        "MLAAttentionSpec",
-        (
+        name="FullAttentionSpec",
+        managed=("AttentionSpec under FullAttentionManager",),
+        keeps="prompt",
+        split="heads",
+    ),
+    Kind(
+        name="MLAAttentionSpec",
+        managed=(
             "MLAAttentionSpec under FullAttentionManager",
             "SelfAddressedMLASpec under FullAttentionManager",
         ),
-        "prompt",
-        "latent",
+        keeps="prompt",
+        split="latent",
     ),
     Kind(
-        "SlidingWindowSpec",
-        (
+        name="SlidingWindowSpec",
+        managed=(
             "AttentionSpec under SlidingWindowManager",
             "AttentionSpec under DFlashSlidingWindowManager",
         ),
-        "window",
-        "heads",
+        keeps="window",
+        split="heads",
     ),
     Kind(
-        "SlidingWindowMLASpec", ("MLAAttentionSpec under SlidingWindowManager",), "window", "latent"
+        name="SlidingWindowMLASpec",
+        managed=("MLAAttentionSpec under SlidingWindowManager",),
+        keeps="window",
+        split="latent",
     ),
     Kind(
-        "ChunkedLocalAttentionSpec",
-        ("AttentionSpec under ChunkedLocalAttentionManager",),
-        "window",
-        "heads",
+        name="ChunkedLocalAttentionSpec",
+        managed=("AttentionSpec under ChunkedLocalAttentionManager",),
+        keeps="window",
+        split="heads",
     ),
-    Kind("CircularBufferSpec", ("AttentionSpec under CircularBufferManager",), "state", "heads"),
-    Kind("MambaSpec", ("MambaSpec under MambaManager",), "state", "segments"),
-    Kind("EncoderOnlyAttentionSpec", (), "prompt", "heads"),
+    Kind(
+        name="CircularBufferSpec",
+        managed=("AttentionSpec under CircularBufferManager",),
+        keeps="state",
+        split="heads",
+    ),
+    Kind(
+        name="MambaSpec", managed=("MambaSpec under MambaManager",), keeps="state", split="segments"
+    ),
+    Kind(name="EncoderOnlyAttentionSpec", managed=(), keeps="prompt", split="heads"),
 )
 
 BY_NAME: Final = {name: kind for kind in KINDS for name in (kind.name, *kind.managed)}
@@ -90,44 +110,44 @@ them.
 """
 
 
-def kind_of(group: Group, spec: Any) -> Kind | None:
-    """The row of one layer's cache, or None."""
-    found = BY_NAME.get(group.kind_of(spec))
-    if (
-        found is None
-        and hasattr(spec, "slice_for_tp_transfer")
-        and (found := BY_MANAGER.get(group.manager))
-    ):
-        bases = {each.__name__ for each in type(spec).__mro__}
-        split: Any = (
-            "segments"
-            if "MambaSpec" in bases
-            else "latent"
-            if "MLAAttentionSpec" in bases
-            else "heads"
-        )
-        return found._replace(split=split)
-    return found
+def kind_of(group: Group, spec: KVCacheSpec) -> Kind | None:
+    """Return the row of one layer's cache, or None."""
+    by_name = BY_NAME.get(group.kind_of(spec))
+    if by_name is not None or not hasattr(spec, "slice_for_tp_transfer"):
+        return by_name
+    # This spec describes its own split, so it is enough to know its manager.
+    by_manager = BY_MANAGER.get(group.manager)
+    if by_manager is None:
+        return None
+    bases = {base.__name__ for base in type(spec).__mro__}
+    if "MambaSpec" in bases:
+        return by_manager._replace(split="segments")
+    if "MLAAttentionSpec" in bases:
+        return by_manager._replace(split="latent")
+    return by_manager._replace(split="heads")
 
 
 def unsupported(groups: Sequence[Group]) -> list[str]:
-    """The caches that cannot be transferred, by vLLM's names."""
-    unknown = sorted(
-        {each.kind_of(spec) for each in groups for spec in each.distinct if not kind_of(each, spec)}
-    )
-    on_host = ["KV caches in host memory (turn HiSparse off)"] * any(
-        each.is_on_host for each in groups
-    )
-    return [f"KV caches of type {name}" for name in unknown] + on_host
+    """Return the caches that cannot be transferred, by vLLM's names."""
+    unknown = {
+        group.kind_of(spec)
+        for group in groups
+        for spec in group.distinct
+        if not kind_of(group, spec)
+    }
+    names = [f"KV caches of type {name}" for name in sorted(unknown)]
+    if any(group.is_on_host for group in groups):
+        names.append("KV caches in host memory (turn HiSparse off)")
+    return names
 
 
 def keeps(group: Group) -> str:
-    """What a group keeps. Its layers share its blocks, so they agree."""
+    """Return what a group keeps. Its layers share its blocks, so they agree."""
     return _kinds(group)[0].keeps
 
 
 def is_recurrent(group: Group) -> bool:
-    """Does a group hold the state of Mamba or of linear attention?"""
+    """Return whether a group holds the state of Mamba or of linear attention."""
     return any(kind.split == "segments" for kind in _kinds(group))
 
 
@@ -135,20 +155,18 @@ def _kinds(group: Group) -> list[Kind]:
     return [kind for spec in group.distinct if (kind := kind_of(group, spec))]
 
 
-def held_back(vllm_config: Any, groups: Sequence[Group]) -> int:
-    """How many tokens at the end of a prompt prefill leaves to decode.
+def held_back(vllm_config: VllmConfig, groups: Sequence[Group]) -> int:
+    """Return how many tokens at the end of a prompt prefill leaves to decode.
 
     Decode always computes the last token. After that token, a sliding window has dropped a position
     that it needs, and a state would take it in twice. Multi-module MTP leaves its last positions
     unfinished.
     """
-    is_partial = any(keeps(group) != "prompt" for group in groups)
-    lookahead = (
-        0
-        if vllm_config.speculative_config is None
-        else int(vllm_config.num_prefill_lookahead_tokens)
-    )
-    return max(int(is_partial), lookahead - 1)
+    has_window_or_state = any(keeps(group) != "prompt" for group in groups)
+    tokens = 1 if has_window_or_state else 0
+    if vllm_config.speculative_config is None:
+        return tokens
+    return max(tokens, int(vllm_config.num_prefill_lookahead_tokens) - 1)
 
 
 class PromptBlocks:
@@ -158,19 +176,23 @@ class PromptBlocks:
         self._groups = [(group, keeps(group) == "state") for group in groups]
 
     def __call__(self, lists: Sequence[list[T]], tokens: int) -> list[list[T]]:
-        """Those of a request's blocks, by group, that hold its first ``tokens`` tokens."""
-        return [
-            blocks[: max(1, len(blocks) - group.scratch_blocks)][-1:]
-            if is_state
-            else blocks[: -(-tokens // group.block_size)]
-            for (group, is_state), blocks in zip(self._groups, lists, strict=True)
-        ]
+        """Return a request's blocks, by group, that hold its first ``tokens`` tokens."""
+        selected = []
+        for (group, is_state), blocks in zip(self._groups, lists, strict=True):
+            if is_state:
+                # The running state is in the last block before the slots for speculation.
+                end = max(1, len(blocks) - group.scratch_blocks)
+                selected.append(blocks[end - 1 : end])
+            else:
+                selected.append(blocks[: math.ceil(tokens / group.block_size)])
+        return selected
 
 
-def described_segments(spec: Any, pages: Any) -> tuple[int, ...]:
-    """The bytes of each piece of a page that is split evenly over TP ranks, as the spec describes
-    them; none if it does not, or if a piece is not made of heads. pages: the layer's cache as
-    bytes, [blocks, heads, tokens, content].
+def described_segments(spec: KVCacheSpec, pages: torch.Tensor) -> tuple[int, ...]:
+    """Return the size in bytes of each piece of a page that is split evenly over TP ranks.
+
+    The result is empty if the spec does not describe the pieces, or if one is not made of heads.
+    ``pages`` is the layer's cache as bytes: [blocks, heads, tokens, content].
 
     Each view of ``slice_for_tp_transfer`` is split along its dimension 1. One of size 1 can also
     stand for a part whose split vLLM does not know. A part of which ranks hold copies gives unequal
@@ -180,12 +202,14 @@ def described_segments(spec: Any, pages: Any) -> tuple[int, ...]:
         return ()
     pieces = []
     for view in spec.slice_for_tp_transfer(pages[:1]).values():
-        heads, step = view.shape[1], view.stride(1)
+        heads = view.shape[1]
+        step = view.stride(1)
         axes = [
             (size, stride)
             for size, stride in zip(view.shape[2:], view.stride()[2:], strict=True)
             if size > 1
         ]
+        # An axis outside the heads repeats the piece. Those inside must fill one head without gaps.
         outer = [range(0, size * stride, stride) for size, stride in axes if stride > step]
         is_dense = math.prod(size for size, stride in axes if stride <= step) == step
         if heads == 1 or not is_dense or math.prod(map(len, outer)) > SEGMENTS_MAX:
@@ -197,18 +221,17 @@ def described_segments(spec: Any, pages: Any) -> tuple[int, ...]:
     return sizes if is_gapless and len(sizes) <= SEGMENTS_MAX else ()
 
 
-def is_made_of_heads(spec: Any, pages: Any) -> bool:
-    """Does dimension 1 of a cache count its KV heads? pages: as in ``described_segments``."""
+def is_made_of_heads(spec: KVCacheSpec, pages: torch.Tensor) -> bool:
+    """Return whether dimension 1 of a cache, given as bytes, counts its KV heads."""
     if not hasattr(spec, "slice_for_tp_transfer"):
         return bool(pages.shape[1] == getattr(spec, "num_kv_heads", None))
-    return [view.shape for view in spec.slice_for_tp_transfer(pages[:1]).values()] == [
-        pages[:1].shape
-    ]
+    page = pages[:1]
+    shapes = [view.shape for view in spec.slice_for_tp_transfer(page).values()]
+    return shapes == [page.shape]
 
 
-def segments(spec: Any, is_dim_first: bool) -> tuple[int, ...]:
-    """The bytes of each piece of a ``MambaSpec``'s page that is split evenly over TP ranks, for a
-    spec that does not describe them; none if that is not known.
+def segments(spec: KVCacheSpec, is_dim_first: bool) -> tuple[int, ...]:
+    """Derive ``described_segments`` for a ``MambaSpec`` that has no description. Empty if unknown.
 
     The page is the convolution's state, [steps, projections] or transposed, and then the recurrent
     state.
@@ -218,17 +241,17 @@ def segments(spec: Any, is_dim_first: bool) -> tuple[int, ...]:
         math.prod(shape) * dtype.itemsize
         for shape, dtype in zip(spec.shapes, spec.dtypes, strict=True)
     ]
-    is_plain = [len(shape) for shape in spec.shapes] == [2, 3] and sum(
-        sizes
-    ) == spec.state_content_size_bytes
+    dimensions = [len(shape) for shape in spec.shapes]
+    is_plain = dimensions == [2, 3] and sum(sizes) == spec.state_content_size_bytes
     if values_at is None or spec.tp_replicated or not is_plain:
         return ()
     steps, width = spec.shapes[0][::-1] if is_dim_first else spec.shapes[0]
     values = math.prod(spec.shapes[1][:2])
     if width <= values or (width - values) % 2:
         return ()
-    step = [
-        (values if at == values_at else (width - values) // 2) * spec.dtypes[0].itemsize
-        for at in range(3)
-    ]
-    return *([each * steps for each in step] if is_dim_first else step * steps), sizes[1]
+    channels = [(width - values) // 2] * 3
+    channels[values_at] = values
+    one_step = [count * spec.dtypes[0].itemsize for count in channels]
+    # With channels first, a projection is one piece for all steps. Otherwise each step has three.
+    convolution = [nbytes * steps for nbytes in one_step] if is_dim_first else one_step * steps
+    return (*convolution, sizes[1])

@@ -1,5 +1,4 @@
-"""Decode, beside vLLM's scheduler: which requests load their KV, which may compute it, and which
-blocks stay pinned.
+"""Decode's scheduler side: which requests load or compute their KV, and which blocks are pinned.
 
 vLLM asks ``matched`` before every computation of a prompt: at first, after a failed load and after
 a preemption. An answer of None makes it pass over the request for one step.
@@ -10,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
@@ -22,12 +21,23 @@ from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.scheduling.pins import Pins
 from kvpoll.statemachine.scheduling.room_choice import KNOWN_MAX, ROOM_IN_USE, RoomChoice
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.outputs import KVConnectorOutput
+    from vllm.v1.request import Request
+
 
 class Stage(Enum):
-    """How far a request's load is.
+    """The progress of a request's load.
 
-    CLAIMED: it waits for blocks. WAITING: its load has ended, and it waits to run. OVER: it runs,
-    has ended or never loads.
+    * CLAIMED: the request has its room, and waits for blocks.
+    * LOADING: the workers have its blocks.
+    * FAILED: the load has failed, and vLLM has not asked about the request since.
+    * WAITING: the load has ended, and the request waits to run.
+    * OVER: the request runs, has ended, or never loads.
     """
 
     CLAIMED = auto()
@@ -41,9 +51,10 @@ class Stage(Enum):
 class Load:
     """A request that asks for a load.
 
-    tokens: how many to load. first: the first sample of its family (``offers``), which it waits
-    for, to find the prompt in the prefix cache. complaint: the cause to count when it computes its
-    prompt. adapter: prefill's.
+    * tokens: how many tokens to load.
+    * first: the first sample of the same API call. This one waits to find it in the prefix cache.
+    * complaint: the failure cause to count when the request computes its prompt instead.
+    * adapter: what stands for the LoRA adapter in prefill's digest of the prompt.
     """
 
     room: int
@@ -55,88 +66,98 @@ class Load:
 
 
 class Loads:
-    """The requests of a decode server. limit_s: how long one may wait for pinned blocks.
+    """Tracks the requests of a decode server.
 
-    * loads, lacking: by request id; the latter has those without all their inputs.
-    * families: by room, the client, arrival time and prompt of the request that has claimed it.
-    * discarded: requests that have ended during their load.
-    * pins, pinned: the references to blocks of failed loads, and how many there are to each block.
+    * limit_s: how long a request may wait for pinned blocks.
+    * loads: the requests that ask for a load, by id.
+    * lacking: the requests whose media decode lacks, by id.
+    * families: by room, the client, arrival time and prompt hash of the request that claimed it.
+    * discarded: the requests that have ended during their load.
+    * pins: the pending changes to the blocks of failed loads, which prefill may still write.
+    * pinned: how many references the connector holds to each such block.
     """
 
     def __init__(
         self,
-        configs: tuple[Any, Any],
+        configs: tuple[VllmConfig, KVCacheConfig],
         orders: Orders,
         scheduler: Scheduler,
         choice: RoomChoice,
         limit_s: float,
     ) -> None:
-        self._config, self._orders, self._scheduler, self._choice = (
-            configs[0],
-            orders,
-            scheduler,
-            choice,
-        )
-        self._groups = releases.groups(configs[1], configs[0])
-        self._held_back = kinds.held_back(configs[0], self._groups)
+        vllm_config, kv_cache_config = configs
+        self._config = vllm_config
+        self._orders = orders
+        self._scheduler = scheduler
+        self._choice = choice
+        self._groups = releases.groups(kv_cache_config, vllm_config)
+        self._held_back = kinds.held_back(vllm_config, self._groups)
         self._of_prompt = kinds.PromptBlocks(self._groups)
-        self.pool: Any = None
+        self.pool: BlockPool  # vLLM binds it after the connector is created.
         self.loads: dict[str, Load] = {}
-        self.lacking: dict[str, tuple[Any, prompts.Inputs]] = {}
+        self.lacking: dict[str, tuple[Request, prompts.Inputs]] = {}
         self.families: dict[int, tuple[int, float, int]] = {}
         self.discarded: set[str] = set()
         self.pins: Pins[str, int] = Pins()
         self.pinned: Counter[int] = Counter()
         self.overtaking = Overtaking(self._groups, limit_s, self._unpinned)
 
-    def check_inputs(self, request: Any) -> None:
-        """Note which inputs a request lacks. Raises BadInput if its parameters describe them
-        wrongly.
-        """
+    def check_inputs(self, request: Request) -> None:
+        """Record which inputs a request lacks. Raises BadInput for invalid parameters."""
         inputs = prompts.inputs(request, params.media(request.kv_transfer_params), self._config)
         if inputs.missing_end:
             self.lacking[request.request_id] = request, inputs
             prompts.separate_cache(request, inputs.items)
 
-    def arrive(self, request: Any, asked: params.Params) -> None:
-        """Claim a room at once; the other hooks are not called while the request waits for
-        a slot.
-        """
-        rid, prompt = request.request_id, request.prompt_token_ids or []
+    def arrive(self, request: Request, asked: params.Params) -> None:
+        """Claim a room at once, because no other hook runs while a request waits for a slot."""
+        rid = request.request_id
+        prompt = request.prompt_token_ids or []
         tokens = asked.covered(len(prompt), self._held_back)
-        load = self.loads[rid] = Load(asked.room, tokens, adapter=asked.adapter)
-        family = (
-            request.client_index,
-            request.arrival_time,
-            hash(tuple(prompt)) if asked.more_rooms else 0,
-        )
-        first, rooms = self.families.get(asked.room), [asked.room]
-        if first is not None and first[:2] == family[:2]:
-            load.first = self.loads.get(self._choice.claims.get(asked.room, ""))
-            rooms = [*asked.more_rooms] if first == family else []
-        else:
-            load.complaint = f"{ROOM_IN_USE}: another request had these kv_transfer_params"
-        if room := next((each for each in rooms if self._choice.claim(each, rid)), 0):
-            load.room, load.stage, load.complaint = room, Stage.CLAIMED, ""
-            put_newest(self.families, room, family, KNOWN_MAX)
-            self._orders.expect[rid] = room, asked.bootstrap
-            if room != asked.room:
-                checksums.select_further_room(
-                    request.kv_transfer_params, asked.more_rooms.index(room)
-                )
-        if len(prompt) == asked.tokens + self._held_back + 1 and prompt[-1] == asked.early_token:
+        load = Load(room=asked.room, tokens=tokens, adapter=asked.adapter)
+        self.loads[rid] = load
+        self._claim_room(request, asked, load)
+        has_extra_token = len(prompt) == asked.tokens + self._held_back + 1
+        if has_extra_token and prompt[-1] == asked.early_token:
             why = (
                 "with this model prefill leaves the end of the prompt to decode, "
                 "so its token does not continue it"
             )
             self.refuse(rid, f"first_token_appended: {why}; have the proxy discard that token")
 
-    def matched(self, request: Any, cached: int) -> int | None:
-        """How many tokens a request loads beyond the cached ones. None if it must not be admitted
-        now.
-        """
+    def _claim_room(self, request: Request, asked: params.Params, load: Load) -> None:
+        """Give a load the first free room that it may use. Without one, it stays ``OVER``."""
+        api_call = (request.client_index, request.arrival_time)
+        prompt_hash = hash(tuple(request.prompt_token_ids or ())) if asked.more_rooms else 0
+        family = (*api_call, prompt_hash)
+        owner = self.families.get(asked.room)
+        is_of_same_call = owner is not None and owner[:2] == api_call
+        if is_of_same_call:
+            load.first = self.loads.get(self._choice.claims.get(asked.room, ""))
+            # The further rooms hold samples of the call's first prompt, and of no other prompt.
+            rooms = asked.more_rooms if owner == family else ()
+        else:
+            load.complaint = f"{ROOM_IN_USE}: another request had these kv_transfer_params"
+            rooms = (asked.room,)
+
+        for index, room in enumerate(rooms):
+            is_claimed = self._choice.claim(room, request.request_id)
+            if not is_claimed:
+                continue
+            load.room = room
+            load.stage = Stage.CLAIMED
+            load.complaint = ""
+            put_newest(self.families, room, family, KNOWN_MAX)
+            self._orders.expect[request.request_id] = room, asked.bootstrap
+            if room != asked.room:
+                checksums.select_further_room(request.kv_transfer_params, index)
+            return
+
+    def matched(self, request: Request, cached: int) -> int | None:
+        """Return how many tokens to load beyond the cached ones, or None to defer the request."""
         rid = request.request_id
-        load, count = self.loads.get(rid), 0
+        load = self.loads.get(rid)
+        count = 0
         self.overtaking.asking = None
         if rid in self._scheduler.refused:
             return None
@@ -151,28 +172,32 @@ class Loads:
                 return None
             if self.awaits_blocks(load) and not (rid in self.lacking and _skips_loads(request)):
                 count = max(0, load.tokens - cached)
-        if (
-            rid in self.lacking
-            and min(cached + count, request.num_tokens - 1) < self.lacking[rid][1].missing_end
-        ):
-            self.refuse(rid, f"inputs_missing: {self.lacking[rid][1].why}")
-            return None
-        return count if self.overtaking.may_ask(request) else None
+        if rid in self.lacking:
+            _, inputs = self.lacking[rid]
+            # vLLM always computes the last token, even if its KV is there.
+            first_computed = min(cached + count, request.num_tokens - 1)
+            if first_computed < inputs.missing_end:
+                self.refuse(rid, f"inputs_missing: {inputs.why}")
+                return None
+        may_admit = self.overtaking.begin_admission(request)
+        return count if may_admit else None
 
     def awaits_blocks(self, load: Load) -> bool:
-        """Has this request claimed a room, and neither started nor declined its load?"""
+        """Return whether a load has claimed a room, and is neither started nor declined."""
         return load.stage is Stage.CLAIMED
 
-    def allocated(self, request: Any, blocks: Any, external: int) -> None:
-        """A request has got blocks, to load this many tokens or, with 0, to run."""
+    def allocated(self, request: Request, blocks: KVCacheBlocks, external: int) -> None:
+        """Start to load ``external`` tokens into a request's new blocks, or with 0, decline."""
         rid = request.request_id
         self.overtaking.leave(rid)
-        if (load := self.loads.get(rid)) is None:
+        load = self.loads.get(rid)
+        if load is None:
             return
         request.kv_transfer_params["do_remote_prefill"] = False
         if external > 0 and self.awaits_blocks(load):
+            # A block with a hash is a hit in the prefix cache, and needs no load.
             new = [
-                [each.block_id for each in group if not (each.is_null or each.block_hash)]
+                [block.block_id for block in group if not (block.is_null or block.block_hash)]
                 for group in self._of_prompt(blocks.blocks, load.tokens)
             ]
             media = self.lacking[rid][1].items if rid in self.lacking else prompts.items(request)
@@ -181,20 +206,21 @@ class Loads:
             self._orders.name_adapter(request)
             load.stage = Stage.LOADING
         elif load.complaint:
-            self._orders.give_up[rid], load.complaint = (load.room, load.complaint), ""
+            self._orders.give_up[rid] = (load.room, load.complaint)
+            load.complaint = ""
         else:
             self._decline(rid, load)
 
     @property
     def follows_steps(self) -> bool:
-        """Has ``scheduled`` anything to look for?"""
+        """Whether ``scheduled`` must be called for this step."""
         return bool(self.lacking or self.overtaking.aside) or self.overtaking.asking is not None
 
     def scheduled(self, counts: dict[str, int]) -> None:
-        """vLLM has planned a step. counts: its tokens, by request."""
+        """Fail the requests that cannot run, given a step's scheduled tokens by request."""
         for rid in self.lacking.keys() & counts.keys():
             request, inputs = self.lacking[rid]
-            # vLLM goes back further than it has told ``matched``
+            # vLLM can start at an earlier position than the one that it passed to ``matched``.
             if request.num_computed_tokens < inputs.missing_end:
                 self.refuse(rid, f"inputs_missing: {inputs.why}")
                 self._scheduler.uncache(rid)
@@ -218,8 +244,7 @@ class Loads:
             load.stage = Stage.OVER
 
     def finish(self, rid: str) -> bool:
-        """A request has ended. Returns whether vLLM must keep its blocks until it is reported as
-        sent.
+        """Forget a request. Returns whether vLLM must keep its blocks until they count as sent.
 
         For a load that is still open vLLM keeps them anyway. But if another connector keeps them
         too, vLLM frees them at the first report and crashes at the second. MultiConnector merges
@@ -228,7 +253,8 @@ class Loads:
         self.overtaking.leave(rid)
         self.lacking.pop(rid, None)
         self._scheduler.duplicates.discard(rid)
-        if (load := self.loads.pop(rid, None)) is not None:
+        load = self.loads.pop(rid, None)
+        if load is not None:
             if load.stage is Stage.LOADING:
                 self.discarded.add(rid)
                 self._orders.discard.add(rid)
@@ -238,20 +264,20 @@ class Loads:
         return rid in self.discarded
 
     def abandon(self, rid: str, is_awaited: bool) -> int:
-        """Give up a load after an exception. is_awaited: vLLM waits for it, so it must fail.
-        Returns its room, or 0.
+        """Give up a load after an exception. Returns its room, or 0.
+
+        * is_awaited: vLLM already waits for the load, so the workers must report it as failed.
         """
         load = self.loads.get(rid)
         if load is not None and is_awaited:
-            self._orders.receive[rid], load.stage = ([], b""), Stage.LOADING
+            self._orders.receive[rid] = ([], b"")
+            load.stage = Stage.LOADING
         elif load is not None and load.stage is not Stage.LOADING:
             load.stage = Stage.OVER
         return self._choice.abandon(rid)
 
     def queued(self) -> list[str]:
-        """The requests that keep blocks of prefill waiting, and could compute their prompts
-        instead.
-        """
+        """Return the requests that tie up prefill's blocks, and could compute their prompts."""
         return [
             rid
             for rid, load in self.loads.items()
@@ -268,14 +294,14 @@ class Loads:
             self._orders.give_up.setdefault(rid, (load.room, DECLINED))
         load.stage = Stage.OVER
 
-    def reported(self, output: Any) -> None:
-        """Pin and unpin blocks, before vLLM frees those of the loads that the same step has
-        finished.
+    def reported(self, output: KVConnectorOutput) -> None:
+        """Apply the workers' pins, before vLLM frees the blocks of this step's finished loads.
 
         If pinning raises, it is retried in later steps. Until then vLLM must not learn that a
         failed load is over. A discarded load is over when it is reported as sent.
         """
-        if (reported := output.kv_connector_worker_meta) is not None:
+        reported = output.kv_connector_worker_meta
+        if reported is not None:
             self.pins.add(reported.pin, reported.unpin)
             self._scheduler.duplicates |= reported.duplicates & self.loads.keys()
             self._orders.duplicates |= reported.duplicates
@@ -284,16 +310,15 @@ class Loads:
         elif not (output.finished_recving or self.discarded or self.pins.withheld):
             return
         received = (output.finished_recving or set()) - self.discarded
-        sent = (
-            self.discarded.intersection(output.finished_sending or ()) if self.discarded else set()
-        )
+        sent: set[str] = set()
+        if self.discarded:
+            sent = self.discarded.intersection(output.finished_sending or ())
         failed = output.failed_recving | self.pins.withheld | sent
         over = self.pins.finished(received | sent, failed)
         output.finished_recving = over - self.discarded
         if self.discarded:
-            output.finished_sending = ((output.finished_sending or set()) - sent) | (
-                over & self.discarded
-            )
+            real_sends = (output.finished_sending or set()) - sent
+            output.finished_sending = real_sends | (over & self.discarded)
             self._scheduler.forget_loads(over & self.discarded)
             self.discarded -= over
         for rid in output.finished_recving & self.loads.keys():
@@ -315,8 +340,9 @@ class Loads:
             del self.pinned[number]
 
     def _unpinned(self) -> int | None:
+        """Count the unpinned blocks, without the null block. Returns None if none is pinned."""
         return len(self.pool.blocks) - 1 - len(self.pinned) if self.pinned else None
 
 
-def _skips_loads(request: Any) -> bool:
+def _skips_loads(request: Request) -> bool:
     return releases.has(releases.SHORTENING) and releases.skips_loads(request)

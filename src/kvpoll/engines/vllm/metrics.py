@@ -1,6 +1,4 @@
-"""Carries kvpoll's metrics from vLLM's workers to its ``/metrics``, through vLLM's connector
-statistics.
-"""
+"""Carries kvpoll's metrics from the workers to ``/metrics``, as vLLM's connector statistics."""
 
 from __future__ import annotations
 
@@ -11,12 +9,16 @@ from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import releases
 from kvpoll.runtime.operations.metrics_export import LATENCY, Exporter
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+
+
 if TYPE_CHECKING or releases.has(releases.METRICS):
     from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
         KVConnectorPromMetrics,
         KVConnectorStats,
     )
-else:  # the connector then has no hook that uses these classes
+else:  # The connector then has no hook that uses these classes.
     KVConnectorPromMetrics = KVConnectorStats = object
 
 
@@ -28,12 +30,12 @@ class Stats(KVConnectorStats):
         self.data: dict[str, Any] = {}
 
     @contained(lambda self, *rest: self)
-    def aggregate(self, other: Any) -> Stats:
+    def aggregate(self, other: KVConnectorStats) -> Stats:
         return Stats({"samples": [*self.data.get("samples", ()), *other.data.get("samples", ())]})
 
     @contained(lambda *rest: {})
     def reduce(self) -> dict[str, int | float]:
-        """The figures of vLLM's periodic log line."""
+        """Return the figures of vLLM's periodic log line."""
         latencies = [value for _, name, _, _, value in self.data["samples"] if name == LATENCY]
         return {
             "Successful transfers": len(latencies),
@@ -45,10 +47,14 @@ class Stats(KVConnectorStats):
 
 
 class PromMetrics(KVConnectorPromMetrics):
-    """Runs in the API server."""
+    """Exports the workers' snapshots to Prometheus, in the API server."""
 
     def __init__(
-        self, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any
+        self,
+        vllm_config: VllmConfig,
+        metric_types: dict[type, type],
+        labelnames: list[str],
+        per_engine_labelvalues: dict[int, list[object]],
     ) -> None:
         super().__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)
         self._exporter = Exporter(metric_types)

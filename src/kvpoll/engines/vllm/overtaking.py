@@ -8,31 +8,39 @@ others that were set aside, and fails after a time.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvpoll.engines.vllm.releases import Group
 
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
 
 class Overtaking:
-    """limit_s: how long a request may be set aside. unpinned: returns the number of blocks that are
-    not pinned, or None while none is.
+    """Sets requests aside, and retries one of them at a time.
 
-    aside: since when, by request id; the next to be tried comes first. asking: the request for
-    which vLLM is looking for blocks. trying: the one that is tried again in this step.
+    * limit_s: how long a request may be set aside.
+    * unpinned: returns the number of blocks that are not pinned, or None while none is pinned.
+    * aside: when each request was set aside. The next to be retried comes first.
+    * asking: the request for which vLLM is looking for blocks.
+    * trying: the id of the request that is retried in this step.
     """
 
     def __init__(
         self, groups: Sequence[Group], limit_s: float, unpinned: Callable[[], int | None]
     ) -> None:
-        self._groups, self._limit_s, self._unpinned = groups, limit_s, unpinned
+        self._groups = groups
+        self._limit_s = limit_s
+        self._unpinned = unpinned
         self.aside: dict[str, float] = {}
-        self.asking: Any = None
+        self.asking: Request | None = None
         self.trying: str | None = None
 
-    def may_ask(self, request: Any) -> bool:
-        """vLLM has reached a request in its queue. May it try to admit it?"""
+    def begin_admission(self, request: Request) -> bool:
+        """Record that vLLM has reached a request. Returns whether it may try to admit it."""
         rid = request.request_id
         if rid in self.aside and self._fits(request):
             del self.aside[rid]
@@ -40,31 +48,36 @@ class Overtaking:
         return self.asking is not None
 
     def leave(self, rid: str) -> None:
-        """A request has got its blocks, or has ended."""
+        """Forget a request that has got its blocks, or has ended."""
         self.aside.pop(rid, None)
         if self.asking is not None and self.asking.request_id == rid:
             self.asking = None
 
     def end_step(self) -> list[str]:
-        """vLLM has admitted what it could. Returns the requests that have waited too long."""
-        stuck, self.asking, now_s = self.asking, None, time.monotonic()
+        """Choose the next request to retry, and return those that have waited too long."""
+        stuck = self.asking
+        self.asking = None
+        now_s = time.monotonic()
         is_held_up = stuck is not None and not self._fits(stuck)
         if self._unpinned() is None:
             self.aside.clear()
         if self.trying in self.aside:
+            # It has had its turn, so it moves to the back.
             self.aside[self.trying] = self.aside.pop(self.trying)
-        if is_held_up:
+        if stuck is not None and is_held_up:
             self.aside.setdefault(stuck.request_id, now_s)
+        # After a step that was held up, the rest of the queue gets one without a retry.
         self.trying = None if is_held_up else next(iter(self.aside), None)
         return [rid for rid, since_s in self.aside.items() if now_s - since_s > self._limit_s]
 
-    def _fits(self, request: Any) -> bool:
-        """Will a request get its blocks once the others have ended? Counts windows as whole, and
-        one spare block.
+    def _fits(self, request: Request) -> bool:
+        """Return whether a request will get its blocks once the others have ended.
+
+        This counts a sliding window as the whole prompt, and adds a spare block to each group.
         """
         unpinned = self._unpinned()
         needed = (
-            -(-request.num_tokens // each.block_size) + each.scratch_blocks + 1
-            for each in self._groups
+            math.ceil(request.num_tokens / group.block_size) + group.scratch_blocks + 1
+            for group in self._groups
         )
         return unpinned is None or sum(needed) <= unpinned

@@ -34,8 +34,13 @@ ADDRESS_MAX: Final = 300
 
 
 class Params(NamedTuple):
-    """What a request asks of the connector. room: 0 if it names none. tokens: 0 if prefill has not
-    given them.
+    """What a request asks of the connector.
+
+    * sends: ``do_remote_decode`` is set, so this server is the request's prefill.
+    * loads: ``do_remote_prefill`` is set, so this server is its decode.
+    * room: the room, or 0 if the request names none.
+    * bootstrap: the address of prefill's bootstrap server.
+    * tokens, more_rooms, early_token, adapter: the keys that the module describes, if given.
     """
 
     sends: bool = False
@@ -48,8 +53,9 @@ class Params(NamedTuple):
     adapter: str = ""
 
     def covered(self, prompt_tokens: int, held_back: int) -> int:
-        """How many tokens the KV covers. A prompt may be longer than prefill's, as when a proxy
-        appends a token.
+        """Return how many tokens the KV covers.
+
+        A prompt may be longer than prefill's, as when a proxy appends a token.
         """
         return min(prompt_tokens - held_back, self.tokens or prompt_tokens)
 
@@ -70,70 +76,87 @@ class Item(NamedTuple):
 
 
 def draw_room() -> int:
-    """A random room."""
+    """Return a random room."""
     return 1 + secrets.randbelow(DRAWN_BELOW - 1)
 
 
 def for_decode(room: int, bootstrap: str) -> dict[str, Any]:
-    """The parameters of prefill's response."""
+    """Return the parameters of prefill's response."""
     where = {"room": room, "room_id": str(room), "bootstrap": bootstrap}
     return {"do_remote_prefill": True, "do_remote_decode": False, **where}
 
 
 def of_prompt(tokens: int, items: Sequence[Item], adapter: str = "") -> dict[str, Any]:
-    """The parameters that describe what prefill has computed."""
-    described = [f"{each.offset}:{each.length}:{each.hash}" for each in items]
+    """Return the parameters that describe what prefill has computed."""
+    described = [f"{item.offset}:{item.length}:{item.hash}" for item in items]
     more = {"kv_media": described, "kv_adapter": adapter}
     return {"kv_tokens": tokens, **{key: value for key, value in more.items() if value}}
 
 
 def of_samples(more_rooms: Sequence[int], early_token: int | None) -> dict[str, Any]:
-    """The parameters that only some responses have."""
-    found: dict[str, Any] = (
-        {"more_room_ids": [str(each) for each in more_rooms]} if more_rooms else {}
-    )
-    return found if early_token is None else found | {"early_token": str(early_token)}
+    """Return the parameters that only some responses have."""
+    found: dict[str, Any] = {}
+    if more_rooms:
+        found["more_room_ids"] = [str(room) for room in more_rooms]
+    if early_token is not None:
+        found["early_token"] = str(early_token)
+    return found
 
 
-def media(given: Any) -> list[Item] | None:
-    """The items that prefill has computed; None if the parameters do not say. Raises BadInput."""
+def media(given: object) -> list[Item] | None:
+    """Return the items that prefill has computed; None if the parameters do not say.
+
+    Raises BadInput.
+    """
     if not isinstance(given, dict) or not (given.get("kv_media") or given.get("kv_tokens")):
         return None
     texts = _list(given, "kv_media")
     found = [
-        re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9}):(.*)", str(each), re.DOTALL) for each in texts
+        re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9}):(.*)", str(text), re.DOTALL) for text in texts
     ]
     if not all(found):
         raise BadInput(f"kv_media is {str(texts)[:40]!r}; pass it on as prefill has returned it")
-    return [Item(int(each[1]), int(each[2]), each[3]) for each in found if each]
+    return [
+        Item(offset=int(match[1]), length=int(match[2]), hash=match[3]) for match in found if match
+    ]
 
 
-def read(given: Any, role: str) -> Params:
-    """A request's parameters on a server of this ``kv_role``. Raises BadInput, since clients can
-    write anything.
-    """
-    if not isinstance(given := given or {}, dict):
+def read(given: object, role: str) -> Params:
+    """Validate a client's parameters for a server of this ``kv_role``. Raises BadInput."""
+    given = given or {}
+    if not isinstance(given, dict):
         raise BadInput(f"they are {str(given)[:40]!r}, not a JSON object")
-    sends, loads = bool(given.get("do_remote_decode")), bool(given.get("do_remote_prefill"))
+    sends = bool(given.get("do_remote_decode"))
+    loads = bool(given.get("do_remote_prefill"))
     if loads and role == "kv_producer":
         raise BadInput("do_remote_prefill is for a decode server")
     if sends and (loads or role == "kv_consumer"):
         raise BadInput("do_remote_decode is for a prefill server")
-    room, bootstrap = _room(given.get("room_id") or given.get("room")), given.get("bootstrap")
+    room = _room(given.get("room_id") or given.get("room"))
+    bootstrap = given.get("bootstrap")
     if bootstrap is not None and (type(bootstrap) is not str or len(bootstrap) > ADDRESS_MAX):
         raise BadInput(f"bootstrap is {str(bootstrap)[:40]!r}, not HOST:PORT")
     if loads and not (room and bootstrap):
         raise BadInput(
             "room or bootstrap is missing; pass on everything that kvpoll's prefill has returned"
         )
-    more_rooms = tuple(_room(each) for each in _list(given, "more_room_ids") if each is not None)
-    tokens, early_token = _count(given, "kv_tokens"), _count(given, "early_token")
-    if type(adapter := given.get("kv_adapter") or "") is not str:
+    more_rooms = tuple(_room(text) for text in _list(given, "more_room_ids") if text is not None)
+    tokens = _count(given, "kv_tokens")
+    early_token = _count(given, "early_token")
+    adapter = given.get("kv_adapter") or ""
+    if type(adapter) is not str:
         raise BadInput(
             f"kv_adapter is {str(adapter)[:40]!r}, not text; pass it on as prefill has returned it"
         )
     return Params(
-        sends, loads, room, bootstrap or "", tokens or 0, more_rooms, early_token, adapter
+        sends=sends,
+        loads=loads,
+        room=room,
+        bootstrap=bootstrap or "",
+        tokens=tokens or 0,
+        more_rooms=more_rooms,
+        early_token=early_token,
+        adapter=adapter,
     )
 
 
@@ -146,7 +169,8 @@ def _room(given: Any) -> int:
 
 
 def _count(given: dict[str, Any], key: str) -> int | None:
-    if (found := given.get(key)) is None:
+    found = given.get(key)
+    if found is None:
         return None
     if not _is_whole(found) or int(found) < 0:
         raise BadInput(
@@ -157,14 +181,16 @@ def _count(given: dict[str, Any], key: str) -> int | None:
 
 
 def _list(given: dict[str, Any], key: str) -> list[Any]:
-    if not isinstance(found := given.get(key) or [], list):
+    found = given.get(key) or []
+    if not isinstance(found, list):
         raise BadInput(
             f"{key} is {str(found)[:40]!r}, not a list; pass it on as prefill has returned it"
         )
     return found
 
 
-def _is_whole(given: Any) -> bool:
+def _is_whole(given: object) -> bool:
+    """Return whether a JSON value is a whole number that no router can have rounded."""
     is_digits = type(given) is str and len(given) <= 20 and given.isascii() and given.isdigit()
     is_exact = type(given) is float and given.is_integer() and given < FLOAT_EXACT_MAX
     return type(given) is int or is_digits or is_exact

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.worker.gpu_worker import Worker
+
 
 FOLLOWED: Final = (
     "reload_weights", "init_weight_transfer_engine", "start_weight_update",
@@ -74,8 +80,8 @@ PATCHES: Final = Patches(
     Patch(
         ("Scheduler.update_from_output",),
         when="kvpoll",
-        why="A request whose inputs decode lacks must fail, whatever the failure policy. With n > 1, "
-        "a response would have the KV checksums of another sample than its room.",
+        why="A request whose inputs decode lacks must fail, whatever the failure policy. "
+        "With n > 1, a response would have the KV checksums of another sample than its room.",
         upstream=(
             "A way for a connector to end a request with an error, "
             "and the checksums in request_finished"
@@ -133,25 +139,27 @@ PATCHES: Final = Patches(
 class Owners(NamedTuple):
     """The objects of vLLM that are creating a connector, each None if it is not among them."""
 
-    worker: Any
-    scheduler: Any
-    core: Any
+    worker: Worker | None
+    scheduler: VllmScheduler | None
+    core: EngineCore | None
 
     @classmethod
     def find(cls) -> Owners:
-        """Find them on the call stack. No hook passes them, and vLLM may import the connector in
-        their constructors.
+        """Find them on the call stack.
+
+        No hook passes them, and vLLM may import the connector in their constructors.
         """
         callers = [
             frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe(1))
         ]
 
         def having(*methods: str) -> Any:
-            return next(
-                (each for each in callers if all(hasattr(type(each), name) for name in methods)),
-                None,
-            )
+            for caller in callers:
+                if all(hasattr(type(caller), name) for name in methods):
+                    return caller
+            return None
 
         scheduler = having("finish_requests", "update_from_output")
         core = None if scheduler is None else having("collective_rpc", "step")
-        return cls(having("get_model", "initialize_from_config"), scheduler, core)
+        worker = having("get_model", "initialize_from_config")
+        return cls(worker=worker, scheduler=scheduler, core=core)

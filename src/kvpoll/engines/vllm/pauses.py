@@ -12,28 +12,39 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
+    from vllm.v1.engine.core import EngineCore
+
 
 LONG_S: Final = 10.0
 """NixlConnector keeps the blocks of a paused decode for at least 15 s."""
 
 
 class Pause:
-    """The pause of a scheduler. core: its ``EngineCore``, or None. resumed: is called when a long
-    pause ends.
+    """Times the pauses of a scheduler.
 
-    numbers: the option. An operator who sets ``engine_stall_s`` has chosen how long a pause keeps
-    its transfers.
+    * core: its ``EngineCore``, if there is one, which is woken when a pause becomes long.
+    * numbers: the timeouts. ``engine_stall_s``, if set, is how long a pause keeps its transfers.
+    * resumed: called when a long pause ends.
     """
 
     def __init__(
-        self, scheduler: Any, core: Any, numbers: Mapping[str, float], resumed: Callable[[], None]
+        self,
+        scheduler: VllmScheduler | None,
+        core: EngineCore | None,
+        numbers: Mapping[str, float],
+        resumed: Callable[[], None],
     ) -> None:
-        self._scheduler, self._core, self._resumed = scheduler, core, resumed
+        self._scheduler = scheduler
+        self._core = core
+        self._resumed = resumed
         self._limit_s = numbers.get("engine_stall_s", LONG_S)
         self._long_from_s = math.inf
         self._timer: threading.Timer | None = None
@@ -42,13 +53,16 @@ class Pause:
 
     @property
     def is_long(self) -> bool:
-        """Is the scheduler paused, and has been for long?"""
+        """Whether the scheduler has been paused for longer than the limit."""
         return self._timer is not None and time.monotonic() >= self._long_from_s
 
-    def _set_and_follow(self, set_state: Any, *arguments: Any, **more: Any) -> None:
-        set_state(*arguments, **more)
+    def _set_and_follow(self, set_state: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        set_state(*args, **kwargs)
         with logged("following a pause"):
-            self._begin() if releases.is_paused(self._scheduler) else self._end()
+            if releases.is_paused(self._scheduler):
+                self._begin()
+            else:
+                self._end()
 
     def _begin(self) -> None:
         if self._timer is None:
@@ -62,6 +76,8 @@ class Pause:
     def _end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        was_long, self._long_from_s, self._timer = self.is_long, math.inf, None
+        was_long = self.is_long
+        self._long_from_s = math.inf
+        self._timer = None
         if was_long:
             self._resumed()

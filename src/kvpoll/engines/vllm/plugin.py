@@ -1,4 +1,4 @@
-"""Has a worker's models watched while vLLM loads them. The connector is created only afterwards.
+"""Samples a worker's weights while vLLM loads them, which is before it creates the connector.
 
 vLLM calls ``register`` in each of its processes, whatever the connector. So this module imports
 little, and changes the loader only in the workers of a server that uses kvpoll.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -18,21 +19,27 @@ from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
+    import torch
+    from vllm.config import KVTransferConfig, ModelConfig, VllmConfig
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+
     from kvpoll.engines.weights.tensors import Loaded
 
 
 @functools.cache
 def register() -> None:
-    """The entry point of the group ``vllm.general_plugins``."""
+    """Patch the start of vLLM's workers. This is the entry point in ``vllm.general_plugins``."""
     with logged("preparing to watch the weights"):
         wrapper = import_module("vllm.v1.worker.worker_base").WorkerWrapperBase
         PATCHES.around(wrapper, "WorkerWrapperBase.init_device", _init_device)
 
 
-def _init_device(call: Any, wrapper: Any, *arguments: Any, **more: Any) -> Any:
+def _init_device(
+    call: Callable[..., Any], wrapper: WorkerWrapperBase, *args: Any, **kwargs: Any
+) -> Any:
     with logged("preparing the transfer library"):
         _prepare_library(wrapper.vllm_config.kv_transfer_config)
-    result = call(wrapper, *arguments, **more)
+    result = call(wrapper, *args, **kwargs)
     with logged("preparing to watch the weights"):
         transfer = wrapper.vllm_config.kv_transfer_config
         if transfer and (
@@ -42,9 +49,10 @@ def _init_device(call: Any, wrapper: Any, *arguments: Any, **more: Any) -> Any:
     return result
 
 
-def _prepare_library(transfer: Any) -> None:
-    """Not within a MultiConnector, whose other connectors may need UCX's cache. The connector
-    reports bad options.
+def _prepare_library(transfer: KVTransferConfig) -> None:
+    """Configure the transfer library. Bad options are left for the connector to report.
+
+    A MultiConnector is left alone, because its other members may need UCX's cache.
     """
     if getattr(transfer, "kv_connector", None) == "KvpollConnector":
         from kvpoll.engines import library_settings, recipes
@@ -62,30 +70,35 @@ def _watch_new_models() -> None:
     PATCHES.around(loader, "base_loader.process_weights_after_loading", _process)
 
 
-def _create(call: Any, vllm_config: Any, *arguments: Any, **more: Any) -> Any:
-    model = call(vllm_config, *arguments, **more)
+def _create(call: Callable[..., Any], vllm_config: VllmConfig, *args: Any, **kwargs: Any) -> Any:
+    model = call(vllm_config, *args, **kwargs)
     with logged("watching the weights"):
-        watch(model, more.get("model_config") or vllm_config.model_config)
+        watch(model, kwargs.get("model_config") or vllm_config.model_config)
     return model
 
 
-def _process(call: Any, model: Any, model_config: Any, *arguments: Any, **more: Any) -> Any:
-    """Some kernels take the matrices out of the model here."""
+def _process(
+    call: Callable[..., Any],
+    model: torch.nn.Module,
+    model_config: ModelConfig,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Sample the parameters first, because some kernels take the matrices out of the model."""
     sample_parameters(model, model_config)
-    return call(model, model_config, *arguments, **more)
+    return call(model, model_config, *args, **kwargs)
 
 
-def sample_parameters(model: Any, model_config: Any) -> None:
+def sample_parameters(model: torch.nn.Module, model_config: ModelConfig) -> None:
     """Sample what the loader has left in a model. Only the first call counts."""
     with logged("sampling the model's parameters"):
         stages = import_module("vllm.distributed.parallel_state").get_pp_group()
-        watch(model, model_config).sample_parameters(
-            model, stages.rank_in_group == stages.world_size - 1
-        )
+        is_last_stage = stages.rank_in_group == stages.world_size - 1
+        watch(model, model_config).sample_parameters(model, is_last_stage)
 
 
-def watch(model: Any, model_config: Any) -> Loaded:
-    """The record of what a model has loaded since the first call."""
+def watch(model: torch.nn.Module | None, model_config: ModelConfig) -> Loaded:
+    """Return the record of what a model has loaded since the first call."""
     from kvpoll.engines.weights.tensors import Loaded
 
     return Loaded.of(model, model_config.dtype, releases.layer_count(model_config))

@@ -8,10 +8,10 @@ positions itself: that gives wrong tokens.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
@@ -22,6 +22,13 @@ from kvpoll.engines.vllm.params import Item
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
+
+if TYPE_CHECKING:
+    from vllm.config import ModelConfig, VllmConfig
+    from vllm.multimodal.inputs import MultiModalFeatureSpec
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.request import Request
+
 
 EMBEDDINGS: Final = "prompt_embeds"
 """The hash of the item that stands for a request's ``prompt_embeds``. The digest covers their
@@ -47,8 +54,9 @@ REMEDY: Final = "send the request to prefill again, or give decode the same inpu
 class Inputs(NamedTuple):
     """The inputs of a request on decode.
 
-    items: its own, and prefill's for those that it lacks. missing_end: decode cannot compute the
-    positions before this one; 0 if it has every input. why: the cause, should it have to.
+    * items: its own items, and prefill's in place of those that it lacks.
+    * missing_end: decode cannot compute the positions before this one; 0 if it has every input.
+    * why: the failure cause, should it have to compute them.
     """
 
     items: Sequence[Item]
@@ -56,33 +64,34 @@ class Inputs(NamedTuple):
     why: str = ""
 
 
-def items(request: Any) -> list[Item]:
-    """A request's inputs other than tokens."""
-    found = [_item(each) for each in releases.media(request)]
-    return (
-        found
-        if releases.embeddings(request) is None
-        else [*found, Item(0, len(request.prompt_embeds), EMBEDDINGS)]
-    )
+def items(request: Request) -> list[Item]:
+    """Return a request's inputs other than tokens."""
+    found = [_item(feature) for feature in releases.media(request)]
+    if releases.embeddings(request) is not None:
+        found.append(Item(offset=0, length=len(request.prompt_embeds), hash=EMBEDDINGS))
+    return found
 
 
-def adapter(request: Any) -> str:
-    """A request's LoRA adapter as older peers have it in the digest; "" without one. Stamps compare
-    its weights.
+def adapter(request: Request) -> str:
+    """Return a request's LoRA adapter as older peers have it in the digest; "" without one.
+
+    Stamps compare its weights.
     """
-    if (lora := releases.lora(request)) is None:
+    lora = releases.lora(request)
+    if lora is None:
         return ""
     return identity.adapter(
         lora.lora_name, lora.lora_path, (lora.lora_int_id, _changed(lora.lora_path))
     )
 
 
-def digest(request: Any, tokens: int, media: Sequence[Item], told: str = "") -> bytes:
-    """A digest of everything that the KV of a request's first tokens depends on, beside the model.
+def digest(request: Request, tokens: int, media: Sequence[Item], told: str = "") -> bytes:
+    """Hash everything that the KV of a request's first tokens depends on, except the model.
 
     told: prefill's ``adapter``, if it is known. Decode's own files need not be like prefill's.
     """
-    prompt, early = request.prompt_token_ids or (), getattr(request, "kvpoll_digest", None)
+    prompt = request.prompt_token_ids or ()
+    early = getattr(request, "kvpoll_digest", None)
     if (
         early is not None
         and not media
@@ -91,7 +100,7 @@ def digest(request: Any, tokens: int, media: Sequence[Item], told: str = "") -> 
     ):
         return bytes(early.digest)
     more: list[str | bytes] = [
-        each.hash for each in media if each.offset < tokens and each.hash != EMBEDDINGS
+        item.hash for item in media if item.offset < tokens and item.hash != EMBEDDINGS
     ]
     if releases.lora(request) is not None:
         more.append(told or adapter(request))
@@ -110,13 +119,14 @@ class _Early(NamedTuple):
     digest: bytes
 
 
-def digest_in_input_thread(core: Any, role: str, held_back: int) -> None:
-    """Have an ``EngineCore`` call ``digest_early`` for each new request. That thread runs during
-    the forward pass.
+def digest_in_input_thread(core: EngineCore, role: str, held_back: int) -> None:
+    """Have an ``EngineCore`` call ``digest_early`` for each new request.
+
+    That thread runs during the forward pass.
     """
 
-    def preprocess_and_digest(preprocess: Any, *arguments: Any, **more: Any) -> Any:
-        found = preprocess(*arguments, **more)
+    def preprocess_and_digest(preprocess: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        found = preprocess(*args, **kwargs)
         with logged("hashing a prompt"):
             digest_early(found[0], role, held_back)
         return found
@@ -125,49 +135,46 @@ def digest_in_input_thread(core: Any, role: str, held_back: int) -> None:
         PATCHES.around(core, "EngineCore.preprocess_add_request", preprocess_and_digest)
 
 
-def digest_early(request: Any, role: str, held_back: int) -> None:
+def digest_early(request: Request, role: str, held_back: int) -> None:
     """Keep the ``digest`` of a long text prompt with its request, if that asks for a transfer."""
     prompt = request.prompt_token_ids or []
     if len(prompt) < LONG_TOKENS or items(request) or releases.lora(request) is not None:
         return
-    with suppress(BadInput):  # the scheduler's hook reports it
+    with suppress(BadInput):  # The scheduler's hook reports it.
         asked = params.read(request.kv_transfer_params, role)
         if asked.sends or asked.loads:
             tokens = asked.covered(len(prompt), held_back)
             PATCHES.replace(
                 request,
                 "Request.kvpoll_digest",
-                _Early(prompt, tokens, digest(request, tokens, ())),
+                _Early(prompt=prompt, tokens=tokens, digest=digest(request, tokens, ())),
             )
 
 
-def inputs(request: Any, computed: Sequence[Item] | None, vllm_config: Any) -> Inputs:
-    """Compare a request on decode with the items that prefill has computed. computed: None if they
-    are not known.
-    """
-    own, model_config = items(request), vllm_config.model_config
+def inputs(request: Request, computed: Sequence[Item] | None, vllm_config: VllmConfig) -> Inputs:
+    """Find the inputs that decode lacks. ``computed`` has prefill's items, if they are known."""
+    own = items(request)
+    model_config = vllm_config.model_config
     if computed is not None and not computed and not own:
         return Inputs(own)
-    fakes = {_item(each) for each in releases.media(request) if _is_stand_in(each)}
-    real = [each for each in own if each not in fakes]
+    fakes = {_item(feature) for feature in releases.media(request) if _is_stand_in(feature)}
+    real = [item for item in own if item not in fakes]
     if computed is None:
-        end = max(
-            [
-                0 if real or fakes else _placeholders_end(request, model_config),
-                *(each.end for each in fakes),
-            ]
-        )
+        if real or fakes:
+            end = max((item.end for item in fakes), default=0)
+        else:
+            end = _placeholders_end(request, model_config)
         why = (
             "the prompt has media that decode lacks, and kv_transfer_params do not describe "
             "them; pass on all that prefill returns, "
             f"which needs kvpoll 0.3.0 there (0.2.0 returns less; decode has {RELEASE})"
         )
-        return Inputs(own, end, why)
+        return Inputs(items=own, missing_end=end, why=why)
     if not fakes and len(real) >= len(computed):
         return Inputs(own)
-    offsets = {each.offset for each in real}
-    missing = [each for each in computed if each.offset not in offsets]
-    lacks_sizes = {each.offset for each in missing} - {each.offset for each in fakes}
+    offsets = {item.offset for item in real}
+    missing = [item for item in computed if item.offset not in offsets]
+    lacks_sizes = {item.offset for item in missing} - {item.offset for item in fakes}
     if (
         lacks_sizes
         and _places_by_shape(model_config)
@@ -177,66 +184,68 @@ def inputs(request: Any, computed: Sequence[Item] | None, vllm_config: Any) -> I
             "this model takes its positions (M-RoPE) from the sizes of the media, "
             "which only prefill has got"
         )
-        return Inputs(own, math.inf, f"{why}; give decode the same media")
-    end = max((each.end for each in (*missing, *fakes)), default=0)
+        return Inputs(items=own, missing_end=math.inf, why=f"{why}; give decode the same media")
+    end = max((item.end for item in (*missing, *fakes)), default=0)
     why = (
         f"decode would have to compute positions before {end}, and only prefill has their media; "
         f"{REMEDY}"
     )
-    return Inputs(sorted([*real, *missing]), end, why)
+    return Inputs(items=sorted([*real, *missing]), missing_end=end, why=why)
 
 
-def separate_cache(request: Any, media: Sequence[Item]) -> None:
-    """Keep the blocks of a request apart from those of the same tokens with other media, in vLLM's
-    prefix cache.
-    """
-    described = identity.digest(None, (f"{each.offset}:{each.hash}" for each in media)).hex()
+def separate_cache(request: Request, media: Sequence[Item]) -> None:
+    """Salt a request's prefix cache, so that equal tokens with other media share no blocks."""
+    described = identity.digest(None, (f"{item.offset}:{item.hash}" for item in media)).hex()
     request.cache_salt = f"kvpoll:{described}:{request.cache_salt or ''}"
     request.block_hashes.clear()
     request.update_block_hashes()
 
 
 def _changed(folder: str) -> int:
-    """When an adapter's files were last written. A server that starts later would read them as they
-    are now.
+    """Return when an adapter's files were last written.
+
+    A server that starts later would read them as they are now.
     """
     try:
-        return max((each.stat().st_mtime_ns for each in Path(folder).glob("adapter_*")), default=0)
+        return max((file.stat().st_mtime_ns for file in Path(folder).glob("adapter_*")), default=0)
     except OSError:
         return 0
 
 
-def _item(feature: Any) -> Item:
+def _item(feature: MultiModalFeatureSpec) -> Item:
     return Item(
-        feature.mm_position.offset,
-        feature.mm_position.length,
-        feature.mm_hash or feature.identifier,
+        offset=feature.mm_position.offset,
+        length=feature.mm_position.length,
+        hash=feature.mm_hash or feature.identifier,
     )
 
 
-def _is_stand_in(feature: Any) -> bool:
-    """Does this item consist of embeddings that all have one value?"""
+def _is_stand_in(feature: MultiModalFeatureSpec) -> bool:
+    """Return whether an item consists of constant embeddings, as Dynamo gives them to decode."""
     fields = {} if feature.data is None else feature.data
     found = [
-        each.data
-        for key, each in fields.items()
-        if key.endswith("_embeds") and torch.is_tensor(each.data)
+        field.data
+        for key, field in fields.items()
+        if key.endswith("_embeds") and torch.is_tensor(field.data)
     ]
-    return any(each.numel() > 1 and bool(each.min() == each.max()) for each in found)
+    return any(tensor.numel() > 1 and bool(tensor.min() == tensor.max()) for tensor in found)
 
 
-def _placeholders_end(request: Any, model_config: Any) -> int:
-    """The position behind the last expanded item in a prompt's tokens, or 0."""
-    config, tokens = model_config.hf_config, request.prompt_token_ids or []
+def _placeholders_end(request: Request, model_config: ModelConfig) -> int:
+    """Return the position behind the last expanded item in a prompt's tokens, or 0."""
+    config = model_config.hf_config
+    tokens = request.prompt_token_ids or []
     marks = [
         mark
         for key in PLACEHOLDER_KEYS
         if type(mark := getattr(config, key, None)) is int and mark in tokens
     ]
-    ends = range(len(tokens), EXPANDED_MIN - 1, -1) if marks else ()
+    if not marks:
+        return 0
+    ends = range(len(tokens), EXPANDED_MIN - 1, -1)
     runs = [[mark] * EXPANDED_MIN for mark in marks]
     return next((end for end in ends if tokens[end - EXPANDED_MIN : end] in runs), 0)
 
 
-def _places_by_shape(model_config: Any) -> bool:
+def _places_by_shape(model_config: ModelConfig) -> bool:
     return bool(getattr(model_config, "uses_mrope", False))

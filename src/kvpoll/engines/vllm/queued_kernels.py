@@ -51,8 +51,9 @@ class QueuedKernels:
     def plan_step(
         self, step: SchedulerOutput, loads: Mapping[str, tuple[kinds.Blocks, bytes]]
     ) -> set[str]:
-        """Note the kernels of a step, and return the ids of its new loads that must wait. Call it
-        for every step.
+        """Note the kernels of a step, and return the ids of its new loads that must wait.
+
+        Call it for every step.
         """
         if self._may_write_any_freed_block:
             return set(loads)
@@ -66,8 +67,9 @@ class QueuedKernels:
 
     @cached_property
     def _may_write_any_freed_block(self) -> bool:
-        """Whether a request's kernels can outlast its blocks. The scheduler is complete only after
-        the connector.
+        """Whether a request's kernels can outlast its blocks.
+
+        The scheduler is complete only after the connector.
         """
         has_overlapping_steps = self._config.max_concurrent_batches > 1
         if has_overlapping_steps and not self._scheduler.defers_freeing:

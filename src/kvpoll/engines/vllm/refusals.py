@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import uuid
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -29,9 +30,11 @@ def join_api() -> None:
         PATCHES.around(sys.modules[APP], f"app.{ADD_MIDDLEWARE}", _add_middleware)
 
 
-def _add_middleware(add: Any, args: Any, app: Any, *rest: Any, **more: Any) -> Any:
+def _add_middleware(
+    add: Callable[..., Any], args: object, app: Any, *rest: Any, **kwargs: Any
+) -> Any:
     http_calls.watch(app, Call)
-    return add(args, app, *rest, **more)
+    return add(args, app, *rest, **kwargs)
 
 
 class Call(http_calls.Call):
@@ -41,23 +44,20 @@ class Call(http_calls.Call):
 
     def answered(self, chunk: bytes) -> None:
         if not self._has_result and chunk and self.status == HTTPStatus.OK:
-            self._has_result = not chunk.startswith((b"data:", b"event:")) or any(
-                key in chunk for key in RESULTS
-            )
+            is_stream = chunk.startswith((b"data:", b"event:"))
+            self._has_result = not is_stream or any(key in chunk for key in RESULTS)
 
     async def ended(self) -> None:
-        params = (
-            None
-            if self._has_result
-            else self.fields("kv_transfer_params").get("kv_transfer_params")
-        )
-        if isinstance(params, dict) and params.get("do_remote_prefill"):
-            client = self.scope["app"].state.engine_client
-            # The rank that the router has named may have this room from another API process.
-            ranks = {
-                b"%d" % rank: rank
-                for rank in range(len(getattr(client.engine_core, "core_engines", ())))
-            }
-            rank = ranks.get(dict(self.scope["headers"]).get(b"x-data-parallel-rank", b""))
-            rid = f"kvpoll-refused-{uuid.uuid4().hex}"
-            await client.notify_kv_transfer_request_rejected(rid, params, data_parallel_rank=rank)
+        if self._has_result:
+            return
+        params = self.fields("kv_transfer_params").get("kv_transfer_params")
+        if not isinstance(params, dict) or not params.get("do_remote_prefill"):
+            return
+        client = self.scope["app"].state.engine_client
+        # The rank that the router has named may have this room from another API process.
+        header = dict(self.scope["headers"]).get(b"x-data-parallel-rank", b"")
+        dp_size = len(getattr(client.engine_core, "core_engines", ()))
+        valid_ranks = {b"%d" % rank: rank for rank in range(dp_size)}
+        rank = valid_ranks.get(header)
+        rid = f"kvpoll-refused-{uuid.uuid4().hex}"
+        await client.notify_kv_transfer_request_rejected(rid, params, data_parallel_rank=rank)

@@ -11,12 +11,28 @@ serves the models that do without it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines.internals import Feature, Internals
 from kvpoll.engines.vllm.used_names import USES
+
+if TYPE_CHECKING:
+    import torch
+    from vllm.config import ModelConfig, SpeculativeConfig, VllmConfig
+    from vllm.lora.request import LoRARequest
+    from vllm.multimodal.inputs import MultiModalFeatureSpec
+    from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.kv_cache_interface import (
+        KVCacheConfig,
+        KVCacheGroup,
+        KVCacheGroupSpec,
+        KVCacheSpec,
+    )
+    from vllm.v1.request import Request
+
 
 _GROUP: Final = "vllm.v1.kv_cache_interface:KVCacheGroup"
 _REQUEST: Final = "vllm.v1.request:Request"
@@ -28,9 +44,9 @@ def _members(owner: str, names: str) -> dict[str, tuple[str, ...]]:
 
 
 MEDIA: Final = Feature(
-    "images and other media",
-    "serve a text model",
-    {
+    name="images and other media",
+    remedy="serve a text model",
+    members={
         f"{_REQUEST}.mm_features": (),
         **_members(
             "multimodal.inputs:MultiModalFeatureSpec", "mm_position mm_hash identifier data"
@@ -39,24 +55,26 @@ MEDIA: Final = Feature(
     },
 )
 EMBEDDINGS: Final = Feature(
-    "prompt embeddings", "drop --enable-prompt-embeds", {f"{_REQUEST}.prompt_embeds": ()}
+    name="prompt embeddings",
+    remedy="drop --enable-prompt-embeds",
+    members={f"{_REQUEST}.prompt_embeds": ()},
 )
 LORA: Final = Feature(
-    "LoRA adapters",
-    "drop --enable-lora",
-    {
+    name="LoRA adapters",
+    remedy="drop --enable-lora",
+    members={
         f"{_REQUEST}.lora_request": (),
         **_members("lora.request:LoRARequest", "lora_name lora_path lora_int_id"),
     },
 )
 SHORTENING: Final = Feature(
-    "sliding windows, recurrent state and multi-module MTP",
-    "serve a model with full attention only",
-    {
+    name="sliding windows, recurrent state and multi-module MTP",
+    remedy="serve a model with full attention only",
+    members={
         **_members("v1.request:Request", "_all_token_ids max_tokens output_token_ids"),
         f"{_REQUEST}.skip_reading_external_kv|{_REQUEST}.skip_reading_prefix_cache": (),
     },
-    {
+    if_present={
         # From 0.34 on. A release with managers that lacks the method has moved it, and would keep a
         # stale hash.
         f"{_REQUEST}.truncate_block_hashes|{_GROUP}.manager_config": {
@@ -71,9 +89,9 @@ SHORTENING: Final = Feature(
     },
 )
 STATES: Final = Feature(
-    "recurrent state",
-    "serve a model without Mamba or linear attention",
-    {
+    name="recurrent state",
+    remedy="serve a model without Mamba or linear attention",
+    members={
         "vllm.model_executor.layers.mamba.mamba_utils:is_conv_state_dim_first": (),
         **_members("config:VllmConfig", "num_speculative_tokens"),
         **_members(
@@ -85,54 +103,54 @@ STATES: Final = Feature(
     },
 )
 SPECULATION: Final = Feature(
-    "speculative decoding",
-    "drop --speculative-config",
-    {
+    name="speculative decoding",
+    remedy="drop --speculative-config",
+    members={
         **_members("config:VllmConfig", "num_prefill_lookahead_tokens"),
         **_members("config:ModelConfig", "get_total_num_hidden_layers"),
         **_members("config:SpeculativeConfig", "method draft_model_config"),
     },
 )
 TENSOR_PARALLEL: Final = Feature(
-    "tensor parallelism",
-    "use --tensor-parallel-size 1",
-    _members("config:ModelConfig", "get_total_num_kv_heads"),
+    name="tensor parallelism",
+    remedy="use --tensor-parallel-size 1",
+    members=_members("config:ModelConfig", "get_total_num_kv_heads"),
 )
 CONTEXT_PARALLEL: Final = Feature(
-    "decode context parallelism",
-    "drop --decode-context-parallel-size",
-    {
+    name="decode context parallelism",
+    remedy="drop --decode-context-parallel-size",
+    members={
         **_members("config:ParallelConfig", "cp_kv_cache_interleave_size"),
         **_members("v1.kv_cache_interface:AttentionSpec", "dcp_sharded"),
     },
 )
 REGISTERING: Final = Feature(
-    "transports that register the KV cache",
-    'use "transport": "tcp"',
-    {},
-    {
+    name="transports that register the KV cache",
+    remedy='use "transport": "tcp"',
+    members={},
+    if_present={
         f"vllm.{_CONNECTOR}.kv_cache_access": _members(
             "config.kv_transfer:KVCacheAccess", "IN_PROCESS REGISTERS EXPORTS_FABRIC LEGACY_IPC"
         )
     },
 )
 PAUSES: Final = Feature(
-    "telling a paused scheduler from an idle one",
-    "",
-    {
+    name="telling a paused scheduler from an idle one",
+    remedy="",
+    members={
         **_members("v1.core.sched.interface:SchedulerInterface", "pause_state set_pause_state"),
         **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
     },
 )
 WAKING: Final = Feature(
-    "waking an idle engine, for its last metrics or during a long pause",
-    "",
-    _members("v1.engine:EngineCoreRequestType", "WAKEUP"),
+    name="waking an idle engine, for its last metrics or during a long pause",
+    remedy="",
+    members=_members("v1.engine:EngineCoreRequestType", "WAKEUP"),
 )
 BALANCING: Final = Feature(
-    "keeping the samples of a call on one DP rank",
-    "",
-    {
+    name="keeping the samples of a call on one DP rank",
+    remedy="",
+    members={
         "vllm.v1.engine.core_client:DPLBAsyncMPClient.get_core_engine_for_request": (
             "self",
             "request",
@@ -144,30 +162,30 @@ BALANCING: Final = Feature(
     },
 )
 DUPLICATES: Final = Feature(
-    "computing a duplicate request under the failure policy 'fail'",
-    "",
-    _members(
+    name="computing a duplicate request under the failure policy 'fail'",
+    remedy="",
+    members=_members(
         "v1.core.sched.scheduler:Scheduler", "_handle_failed_recving recompute_kv_load_failures"
     ),
 )
 INPUT_THREAD: Final = Feature(
-    "hashing long prompts outside the scheduler's thread",
-    "",
-    _members("v1.engine.core:EngineCore", "preprocess_add_request"),
+    name="hashing long prompts outside the scheduler's thread",
+    remedy="",
+    members=_members("v1.engine.core:EngineCore", "preprocess_add_request"),
 )
 HEALTH: Final = Feature(
-    "reporting its health through /health",
-    "",
-    {
+    name="reporting its health through /health",
+    remedy="",
+    members={
         "vllm.entrypoints.serve.instrumentator.health:engine_client": ("request",),
         "vllm.v1.engine.exceptions:EngineDeadError": (),
         **_members("v1.engine.core_client:AsyncMPClient", "core_engines _call_utility_async"),
     },
 )
 METRICS: Final = Feature(
-    "its metrics on vLLM's /metrics",
-    "",
-    {
+    name="its metrics on vLLM's /metrics",
+    remedy="",
+    members={
         "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorStats": (),
         "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics": (),
         f"vllm.{_CONNECTOR}.get_kv_connector_stats": ("self",),
@@ -182,10 +200,10 @@ METRICS: Final = Feature(
 )
 
 INTERNALS: Final = Internals(
-    "vLLM",
-    "vllm",
-    ("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"),
-    {
+    engine="vLLM",
+    package="vllm",
+    tested=("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"),
+    members={
         **_members(
             "v1.request:Request",
             ("request_id kv_transfer_params status prompt_token_ids num_prompt_tokens"),
@@ -274,128 +292,131 @@ DRAFT_METHODS: Final = ("eagle", "eagle3", "mtp", "dflash", "dspark", "draft_mod
 
 
 class Group(NamedTuple):
-    """One group of vLLM's caches. specs: by layer, on this pipeline stage. distinct: those of all
-    stages. manager: its class name from 0.35 on, where it decides which positions a cache keeps.
-    block_size: the tokens of a block, on all context-parallel ranks together. scratch_blocks:
-    Mamba's slots for speculation, behind the running state.
+    """One of vLLM's KV cache groups, in the same form for every release.
+
+    * specs: the spec of each layer on this pipeline stage.
+    * distinct: the different specs of all stages.
+    * manager: from 0.35 on, the name of the class that decides which positions the cache keeps.
+    * block_size: the tokens of a block, on all context-parallel ranks together.
+    * scratch_blocks: Mamba's slots for speculation, behind the running state.
     """
 
-    specs: Mapping[str, Any]
-    distinct: tuple[Any, ...]
+    specs: Mapping[str, KVCacheSpec]
+    distinct: tuple[KVCacheSpec, ...]
     manager: str
     block_size: int
     scratch_blocks: int
     is_on_host: bool
     is_prefix_cached: bool
 
-    def kind_of(self, spec: Any) -> str:
-        """The name of one layer's kind of cache."""
+    def kind_of(self, spec: KVCacheSpec) -> str:
+        """Return the name of one layer's kind of cache."""
         return type(spec).__name__ + (f" under {self.manager}" if self.manager else "")
 
 
 def version() -> str:
-    """The installed release."""
+    """Return the installed release."""
     return str(import_module("vllm").__version__)
 
 
 def check() -> None:
-    """Raises BadInput if this release lacks something that the adapter needs. Warns if it is
-    untested.
-    """
+    """Raise BadInput if this release lacks what the adapter needs. Warn if it is untested."""
     INTERNALS.check(version(), logging.getLogger("vllm.kvpoll"))
 
 
 def has(feature: Feature) -> bool:
-    """Does this release have what the feature needs?"""
+    """Return whether this release has what the feature needs."""
     return INTERNALS.has(feature)
 
 
-def groups(config: Any, vllm_config: Any) -> list[Group]:
-    """The groups of a ``KVCacheConfig``."""
-    shards = vllm_config.parallel_config.decode_context_parallel_size
-    # from 0.36 on
+def groups(config: KVCacheConfig, vllm_config: VllmConfig) -> list[Group]:
+    """Describe the groups of a ``KVCacheConfig``."""
+    dcp_size = vllm_config.parallel_config.decode_context_parallel_size
+    # The global groups exist from 0.36 on.
     of_all_stages = getattr(config, "global_kv_cache_groups", None) or config.kv_cache_groups
-    found = [
-        _managed(own, whole) if hasattr(own, "manager_config") else _plain(own)
-        for own, whole in zip(config.kv_cache_groups, of_all_stages, strict=True)
-    ]
-    return [
-        each._replace(block_size=each.block_size * shards)
-        if shards > 1 and each.distinct[0].dcp_sharded
-        else each
-        for each in found
-    ]
+    found = []
+    for local, whole in zip(config.kv_cache_groups, of_all_stages, strict=True):
+        group = _managed(local, whole) if hasattr(local, "manager_config") else _plain(local)
+        if dcp_size > 1 and group.distinct[0].dcp_sharded:
+            group = group._replace(block_size=group.block_size * dcp_size)
+        found.append(group)
+    return found
 
 
-def _plain(group: Any) -> Group:
+def _plain(group: KVCacheGroupSpec) -> Group:
+    """Describe a group of vLLM 0.34 or earlier."""
     spec = group.kv_cache_spec
     by_layer = getattr(spec, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, spec)
     specs = {name: by_layer[name] for name in group.layer_names if name in by_layer}
     distinct = _one_of_each_class(by_layer) or (spec,)
     scratch = getattr(distinct[0], "num_speculative_blocks", 0)
-    is_cached = all(getattr(each, "prefix_cacheable", True) for each in distinct)
+    is_cached = all(getattr(spec, "prefix_cacheable", True) for spec in distinct)
     return Group(
-        specs, distinct, "", distinct[0].block_size, scratch, _is_on_host(group), is_cached
+        specs=specs,
+        distinct=distinct,
+        manager="",
+        block_size=distinct[0].block_size,
+        scratch_blocks=scratch,
+        is_on_host=_is_on_host(group),
+        is_prefix_cached=is_cached,
     )
 
 
-def _managed(group: Any, whole: Any) -> Group:
-    manager, policy = (
-        group.manager_config.manager_cls.__name__,
-        getattr(group.manager_config, "params", None),
-    )
+def _managed(group: KVCacheGroup, whole: KVCacheGroup) -> Group:
+    """Describe a group of vLLM 0.35 or later. ``whole`` is the same group over all PP stages."""
+    manager = group.manager_config.manager_cls.__name__
+    policy = getattr(group.manager_config, "params", None)
     distinct = getattr(group, "distinct_specs", None) or _one_of_each_class(whole.kv_cache_specs)
-    scratch, is_cached = (
-        getattr(policy, "num_speculative_blocks", 0),
-        getattr(group, "prefix_cacheable", True),
-    )
+    scratch = getattr(policy, "num_speculative_blocks", 0)
+    is_cached = getattr(group, "prefix_cacheable", True)
     return Group(
-        group.kv_cache_specs,
-        distinct,
-        manager,
-        group.block_size,
-        scratch,
-        _is_on_host(group),
-        is_cached,
+        specs=group.kv_cache_specs,
+        distinct=distinct,
+        manager=manager,
+        block_size=group.block_size,
+        scratch_blocks=scratch,
+        is_on_host=_is_on_host(group),
+        is_prefix_cached=is_cached,
     )
 
 
-def _one_of_each_class(specs: Mapping[str, Any]) -> tuple[Any, ...]:
-    return tuple({type(each): each for each in specs.values()}.values())
+def _one_of_each_class(specs: Mapping[str, KVCacheSpec]) -> tuple[KVCacheSpec, ...]:
+    return tuple({type(spec): spec for spec in specs.values()}.values())
 
 
-def _is_on_host(group: Any) -> bool:
+def _is_on_host(group: KVCacheGroup | KVCacheGroupSpec) -> bool:
     return bool(getattr(group, "host_resident", False))
 
 
-def layer_count(model_config: Any) -> int:
-    """The layers of the target model, on all pipeline stages."""
+def layer_count(model_config: ModelConfig) -> int:
+    """Return the layers of the target model, on all pipeline stages."""
     if hasattr(model_config, "get_total_num_hidden_layers"):
         return int(model_config.get_total_num_hidden_layers())
     return int(getattr(model_config.hf_text_config, "num_hidden_layers", 0))
 
 
 def is_state_dim_first() -> bool:
-    """Is the state of a convolution stored as [channels, steps]? Needs ``STATES``."""
+    """Return whether a convolution's state is stored as [channels, steps]. Needs ``STATES``."""
     return bool(
         import_module("vllm.model_executor.layers.mamba.mamba_utils").is_conv_state_dim_first()
     )
 
 
-def media(request: Any) -> Any:
-    """A request's images and other media. Without ``MEDIA`` the model takes none."""
+def media(request: Request) -> Sequence[MultiModalFeatureSpec]:
+    """Return a request's images and other media. Without ``MEDIA`` the model takes none."""
     return request.mm_features if has(MEDIA) else ()
 
 
-def embeddings(request: Any) -> Any:
-    """A request's prompt embeddings, or None. Without ``EMBEDDINGS`` the server takes none."""
+def embeddings(request: Request) -> torch.Tensor | None:
+    """Return a request's prompt embeddings, or None.
+
+    Without ``EMBEDDINGS`` the server takes none.
+    """
     return request.prompt_embeds if has(EMBEDDINGS) else None
 
 
-def has_positions(request: Any, vllm_config: Any) -> bool:
-    """Will decode's worker take a request's M-RoPE positions from the delta that vLLM adds to
-    prefill's parameters?
-    """
+def has_positions(request: Request, vllm_config: VllmConfig) -> bool:
+    """Return whether decode takes a request's M-RoPE positions from prefill's parameters."""
     shared = import_module("vllm.distributed.kv_transfer.kv_connector.utils")
     read = getattr(shared, "get_transferred_mrope_position_delta", None)
     platform = import_module("vllm.platforms").current_platform
@@ -406,30 +427,31 @@ def has_positions(request: Any, vllm_config: Any) -> bool:
     return not media(request) and read(vllm_config, request.sampling_params) is not None
 
 
-def lora(request: Any) -> Any:
-    """A request's LoRA adapter, or None. Without ``LORA`` the server has none."""
+def lora(request: Request) -> LoRARequest | None:
+    """Return a request's LoRA adapter, or None. Without ``LORA`` the server has none."""
     return request.lora_request if has(LORA) else None
 
 
-def is_paused(scheduler: Any) -> bool:
-    """Is this scheduler, if any, paused? No hook reports that."""
+def is_paused(scheduler: VllmScheduler | None) -> bool:
+    """Return whether there is a scheduler and it is paused. No hook reports that."""
     return scheduler is not None and has(PAUSES) and scheduler.pause_state.name != "UNPAUSED"
 
 
-def wake(core: Any) -> None:
-    """Have an idle ``EngineCore`` ask the connector for work again. One in its client's process
-    cannot be woken.
+def wake(core: EngineCore | None) -> None:
+    """Have an idle ``EngineCore`` ask the connector for work again.
+
+    One in its client's process cannot be woken.
     """
     inputs = getattr(core, "input_queue", None)
     if inputs is not None and has(WAKING):
         inputs.put_nowait((import_module("vllm.v1.engine").EngineCoreRequestType.WAKEUP, None))
 
 
-def has_draft_layers(speculation: Any) -> bool:
-    """Does this ``--speculative-config`` add layers with a KV cache?"""
+def has_draft_layers(speculation: SpeculativeConfig | None) -> bool:
+    """Return whether this ``--speculative-config`` adds layers with a KV cache."""
     if speculation is None:
         return False
-    # from 0.34 on
+    # New in 0.34.
     derived_from = getattr(getattr(speculation, "speculator_config", None), "base_method", None)
     return speculation.method in DRAFT_METHODS or derived_from in DRAFT_METHODS
 
@@ -442,29 +464,28 @@ def output_waits_for_drafter() -> bool:
     return hasattr(connectors.KVConnectorBase_V1, "has_unordered_loads")
 
 
-def skips_loads(request: Any) -> bool:
-    """Will decode's scheduler ignore a load for this request, as it does
-    for ``prompt_logprobs``?
-    """
-    if hasattr(request, "skip_reading_external_kv"):  # from 0.34 on
+def skips_loads(request: Request) -> bool:
+    """Return whether decode's scheduler ignores this request's load, as with prompt logprobs."""
+    if hasattr(request, "skip_reading_external_kv"):  # New in 0.34.
         return bool(request.skip_reading_external_kv)
     return bool(request.skip_reading_prefix_cache)
 
 
-def truncate(request: Any, tokens: int, vllm_config: Any, kv_cache_config: Any) -> None:
+def truncate(
+    request: Request, tokens: int, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig
+) -> None:
     """Cut a request's prompt to this many tokens."""
-    del request.prompt_token_ids[tokens:], request._all_token_ids[tokens:]
+    del request.prompt_token_ids[tokens:]
+    del request._all_token_ids[tokens:]
     request.num_prompt_tokens = tokens
-    if hasattr(request, "truncate_block_hashes"):  # from 0.34 on
+    if hasattr(request, "truncate_block_hashes"):  # New in 0.34.
         request.truncate_block_hashes(
             kv_cache_config.hash_block_size, vllm_config.num_hash_lookahead_tokens
         )
 
 
-def cache_hit_source() -> Any:
-    """How vLLM's metrics label the tokens that the connector loads; None in a release without that
-    label.
-    """
+def cache_hit_source() -> object:
+    """Return the label of loaded tokens in vLLM's metrics, or None in a release without it."""
     try:
         return import_module("vllm.v1.metrics.cache_hit_source").CacheHitSource.P2P
     except (ImportError, AttributeError):

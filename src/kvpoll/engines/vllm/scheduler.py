@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
 from vllm.v1.request import RequestStatus
@@ -13,6 +13,11 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.vllm.workers import logger
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
+    from vllm.v1.request import Request
+
 
 READS_EXTERNAL_KV: Final = {
     "skip_reading_prefix_cache": False,
@@ -25,19 +30,20 @@ which none does.
 
 
 class Scheduler:
-    """The scheduler that is creating the connector. own: vLLM's object; None in a worker.
+    """Wraps the scheduler that is creating the connector.
 
-    refused: the requests to end with an error in the next step, with their causes. changed: the
-    attributes that ``pass_over`` has changed, with their own values. duplicates: requests whose
-    load is about to fail because another DP rank or server has their room. amendments: by request
-    id, what ``amend_response`` was given.
+    * own: vLLM's scheduler, or None in a worker.
+    * refused: the requests to end with an error in the next step, with their causes.
+    * amendments: by request id, what ``amend_response`` was given.
+    * changed: the attributes that ``pass_over`` has changed, with their original values.
+    * duplicates: requests whose load will fail because another DP rank or server has their room.
     """
 
-    def __init__(self, own: Any) -> None:
+    def __init__(self, own: VllmScheduler) -> None:
         self.own = own
         self.refused: dict[str, str] = {}
         self.amendments: dict[str, Callable[[dict[str, Any]], None]] = {}
-        self.changed: list[tuple[Any, str, Any]] = []
+        self.changed: list[tuple[Request, str, object]] = []
         if self.own is not None:
             PATCHES.around(own, "Scheduler.update_from_output", self._update_and_refuse)
         self.duplicates: set[str] = set()
@@ -46,28 +52,27 @@ class Scheduler:
 
     @property
     def is_paused(self) -> bool:
-        """Is generation paused, as for an update of the weights?"""
+        """Whether generation is paused, as for an update of the weights."""
         return releases.is_paused(self.own)
 
     @property
     def defers_freeing(self) -> bool:
-        """Whether vLLM keeps an ended request's blocks until its passes in flight have given their
-        output.
+        """Whether vLLM keeps an ended request's blocks until its passes in flight have given
+        their output.
         """
         return bool(getattr(self.own, "defer_block_free", False))
 
     def refuse(self, rid: str, cause: str) -> None:
-        """End a request with an error, whatever the failure policy. What it generates from now on
-        is dropped.
+        """End a request with an error, whatever the failure policy.
+
+        What it generates from now on is dropped.
         """
         if rid not in self.refused:
             logger.error("%s has failed: %s", rid, cause)
             self.refused[rid] = cause
 
     def amend_response(self, rid: str, amend: Callable[[dict[str, Any]], None]) -> None:
-        """Have the ``kv_transfer_params`` of a request that is ending changed, once vLLM has added
-        its checksums.
-        """
+        """Change an ending request's ``kv_transfer_params`` after vLLM has added checksums."""
         if getattr(self.own, "kv_checksum", None) is not None:
             self.amendments[rid] = amend
 
@@ -79,38 +84,41 @@ class Scheduler:
                 if output.request_id in amendments and output.kv_transfer_params:
                     amendments[output.request_id](output.kv_transfer_params)
 
-    def _update_and_refuse(self, update: Any, *arguments: Any, **more: Any) -> Any:
-        """vLLM fails a request for a connector only after a load, and only under the
-        policy "fail".
+    def _update_and_refuse(self, update: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Wrap ``update_from_output``, to end the refused requests and tell their clients.
+
+        vLLM itself fails a request for a connector only after a load, under the policy "fail".
         """
-        causes, self.refused = self.refused, {}
-        ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR) if causes else ()
-        outputs = update(*arguments, **more)
+        causes = self.refused
+        self.refused = {}
+        ended = []
+        if causes:
+            ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR)
+        outputs = update(*args, **kwargs)
         if self.amendments:
             with logged("passing on KV checksums"):
                 self._amend_responses(outputs)
         for request in ended:
             output = EngineCoreOutput(request.request_id, [], finish_reason=FinishReason.ERROR)
             outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(output)
-            if hasattr(output, "error"):  # from 0.33 on, the client gets the cause
+            if hasattr(output, "error"):  # From 0.33 on, the client gets the cause.
                 with logged("describing an error"):
                     output.error = import_module("vllm.outputs").RequestError(
                         "kvpoll", causes[request.request_id]
                     )
         return outputs
 
-    def _fail_or_compute(self, fail: Any, failed: set[str]) -> Any:
-        """Apply the policy "recompute" to the failed loads of ``duplicates``, and the server's own
-        to the others.
-        """
-        policy, self.own.recompute_kv_load_failures = self.own.recompute_kv_load_failures, True
+    def _fail_or_compute(self, fail: Callable[..., Any], failed: set[str]) -> Any:
+        """Recompute the failed loads of ``duplicates``. Others get the server's own policy."""
+        policy = self.own.recompute_kv_load_failures
+        self.own.recompute_kv_load_failures = True
         try:
             fail(failed & self.duplicates)
         finally:
             self.own.recompute_kv_load_failures = policy
         return fail(failed - self.duplicates)
 
-    def pass_over(self, request: Any) -> None:
+    def pass_over(self, request: Request) -> None:
         """Have vLLM heed the answer None for a request, until ``end_step``.
 
         It would take it for 0 if the request has ``prompt_logprobs``, and from 0.36 on after a
@@ -121,13 +129,15 @@ class Scheduler:
             PATCHES.replace(request, f"Request.{name}", READS_EXTERNAL_KV[name])
 
     def end_step(self) -> None:
-        """vLLM has planned a step."""
+        """Undo ``pass_over``, once vLLM has planned the step."""
         while self.changed:
-            setattr(*self.changed.pop())
+            request, name, original = self.changed.pop()
+            setattr(request, name, original)
 
-    def blocks(self, rid: str) -> Any:
-        """The numbers of a request's blocks, by group."""
-        return self.own.kv_cache_manager.get_block_ids(rid)
+    def blocks(self, rid: str) -> Sequence[list[int]]:
+        """Return a request's block ids, by group."""
+        block_ids: Sequence[list[int]] = self.own.kv_cache_manager.get_block_ids(rid)
+        return block_ids
 
     def uncache(self, rid: str) -> None:
         """Take a request's blocks out of the prefix cache."""
@@ -135,15 +145,18 @@ class Scheduler:
             {number for group in self.blocks(rid) for number in group}
         )
 
-    def unreserve(self, request: Any) -> None:
-        """After a failed load vLLM frees the request's blocks, but starts no other load that would
-        need them.
+    def unreserve(self, request: Request) -> None:
+        """Drop the reservation of a request whose load has failed.
+
+        vLLM frees the request's blocks, but would start no other load that needs them.
         """
         getattr(self.own, "_inflight_prefills", set()).discard(request)
-        getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # from 0.34 on
+        getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # New in 0.34.
 
     def forget_loads(self, rids: set[str]) -> None:
-        """From 0.34 on, vLLM counts aborted loads towards its limit until they are reported as
+        """Drop aborted loads that are reported as sent.
+
+        From 0.34 on, vLLM counts aborted loads towards its limit until they are reported as
         received.
         """
         getattr(self.own, "_aborted_kv_loads", set()).difference_update(rids)

@@ -51,8 +51,9 @@ class SnapshotSchedule:
             self._timer.start()
 
     def plan_step(self) -> bool:
-        """Return whether the step that is being planned takes a snapshot. If so, a new interval
-        begins.
+        """Return whether the step that is being planned takes a snapshot.
+
+        If so, a new interval begins.
         """
         now_s = time.monotonic()
         has_interval_passed = (

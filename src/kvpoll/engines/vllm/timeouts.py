@@ -1,6 +1,4 @@
-"""The vLLM adapter's timeouts: those of ``spec/adapters.toml``, adjusted to what the operator has
-chosen.
-"""
+"""The adapter's timeouts: those of ``spec/adapters.toml``, adjusted to the operator's choices."""
 
 from __future__ import annotations
 
@@ -12,14 +10,14 @@ from kvpoll.spec.protocol import load
 
 
 def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The option ``numbers``, completed. A shorter bootstrap timeout shortens the default admission
-    timeout with it.
+    """Complete the option ``numbers`` with the adapter's defaults.
 
     Raises BadInput for an unknown name, or for a value that is no valid number.
     """
     own = {name: load().value(name, value) for name, value in given.items()}
     defaults = ADAPTERS["vllm"].defaults(own)
-    share = min(
-        1.0, float({**defaults, **own}["bootstrap_timeout_s"]) / defaults["bootstrap_timeout_s"]
-    )
+    # A shorter bootstrap timeout shortens the default admission timeout in proportion.
+    default_s = defaults["bootstrap_timeout_s"]
+    chosen_s = float(own.get("bootstrap_timeout_s", default_s))
+    share = min(1.0, chosen_s / default_s)
     return {**defaults, "admission_timeout_s": defaults["admission_timeout_s"] * share, **own}

@@ -1,14 +1,14 @@
-"""Follows every way in which vLLM changes a worker's weights, for ``stamps.Weights``. No hook
-reports any of them.
+"""Follows every way in which vLLM changes a worker's weights. No hook reports any of them.
 
-| vLLM | Is seen by |
-|---|---|
-| ``model.load_weights``: at the start (``plugin``), in ``reload_weights``, or from any other code | the tensors |
-| ``start_weight_update``, ``update_weights``, ``finish_weight_update`` | the tensors, if the backend shows them all |
-| any other ``collective_rpc`` | checksums of the parameters before and after it; a change makes them unknown |
-| sleep at level 2 | its call; the weights are unknown until they are loaded again |
-| a weight version | its call in the engine core |
-| a LoRA adapter that is loaded, or loaded again | its files, if they are the same before and after that |
+* ``model.load_weights``, at startup (``plugin``), in ``reload_weights`` or from any other code: the
+  tensors are sampled.
+* ``start_weight_update``, ``update_weights`` and ``finish_weight_update``: the tensors are sampled,
+  if the backend passes them all to ``load_weights``.
+* Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A change
+  makes the weights unknown.
+* Sleep at level 2: the weights are unknown until they are loaded again.
+* A new weight version: the engine core passes it on to the workers.
+* Loading a LoRA adapter: its files are sampled, and count if they stay the same during the load.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import functools
 import json
 import os
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 from vllm.distributed import parallel_state
@@ -31,6 +31,14 @@ from kvpoll.engines.vllm import plugin, releases
 from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
 from kvpoll.engines.weights import checkpoints, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
+
+if TYPE_CHECKING:
+    from vllm.config import ModelConfig, VllmConfig
+    from vllm.lora.request import LoRARequest
+    from vllm.lora.worker_manager import WorkerLoRAManager
+    from vllm.v1.engine.core import EngineCore
+    from vllm.v1.worker.gpu_worker import Worker
+
 
 logger = init_logger("vllm.kvpoll")
 
@@ -46,17 +54,21 @@ WITHOUT_DEVICE: Final = ("checkpoint_prepare", "checkpoint_restore", "elastic_ep
 
 
 class Adapter(NamedTuple):
-    """A request's LoRA adapter. is_reloaded: vLLM reads its files for each use."""
+    """A request's LoRA adapter. With ``is_reloaded``, vLLM reads its files for each use."""
 
     number: int
     path: str
     is_reloaded: bool
 
     @classmethod
-    def of(cls, lora: Any) -> Adapter:
-        """From vLLM's ``LoRARequest``."""
+    def of(cls, lora: LoRARequest) -> Adapter:
+        """Describe vLLM's ``LoRARequest``."""
         path = str(Path(lora.lora_path).expanduser())
-        return cls(lora.lora_int_id, path, bool(getattr(lora, "load_inplace", False)))
+        return cls(
+            number=lora.lora_int_id,
+            path=path,
+            is_reloaded=bool(getattr(lora, "load_inplace", False)),
+        )
 
 
 class Mark(NamedTuple):
@@ -67,18 +79,18 @@ class Mark(NamedTuple):
 
 
 class Updates:
-    """The weights of the worker that is creating the connector. Creating it is a collective of all
-    ranks.
+    """Follows a worker's weights. Creating it is a collective operation of all ranks.
 
-    session: the weights that a weight transfer is updating. adapters: the loaded ones, by number.
-    checksums: of the parameters before the current RPC, with the marks of that time.
+    * session: the weights that a weight transfer is updating.
+    * adapters: the loaded LoRA adapters, by their integer id.
+    * checksums: each model's mark and parameter checksums from before the current RPC.
     """
 
-    def __init__(self, given: Mapping[str, Any], config: Any, worker: Any) -> None:
-        self._config, self._worker = config, worker
-        self.weights = self._weights_of(
-            given, self._worker and self._worker.get_model(), config.model_config
-        )
+    def __init__(self, given: Mapping[str, Any], config: VllmConfig, worker: Worker) -> None:
+        self._config = config
+        self._worker = worker
+        model = None if worker is None else worker.get_model()
+        self.weights = self._weights_of(given, model, config.model_config)
         if releases.has_draft_layers(config.speculative_config):
             draft = getattr(self._worker, "get_draft_model", lambda: None)()
             self.weights.draft = self._weights_of(
@@ -86,26 +98,27 @@ class Updates:
             )
         self.session: stamps.Weights | None = None
         self.adapters: dict[int, stamps.Adapter] = {}
-        self.checksums: list[tuple[int, Any]] | None = None
+        self.checksums: list[tuple[int, object]] | None = None
         self._is_asleep = False
-        self._lora_manager: Any = getattr(
-            getattr(self._worker, "model_runner", None), "lora_manager", None
-        )
+        model_runner = getattr(worker, "model_runner", None)
+        self._lora_manager: WorkerLoRAManager = getattr(model_runner, "lora_manager", None)
         if self._worker is None:
             logger.warning(
                 "kvpoll has not found vLLM's worker, so it cannot follow updates of the weights"
             )
             return
         PATCHES.replace(self._worker, "Worker.kvpoll_updates", self)
-        for name in (name for name in FOLLOWED if hasattr(self._worker, name)):
-            PATCHES.around(self._worker, f"Worker.{name}", getattr(self, name))
+        for name in FOLLOWED:
+            if hasattr(self._worker, name):
+                PATCHES.around(self._worker, f"Worker.{name}", getattr(self, name))
         if self._lora_manager is not None:
             PATCHES.around(self._lora_manager, "WorkerLoRAManager.add_adapter", self._add_adapter)
 
     def _weights_of(
-        self, given: Mapping[str, Any], model: Any, model_config: Any
+        self, given: Mapping[str, Any], model: torch.nn.Module | None, model_config: ModelConfig
     ) -> stamps.Weights:
-        load, parallel = self._config.load_config, self._config.parallel_config
+        load = self._config.load_config
+        parallel = self._config.parallel_config
         if model is not None and not hasattr(model, "kvpoll_loaded") and not given.get("model"):
             logger.warning(
                 "kvpoll has not seen vLLM load the weights; if VLLM_PLUGINS is set, "
@@ -116,7 +129,7 @@ class Updates:
             plugin.sample_parameters(model, model_config)
             loaded.join(parallel_state.get_tp_group())
             loaded.join(parallel_state.get_pp_group())
-            # a rank that is added later would join alone
+            # A rank that is added later would join alone.
             is_elastic = getattr(parallel, "enable_elastic_ep", False)
             is_filtered = getattr(parallel, "enable_ep_weight_filter", False) and not is_elastic
             if is_filtered and parallel.enable_expert_parallel and model_config.is_moe:
@@ -127,22 +140,25 @@ class Updates:
     # -- transfers
 
     def mark(self, adapter: Adapter | None) -> Mark:
-        """Prefill: call this after a prompt's first forward pass, which loads its adapter."""
-        return Mark(
-            self.weights.mark, self._describe(adapter and adapter._replace(is_reloaded=False))
-        )
+        """Mark prefill's weights after a prompt's first forward pass, which loads its adapter."""
+        if adapter is not None:
+            # The pass has used the loaded adapter, whatever its files hold by now.
+            adapter = adapter._replace(is_reloaded=False)
+        return Mark(weights=self.weights.mark, adapter=self._describe(adapter))
 
     def stamp(self, begun: Mark, adapter: Adapter | None) -> Stamp:
-        """Prefill: the stamp of a prompt whose last forward pass has just run."""
+        """Return prefill's stamp for a prompt whose last forward pass has just run."""
         now = self.mark(adapter)
-        return self.weights.stamp(now.weights if now == begun else -1, now.adapter)
+        # No weights have the mark -1, so the stamp then reports an update during the request.
+        mark = now.weights if now == begun else -1
+        return self.weights.stamp(mark, now.adapter)
 
     def problem(self, stamp: bytes | None, adapter: Adapter | None) -> str | None:
-        """Decode: why KV with this stamp must not be used now, or None."""
+        """Return why decode must not use KV with this stamp now, or None."""
         return self.weights.problem(stamp, self._describe(adapter))
 
     def _describe(self, adapter: Adapter | None) -> stamps.Adapter | None:
-        """An adapter that vLLM has yet to load is what its files hold now."""
+        """Describe an adapter as it is loaded, or by its files if vLLM has yet to load it."""
         if adapter is None:
             return None
         is_loaded = (
@@ -152,41 +168,44 @@ class Updates:
         return self.adapters[adapter.number] if is_current else self._read_adapter(adapter.path)
 
     def _read_adapter(self, path: str) -> stamps.Adapter:
-        """The file that vLLM would choose. The tensors that vLLM itself reads depend on the rank's
-        experts.
-        """
+        """Sample an adapter's file. The tensors that vLLM reads depend on the rank's experts."""
         try:
             folder = checkpoints.folder(path)
-            file = next(each for name in ADAPTER_FILES if (each := folder / name).is_file())
-            # opening it refreshes a network file system's cached attributes
+            file = next(folder / name for name in ADAPTER_FILES if (folder / name).is_file())
+            # Opening it refreshes a network file system's cached attributes.
             with file.open("rb") as opened:
                 now = os.fstat(opened.fileno())
             revision = now.st_dev, now.st_ino, now.st_size, now.st_mtime_ns, now.st_ctime_ns
             config = (folder / "adapter_config.json").read_bytes()
             return _described_adapter(path, file, config, self._config.model_config.dtype, revision)
-        except Exception:  # files that are missing or half written are vLLM's to report
+        except Exception:  # Files that are missing or half written are vLLM's to report.
             return stamps.Adapter()
 
-    # -- the worker's methods; call: vLLM's own
+    # -- Wrappers of the worker's methods. ``call`` is the original method.
 
-    def reload_weights(self, call: Any, *arguments: Any, **more: Any) -> Any:
+    def reload_weights(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.weights.update():
-            result = call(*arguments, **more)
+            result = call(*args, **kwargs)
         self._end_session()
         return result
 
-    def init_weight_transfer_engine(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        """Some backends plan by passing fake tensors to ``load_weights``."""
+    def init_weight_transfer_engine(
+        self, call: Callable[..., Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        """Run the call without sampling.
+
+        Some backends plan by passing fake tensors to ``load_weights``.
+        """
         with ExitStack() as stack:
             for weights, _ in self._models():
                 stack.enter_context(weights.loaded.ignoring())
-            return call(*arguments, **more)
+            return call(*args, **kwargs)
 
-    def start_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        return self._start(self.weights, functools.partial(call, *arguments, **more))
+    def start_weight_update(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return self._start(self.weights, functools.partial(call, *args, **kwargs))
 
-    def start_draft_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        return self._start(self.weights.draft, functools.partial(call, *arguments, **more))
+    def start_draft_weight_update(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return self._start(self.weights.draft, functools.partial(call, *args, **kwargs))
 
     def _start(self, weights: stamps.Weights | None, call: Callable[[], Any]) -> Any:
         result = self.init_weight_transfer_engine(call)
@@ -196,31 +215,32 @@ class Updates:
             weights.begin()
         return result
 
-    def update_weights(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        """If this raises, the model is half loaded, so the session stays open until the next one or
-        a reload.
+    def update_weights(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Follow one part of a weight transfer.
+
+        If this raises, the model is half loaded, so the session stays open until the next one or a
+        reload.
         """
         if self.session is None:
-            return call(*arguments, **more)
-        with (
-            self.session.update() as update,
-            self.session.loaded.ignoring() if self._hides() else nullcontext(),
-        ):
+            return call(*args, **kwargs)
+        with self.session.update() as update, self._ignoring_partial_tensors():
             update.is_hidden = self._hides()
-            return call(*arguments, **more)
+            return call(*args, **kwargs)
 
-    def finish_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        with (
-            self.session.loaded.ignoring()
-            if self.session is not None and self._hides()
-            else nullcontext()
-        ):
-            result = call(*arguments, **more)
+    def finish_weight_update(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with self._ignoring_partial_tensors():
+            result = call(*args, **kwargs)
         self._end_session()
         return result
 
+    def _ignoring_partial_tensors(self) -> AbstractContextManager[None]:
+        if self.session is not None and self._hides():
+            return self.session.loaded.ignoring()
+        return nullcontext()
+
     def _hides(self) -> bool:
-        # from 0.34 on
+        """Return whether the backend may bypass ``load_weights``, or pass it parts of tensors."""
+        # The NCCL backend can have a plan from 0.34 on.
         has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None
         return has_plan or self._config.weight_transfer_config.backend not in SHOWING_BACKENDS
 
@@ -229,90 +249,96 @@ class Updates:
             self.session.end()
         self.session = None
 
-    def sleep(self, call: Any, *arguments: Any, **more: Any) -> Any:
+    def sleep(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._is_asleep = True
-        if (arguments[0] if arguments else more.get("level", 1)) > 1:
+        level = args[0] if args else kwargs.get("level", 1)
+        if level > 1:  # Level 1 offloads the weights, and level 2 discards them.
             for weights, _ in self._models():
                 weights.overwritten()
-        return call(*arguments, **more)
+        return call(*args, **kwargs)
 
-    def wake_up(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        result, tags = call(*arguments, **more), arguments[0] if arguments else more.get("tags")
-        self._is_asleep &= tags is not None and "weights" not in tags
+    def wake_up(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = call(*args, **kwargs)
+        tags = args[0] if args else kwargs.get("tags")
+        if tags is None or "weights" in tags:
+            self._is_asleep = False
         return result
 
-    def _add_adapter(self, call: Any, lora_request: Any) -> Any:
+    def _add_adapter(self, call: Callable[..., Any], lora_request: LoRARequest) -> Any:
         adapter = Adapter.of(lora_request)
         is_read = adapter.is_reloaded or adapter.number not in self._lora_manager.list_adapters()
         before = self._read_adapter(adapter.path) if is_read else None
         result = call(lora_request)
         if before is not None:
-            loaded, after = self._lora_manager.list_adapters(), self._read_adapter(adapter.path)
+            loaded = self._lora_manager.list_adapters()
+            after = self._read_adapter(adapter.path)
             self.adapters = {
-                number: each for number, each in self.adapters.items() if number in loaded
+                number: known for number, known in self.adapters.items() if number in loaded
             }
-            self.adapters[adapter.number] = (
-                after if before == after or not before.digest else stamps.Adapter()
-            )
+            # If the files have changed meanwhile, vLLM may have read either version.
+            has_changed = bool(before.digest) and before != after
+            self.adapters[adapter.number] = stamps.Adapter() if has_changed else after
         return result
 
     # -- any other code
 
     def before_rpc(self) -> None:
-        """Unknown code is about to run in the worker."""
+        """Take checksums, because unknown code is about to run in the worker."""
         self.checksums = self._checksums()
 
     def after_rpc(self) -> None:
-        """Weights that it has changed, without loading a tensor, are unknown from now on."""
-        before, self.checksums = self.checksums, None
-        if before is not None and (after := self._checksums()) is not None:
-            for (weights, _), old, new in zip(self._models(), before, after, strict=False):
-                if old[0] == new[0] and old[1] != new[1]:
-                    weights.overwritten()
+        """Mark the weights as unknown if the RPC has changed them without loading a tensor."""
+        before = self.checksums
+        self.checksums = None
+        if before is None:
+            return
+        after = self._checksums()
+        if after is None:
+            return
+        for (weights, _), old, new in zip(self._models(), before, after, strict=False):
+            old_mark, old_checksums = old
+            new_mark, new_checksums = new
+            if old_mark == new_mark and old_checksums != new_checksums:
+                weights.overwritten()
 
     def named(self, version: str) -> None:
-        """The operator has given a version to the weights."""
+        """Record the version that the operator has given to the weights."""
         self.weights.named(version)
 
-    def _checksums(self) -> list[tuple[int, Any]] | None:
+    def _checksums(self) -> list[tuple[int, object]] | None:
         if self._is_asleep:
             return None
         return [
-            (weights.mark, [_checksum(each) for each in model.parameters()])
+            (weights.mark, [_checksum(parameter) for parameter in model.parameters()])
             for weights, model in self._models()
         ]
 
-    def _models(self) -> list[tuple[stamps.Weights, Any]]:
-        draft = (
-            None
-            if self.weights.draft is None
-            else getattr(self._worker, "get_draft_model", lambda: None)()
-        )
-        found = [(self.weights, self._worker.get_model())]
-        return (
-            found
-            if self.weights.draft is None or draft is None
-            else [*found, (self.weights.draft, draft)]
-        )
+    def _models(self) -> list[tuple[stamps.Weights, torch.nn.Module]]:
+        models = [(self.weights, self._worker.get_model())]
+        if self.weights.draft is not None:
+            draft = getattr(self._worker, "get_draft_model", lambda: None)()
+            if draft is not None:
+                models.append((self.weights.draft, draft))
+        return models
 
 
-def follow_engine_core(core: Any) -> None:
+def follow_engine_core(core: EngineCore) -> None:
     """Tell the workers about the RPCs and the weight versions that reach vLLM's ``EngineCore``."""
 
     def tell(name: str, *arguments: str) -> None:
         with logged("following the weights"):
             core.model_executor.collective_rpc(_in_worker, args=(name, *arguments))
 
-    def collective_rpc(call: Any, method: Any, *arguments: Any, **more: Any) -> Any:
+    def collective_rpc(call: Callable[..., Any], method: object, *args: Any, **kwargs: Any) -> Any:
         if method in FOLLOWED or method in WITHOUT_DEVICE:
-            return call(method, *arguments, **more)
+            return call(method, *args, **kwargs)
         tell("before_rpc")
         try:
-            return call(method, *arguments, **more)
+            return call(method, *args, **kwargs)
         finally:
             tell("after_rpc")
 
-    def set_weight_version(call: Any, weight_version: str) -> Any:
+    def set_weight_version(call: Callable[..., Any], weight_version: str) -> Any:
         tell("named", weight_version)
         return call(weight_version)
 
@@ -323,7 +349,7 @@ def follow_engine_core(core: Any) -> None:
 
 @functools.lru_cache(256)
 def _described_adapter(
-    path: str, file: Path, config: bytes, dtype: Any, revision: Any
+    path: str, file: Path, config: bytes, dtype: torch.dtype, revision: object
 ) -> stamps.Adapter:
     """Read an adapter's file once. revision: changes when the file does."""
     load_file = import_module("safetensors.torch").load_file
@@ -332,19 +358,21 @@ def _described_adapter(
         if file.suffix == ".safetensors"
         else torch.load(file, "cpu", weights_only=True)
     )
-    samples = {name: tensors.sample(each, dtype) for name, each in found.items()}
+    samples = {name: tensors.sample(tensor, dtype) for name, tensor in found.items()}
     return stamps.Adapter.of(samples, json.loads(config), path)
 
 
-def _in_worker(worker: Any, name: str, *arguments: str) -> None:
+def _in_worker(worker: Worker, name: str, *arguments: str) -> None:
     with logged("following the weights"):
-        if (updates := getattr(worker, "kvpoll_updates", None)) is not None:
+        updates = getattr(worker, "kvpoll_updates", None)
+        if updates is not None:
             getattr(updates, name)(*arguments)
 
 
-def _checksum(parameter: Any) -> tuple[Any, int | None]:
-    """A sample, and the sum of all words, which also shows a change of a few values. Neither copies
-    the tensor.
+def _checksum(parameter: torch.Tensor) -> tuple[checkpoints.Sample, int | None]:
+    """Return a sample, and the sum of all words, which also shows a change of a few values.
+
+    Neither copies the tensor.
     """
     dense = parameter.data.permute(
         sorted(range(parameter.ndim), key=parameter.stride, reverse=True)
@@ -352,5 +380,5 @@ def _checksum(parameter: Any) -> tuple[Any, int | None]:
     sample = tensors.sample(dense, dense.dtype).stored
     try:
         return sample, int(dense.view(-1).view(torch.int64).sum())
-    except RuntimeError:  # its size is no multiple of a word, or it has no data
+    except RuntimeError:  # Its size is no multiple of a word, or it has no data.
         return sample, None

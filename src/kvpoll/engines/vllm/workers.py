@@ -1,6 +1,4 @@
-"""The worker's half of the vLLM connector: carries out the scheduler's orders on an endpoint, and
-reports back.
-"""
+"""The connector's worker side: runs each step's transfers on an endpoint, and reports results."""
 
 from __future__ import annotations
 
@@ -8,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, SupportsIndex, TypeVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorMetadata,
@@ -21,11 +19,24 @@ from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.caches import Caches
 from kvpoll.engines.vllm.kinds import Blocks
 from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
-from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    DecodeEndpoint,
+    DecodeTransfer,
+    KVPoll,
+    PrefillEndpoint,
+    PrefillTransfer,
+    Settings,
+    Transfer,
+)
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.scheduling.pins import FailedLoads
 from kvpoll.statemachine.scheduling.room_choice import ROOM_IN_USE
+
+if TYPE_CHECKING:
+    import torch
+    from vllm.v1.request import Request
+
 
 logger = init_logger("vllm.kvpoll")
 
@@ -35,23 +46,29 @@ CLIENT_LEFT: Final = "client_left"
 
 @dataclass
 class Orders(KVConnectorMetadata):
-    """From the scheduler to the worker, by vLLM's request id.
+    """The connector metadata of one step. Its tables are keyed by vLLM's request id.
 
-    Prefill. admit: rooms of requests that are being computed. offer: blocks whose KV this step
-    completes, and the prompt's digest. send: the same for requests that have ended, whose blocks
-    vLLM keeps until they are reported.
+    For prefill:
 
-    Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that
-    decode lacks, and the digest. discard: requests that have ended during their load. They are
-    reported as sent when that is over.
-    duplicates: acknowledges ``Quarantine.duplicates``. after_kernels: the requests in ``receive``
-    whose blocks a queued kernel may still access.
+    * admit: the rooms of requests that are being computed.
+    * offer: the blocks whose KV this step completes, and the prompt's digest.
+    * send: the same for requests that have ended. vLLM keeps their blocks until they are reported.
 
-    give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows
-        ``expect``.
-    adapters: of the requests in ``admit`` and ``receive`` that have one. is_paused: only without a
-        forward pass.
-    takes_snapshot: the workers report their metrics in this step.
+    For decode:
+
+    * expect: the room and bootstrap address of new requests. ``receive`` or ``give_up`` follows.
+    * receive: the blocks to load, and the prompt's digest.
+    * after_kernels: the requests in ``receive`` whose blocks a queued kernel may still access.
+    * discard: requests that have ended during their load. They are reported as sent after it.
+    * duplicates: the acknowledgement of ``Quarantine.duplicates``.
+
+    For both:
+
+    * give_up: the room and failure cause of requests that continue without a transfer.
+    * adapters: the LoRA adapters of the requests in ``admit`` and ``receive``.
+    * has_forward: the step has a forward pass.
+    * is_paused: the scheduler is paused. This is set only in a step without a forward pass.
+    * takes_snapshot: the workers report their metrics in this step.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
@@ -68,9 +85,10 @@ class Orders(KVConnectorMetadata):
     is_paused: bool = False
     takes_snapshot: bool = False
 
-    def name_adapter(self, request: Any) -> None:
+    def name_adapter(self, request: Request) -> None:
         """Give the workers a request's LoRA adapter, if it has one."""
-        if (lora := releases.lora(request)) is not None:
+        lora = releases.lora(request)
+        if lora is not None:
             self.adapters[request.request_id] = Adapter.of(lora)
 
     def take(self) -> Orders:
@@ -78,74 +96,84 @@ class Orders(KVConnectorMetadata):
         if vars(self) == vars(NO_ORDERS):
             return NO_ORDERS
         taken = Orders()
+        # ``Offers`` and ``Loads`` hold this object, so its contents are swapped out instead.
         taken.__dict__, self.__dict__ = self.__dict__, taken.__dict__
         return taken
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """Most steps have no orders. Those are pickled as a name."""
         return "NO_ORDERS" if self is NO_ORDERS else super().__reduce_ex__(protocol)
 
 
 NO_ORDERS: Final = Orders()
-"""Those of a step with a forward pass and nothing else. Never changed."""
+"""The metadata of a step with a forward pass and nothing else. It must never be changed."""
+
+TransferT = TypeVar("TransferT", bound="Transfer")
 
 
 @dataclass
 class Quarantine(KVConnectorWorkerMetadata):
-    """From decode's workers to the scheduler: the blocks to pin and to unpin
-    (``statemachine.scheduling.pins``).
+    """The worker metadata with which decode keeps the blocks of failed loads from being reused.
 
-    duplicates: see ``Scheduler.duplicates``.
+    * pin: blocks that prefill may still write (``statemachine.scheduling.pins``).
+    * unpin: pinned blocks that no write can reach any more.
+    * duplicates: see ``Scheduler.duplicates``.
     """
 
     pin: list[int] = field(default_factory=list)
     unpin: list[int] = field(default_factory=list)
     duplicates: set[str] = field(default_factory=set)
 
-    def aggregate(self, other: Any) -> Quarantine:
+    def aggregate(self, other: Quarantine) -> Quarantine:
         """Combine the reports of two ranks. A block appears once per rank."""
         return Quarantine(
-            self.pin + other.pin, self.unpin + other.unpin, self.duplicates | other.duplicates
+            pin=self.pin + other.pin,
+            unpin=self.unpin + other.unpin,
+            duplicates=self.duplicates | other.duplicates,
         )
 
 
-class Worker(ABC):
-    """The transfers of one endpoint by vLLM's request id. Each side has ``carry_out``, for orders
-    of the scheduler, and ``finished``, which gets the requests that vLLM is done with, and returns
-    those whose blocks it may use again.
+class Worker(ABC, Generic[TransferT]):
+    """Holds the transfers of one endpoint, by vLLM's request id.
 
-    Everything that is done for one request is contained: an exception aborts its transfer, which
-    then ends like any other failed one. awaited: blocks and prompt digest of each request whose
-    report vLLM waits for. unsent: the same, until one of the two threads gives them to the
-    transfer. news: is set when a transfer may have changed.
-    unchecked: the awaited requests whose transfer may have ended. has_given_up: since the last
-    ``catch_up``.
+    Each subclass has ``carry_out``, which applies a step's metadata, and ``finished``, which gets
+    the requests that have ended and returns those to report to vLLM. An exception aborts only the
+    transfer of its own request, which then ends like any other failed one.
+
+    * live: the open transfers.
+    * awaited: the blocks and prompt digest of each request whose report vLLM waits for.
+    * unsent: the same, until vLLM's thread or the endpoint's gives them to the transfer.
+    * unchecked: the awaited requests whose transfer may have ended.
+    * has_given_up: a request was given up since the last ``catch_up``.
+    * news: set when a transfer may have changed.
     """
 
-    endpoint: Any
+    endpoint: Any  # A PrefillEndpoint or a DecodeEndpoint, whose ``admit`` methods differ.
 
     def __init__(self, caches: Caches, updates: Updates, news: threading.Event) -> None:
-        self.live: dict[str, Any] = {}
+        self.live: dict[str, TransferT] = {}
         self.awaited: dict[str, tuple[Blocks, bytes]] = {}
         self.unsent: dict[str, tuple[Blocks, bytes]] = {}
         self.adapters: dict[str, Adapter | None] = {}
         self.unchecked: set[str] = set()
         self.has_given_up = False
-        self.caches, self.updates, self.news = caches, updates, news
+        self.caches = caches
+        self.updates = updates
+        self.news = news
 
     @property
     def is_waiting(self) -> bool:
-        """Is a transfer open?"""
+        """Whether a transfer is open."""
         return bool(self.live)
 
-    def notify(self, *of: Any) -> None:
+    def notify(self, *_: object) -> None:
         """Signal that a transfer has changed. Runs in the endpoint's thread."""
         if not self.news.is_set():
             self.news.set()
 
     @contained()
     def progressed(self) -> None:
-        """The scheduler has taken a step."""
+        """Report to the endpoint that the scheduler has taken a step."""
         self.endpoint.progressed()
 
     @contained()
@@ -161,27 +189,29 @@ class Worker(ABC):
 
     @contained()
     def catch_up(self) -> None:
-        """Wait until the endpoint has counted the requests that were given up, for which vLLM does
-        not wait.
+        """Wait until the endpoint has counted the abandoned requests.
+
+        vLLM does not wait for them.
         """
         self.has_given_up = False
         self.endpoint.status()
 
-    def _open_failed(self, cause: str, rid: str, room: int, *rest: Any, **more: Any) -> None:
+    def _open_failed(self, cause: str, rid: str, room: int, *rest: Any, **kwargs: Any) -> None:
         self.give_up(rid, room, cause)
 
     @contained()
     def _abort(self, cause: str, rid: str) -> None:
-        if (transfer := self.live.get(rid)) is not None:
+        transfer = self.live.get(rid)
+        if transfer is not None:
             transfer.abort(cause)
 
     @contained(_open_failed)
-    def _open(self, rid: str, room: int, *where: str, **more: bool) -> None:
+    def _open(self, rid: str, room: int, *where: str, **kwargs: bool) -> None:
         callbacks = {"on_poll": self._polled, "on_pages_free": self.notify}
-        self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **more)
-        self.has_given_up |= self.live[rid].is_released  # it was refused
+        self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **kwargs)
+        self.has_given_up |= self.live[rid].is_released  # It was refused.
 
-    def _polled(self, transfer: Any, poll: KVPoll) -> None:
+    def _polled(self, transfer: TransferT, poll: KVPoll) -> None:
         if poll is KVPoll.WaitingForInput:
             self._hand_over(transfer.rid)
         elif poll is not KVPoll.Transferring:
@@ -191,26 +221,27 @@ class Worker(ABC):
 
     @contained(_abort)
     def _hand_over(self, rid: str) -> None:
-        """Give a transfer its pages, once both are ready. That is in a step of vLLM or in the
-        endpoint's thread.
+        """Give a transfer its pages, once both are ready.
+
+        That is in a step of vLLM or in the endpoint's thread.
         """
         transfer = self.live.get(rid)
-        if (
-            transfer is not None
-            and transfer.poll() == KVPoll.WaitingForInput
-            and (ready := self.unsent.pop(rid, None))
-        ):
+        if transfer is None or transfer.poll() != KVPoll.WaitingForInput:
+            return
+        # Both threads can get here. The pop is atomic, so only one of them gets the blocks.
+        ready = self.unsent.pop(rid, None)
+        if ready is not None:
             self._give(transfer, *ready)
 
     @abstractmethod
-    def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
+    def _give(self, transfer: TransferT, blocks: Blocks, prompt: bytes) -> None:
         """Send or publish the pages of these blocks."""
 
     def _settled(self) -> set[str]:
         """Remove and return the awaited requests with which vLLM may continue."""
         if not self.unchecked:
             return set()
-        # before the polls, so that none is missed
+        # The endpoint's thread adds to this set. Emptying it before polling loses no update.
         taken = [self.unchecked.pop() for _ in range(len(self.unchecked))]
         ended = {rid for rid in taken if rid in self.awaited and not self._is_running(rid)}
         done = {rid for rid in ended if self._is_over(rid)}
@@ -232,19 +263,21 @@ class Worker(ABC):
         return rid not in self.live or self.live[rid].poll() in (KVPoll.Success, KVPoll.Failed)
 
     @abstractmethod
-    def _settle(self, rid: str, transfer: Any) -> bool:
-        """Finish a transfer that has ended, or could not be opened (None). Returns whether vLLM may
-        continue.
+    def _settle(self, rid: str, transfer: TransferT | None) -> bool:
+        """Finish a transfer that has ended, or could not be opened (None).
+
+        Returns whether vLLM may continue.
         """
 
 
-class PrefillWorker(Worker):
-    """Blocks go out when they are computed and decode has published, whichever comes last.
+class PrefillWorker(Worker[PrefillTransfer]):
+    """Sends a request's blocks once they are computed and decode has published its own.
 
-    event: returns an event for the device's work so far, or None on a CPU. vLLM can answer a
-    request before the draft model's kernels have run. step: the orders of the current one. begun:
-    the weights of each request's first pass.
-    written: the event and the stamp of each request that has its blocks.
+    * event: records an event behind the device's work so far, or returns None on a CPU. Sends wait
+      for it, because vLLM can answer a request before the draft model's kernels have run.
+    * step: the metadata of the current step.
+    * begun: the weights with which each request's first pass has run.
+    * written: the event and the stamp of each request that has its blocks.
     """
 
     def __init__(
@@ -253,22 +286,24 @@ class PrefillWorker(Worker):
         caches: Caches,
         updates: Updates,
         news: threading.Event,
-        event: Callable[[], Any],
+        event: Callable[[], torch.cuda.Event | None],
     ) -> None:
         super().__init__(caches, updates, news)
         self.endpoint = PrefillEndpoint(settings)
         self.event = event
         self.step = NO_ORDERS
-        # one event for all requests of a hook, so that the endpoint polls only one
-        self._recorded: Any = None
+        # All requests of a hook share one event, so that the endpoint polls only one.
+        self._recorded: torch.cuda.Event | None = None
         self.begun: dict[str, Mark] = {}
-        self.written: dict[str, tuple[Any, Stamp]] = {}
+        self.written: dict[str, tuple[torch.cuda.Event | None, Stamp]] = {}
 
     def carry_out(self, orders: Orders) -> None:
-        self.step, self._recorded = orders, None
+        self.step = orders
+        self._recorded = None
         for rid, room in orders.admit.items():
             self.adapters[rid] = orders.adapters.get(rid)
             if rid in self.live and self.live[rid].room != room:
+                # ``Offers.finish`` has replaced the room, so the old transfer is of no use.
                 self.written.pop(rid, None)
                 self.unsent.pop(rid, None)
                 self.give_up(rid, 0, DECLINED)
@@ -282,8 +317,10 @@ class PrefillWorker(Worker):
                 self._provide(rid, blocks)
 
     def forward_enqueued(self) -> None:
-        """The device has all the work of this step, so its offers can be sent once that is done."""
-        step, self.step, self._recorded = self.step, NO_ORDERS, None
+        """Queue this step's offers behind its kernels, which are all on the device by now."""
+        step = self.step
+        self.step = NO_ORDERS
+        self._recorded = None
         for rid in step.admit.keys() & self.live.keys():
             self._begin(rid)
         for rid in step.offer.keys() & self.live.keys():
@@ -309,14 +346,14 @@ class PrefillWorker(Worker):
         if rid in self.live:
             self.live[rid].computed()
 
-    def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
+    def _give(self, transfer: PrefillTransfer, blocks: Blocks, prompt: bytes) -> None:
         """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
         pages = self.caches.pages(blocks, transfer.wanted_by_group)
         event, stamp = self.written[transfer.rid]
         transfer.send(pages, last=True, payload=prompt, after=event, stamp=stamp)
 
     def finished(self, ended: set[str]) -> set[str]:
-        # no response has named their rooms, so nothing was sent
+        # No response has named their rooms, so nothing was sent.
         aborted = ended.difference(self.awaited)
         for rid in aborted & self.live.keys():
             self.give_up(rid, 0, "aborted")
@@ -326,24 +363,22 @@ class PrefillWorker(Worker):
                 table.pop(rid, None)
         return done
 
-    def _settle(self, rid: str, transfer: Any) -> bool:
+    def _settle(self, rid: str, transfer: PrefillTransfer | None) -> bool:
         """Release a transfer that has ended. vLLM may continue when its pages are free."""
         if transfer is not None:
             transfer.release()
         return transfer is None or bool(transfer.pages_free)
 
 
-class DecodeWorker(Worker):
-    """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and
-    prefill is found.
+class DecodeWorker(Worker[DecodeTransfer]):
+    """Admits a request on arrival, and publishes its blocks once they exist and prefill is found.
 
-    loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks
-    of failed loads, for the next report. discarding: see ``Orders.discard``. duplicates: loads
-    whose room another engine has, and whether the scheduler has acknowledged that. Only then may
-    such a load fail, because vLLM applies its failure policy before it passes a step's report on.
-
-    event: as in ``PrefillWorker``. publish_after: for each load, the event that its blocks wait
-    for, or None.
+    * event: as in ``PrefillWorker``.
+    * publish_after: for each load, the event that its blocks wait for, or None.
+    * loads: the failed loads whose blocks are not free yet.
+    * failed, lost: the requests and the blocks of failed loads, for the next report.
+    * discarding: see ``Orders.discard``.
+    * duplicates: loads whose room another engine has, and whether the scheduler knows that yet.
     """
 
     def __init__(
@@ -352,13 +387,13 @@ class DecodeWorker(Worker):
         caches: Caches,
         updates: Updates,
         news: threading.Event,
-        event: Callable[[], Any],
+        event: Callable[[], torch.cuda.Event | None],
     ) -> None:
         super().__init__(caches, updates, news)
         self.endpoint = DecodeEndpoint(settings)
         self.event = event
-        self.publish_after: dict[str, Any] = {}
-        self.loads: FailedLoads[Any, int] = FailedLoads()
+        self.publish_after: dict[str, torch.cuda.Event | None] = {}
+        self.loads: FailedLoads[DecodeTransfer, int] = FailedLoads()
         self.failed: set[str] = set()
         self.lost: set[int] = set()
         self.discarding: set[str] = set()
@@ -366,13 +401,14 @@ class DecodeWorker(Worker):
 
     @property
     def is_waiting(self) -> bool:
-        """Is a transfer open, or a block pinned?"""
+        """Whether a transfer is open, or a block is pinned."""
         return bool(self.live or self.loads.pinned)
 
     @contained()
     def before_forward(self, orders: Orders) -> None:
-        """Record the event for a step's loads, behind the kernels of earlier steps and this one's
-        zeroing and copies.
+        """Record the event that a step's loads wait for.
+
+        It follows the kernels of earlier steps, and this step's zeroing and copies.
 
         If this raises, the loads have no entry in ``publish_after``, and fail instead of starting
         too early.
@@ -397,7 +433,7 @@ class DecodeWorker(Worker):
             self.adapters[rid] = orders.adapters.get(rid)
             self._hand_over(rid)
 
-    def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
+    def _give(self, transfer: DecodeTransfer, blocks: Blocks, prompt: bytes) -> None:
         transfer.publish(
             self.caches.pages(blocks), expect=prompt, after=self.publish_after[transfer.rid]
         )
@@ -414,8 +450,10 @@ class DecodeWorker(Worker):
 
     def report(self) -> Quarantine | None:
         """Take the news for the scheduler, if there is any."""
-        has_news = self.loads.pin or self.loads.unpin or self.duplicates
-        return Quarantine(*self.loads.report(), set(self.duplicates)) if has_news else None
+        if not (self.loads.pin or self.loads.unpin or self.duplicates):
+            return None
+        pin, unpin = self.loads.report()
+        return Quarantine(pin=pin, unpin=unpin, duplicates=set(self.duplicates))
 
     def discarded(self) -> set[str]:
         """Take the requests of ``Orders.discard`` whose load is over."""
@@ -423,45 +461,60 @@ class DecodeWorker(Worker):
         self.discarding -= done
         return done
 
-    def _settle(self, rid: str, transfer: Any) -> bool:
-        """Commit a load that has succeeded, or report one that has failed.
-
-        A success is reported without waiting for ``pages_free``, which would cost a step. No write
-        is left by then, and the endpoint carries out this release before any later request's
-        ``publish`` of the same blocks.
-        """
-        has_arrived = (
-            transfer is not None
-            and transfer.poll() == KVPoll.Success
-            and transfer.given_up_as is None
-        )
-        if has_arrived and (
-            problem := self.updates.problem(transfer.stamp(), self.adapters.get(rid))
-        ):
-            transfer.abort(problem)
-        elif has_arrived:
-            if transfer.absent_layers:
-                self.caches.clear(self.awaited[rid][0], transfer.absent_layers)
-            transfer.commit()
-            transfer.release()
+    def _settle(self, rid: str, transfer: DecodeTransfer | None) -> bool:
+        """Commit a load that has succeeded, or report one that has failed."""
+        if transfer is None:
+            self.lost.update(self._block_ids(rid))
+            self.failed.add(rid)
             return True
-        is_duplicate = (
-            transfer is not None and (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
-        )
-        if is_duplicate and not self.duplicates.pop(rid, False):
-            self.duplicates[rid] = False
-            return False
-        numbers = [number for group in self.awaited[rid][0] for number in group]
-        if transfer is not None:
-            transfer.release()
-            self.loads.add(transfer, numbers, transfer.pages_free)
-        self.failed.add(rid)
-        if transfer is None or not (is_duplicate or transfer.given_up_as == CLIENT_LEFT):
-            self.lost.update(numbers)
-        if transfer is not None and transfer.given_up_as != CLIENT_LEFT:
-            cause = transfer.failure or transfer.given_up_as
-            if transfer.poll() == KVPoll.Success:  # the endpoint has seen no failure
-                self.endpoint.note_failure(cause, transfer.pair, rid)
-                self.has_given_up = True
-            logger.warning("%s, room %d: its KV did not arrive: %s", rid, transfer.pair[0], cause)
+
+        has_arrived = transfer.poll() == KVPoll.Success and transfer.given_up_as is None
+        if has_arrived:
+            mismatch = self.updates.problem(transfer.stamp(), self.adapters.get(rid))
+            if not mismatch:
+                self._commit(rid, transfer)
+                return True
+            transfer.abort(mismatch)
+
+        is_duplicate = (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
+        if is_duplicate:
+            # vLLM applies its failure policy before it passes a step's report on. So the scheduler
+            # must know from an earlier step that this request is exempt from that policy.
+            is_acknowledged = self.duplicates.pop(rid, False)
+            if not is_acknowledged:
+                self.duplicates[rid] = False
+                return False
+        self._report_failure(rid, transfer, is_duplicate)
         return True
+
+    def _commit(self, rid: str, transfer: DecodeTransfer) -> None:
+        """Accept a load without waiting for ``pages_free``, which would cost a step.
+
+        No write is left by now, and the endpoint carries out this release before any later
+        request's ``publish`` of the same blocks.
+        """
+        if transfer.absent_layers:
+            blocks, _ = self.awaited[rid]
+            self.caches.clear(blocks, transfer.absent_layers)
+        transfer.commit()
+        transfer.release()
+
+    def _report_failure(self, rid: str, transfer: DecodeTransfer, is_duplicate: bool) -> None:
+        """Release a failed load, and pin its blocks if prefill may still write them."""
+        block_ids = self._block_ids(rid)
+        transfer.release()
+        self.loads.add(transfer, block_ids, transfer.pages_free)
+        self.failed.add(rid)
+        if transfer.given_up_as == CLIENT_LEFT:
+            return
+        if not is_duplicate:
+            self.lost.update(block_ids)
+        cause = transfer.failure or transfer.given_up_as
+        if transfer.poll() == KVPoll.Success:  # The endpoint has seen no failure to count.
+            self.endpoint.note_failure(cause, transfer.pair, rid)
+            self.has_given_up = True
+        logger.warning("%s, room %d: its KV did not arrive: %s", rid, transfer.pair[0], cause)
+
+    def _block_ids(self, rid: str) -> list[int]:
+        blocks, _ = self.awaited[rid]
+        return [block_id for group in blocks for block_id in group]

@@ -1,6 +1,4 @@
-"""Weights as releases 0.2.0 and 0.3.0 describe them: by samples of a checkpoint's files. Only their
-peers need this.
-"""
+"""Samples a checkpoint's files, which is how releases 0.2.0 and 0.3.0 describe weights."""
 
 from __future__ import annotations
 
@@ -10,18 +8,21 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-RANGES, HEAD_BYTES = 256, 4096
-"""Into how many ranges a file without named tensors is cut, and how much of a range ``head_digest``
-reads.
-"""
+RANGES: Final = 256
+"""Into how many ranges a file without named tensors is cut."""
 
-PIECES, PIECE_BYTES = 4, 1024
+HEAD_BYTES: Final = 4096
+"""How much of a range ``head_digest`` reads."""
+
+PIECE_BYTES: Final = 1024
+
+PIECES: Final = 4
 """A tensor's sample is this many pieces, spread evenly from its first byte to its last."""
 
 READERS: Final = 16
@@ -37,7 +38,7 @@ WHOLE: Final = ""
 
 
 class Range(NamedTuple):
-    """A range of a weights file. name: of the tensor, or ``WHOLE``."""
+    """A range of bytes in a weights file. ``name`` is that of its tensor, or ``WHOLE``."""
 
     name: str
     file: Path
@@ -53,8 +54,9 @@ class Sample(NamedTuple):
 
 
 def folder(path: str, revision: str | None = None, cache: str | None = None) -> Path:
-    """A folder, or the cached one of a Hugging Face repository. Raises ImportError, OSError,
-    ValueError.
+    """Return a folder, or the cached one of a Hugging Face repository.
+
+    Raises ImportError, OSError, ValueError.
     """
     if Path(path).is_dir():
         return Path(path)
@@ -74,23 +76,24 @@ def folder(path: str, revision: str | None = None, cache: str | None = None) -> 
 
 
 def ranges(path: str, revision: str | None = None, cache: str | None = None) -> list[Range]:
-    """The tensors of a model by name, however they are split into files. Other formats are cut by
-    position.
+    """Return the tensors of a model by name, however they are split into files.
+
+    Other formats are cut by position.
     """
     try:
         if Path(path).is_file():
             return _by_position(Path(path))
         found = folder(path, revision, cache)
-        tensors = sorted(each for file in found.glob("*.safetensors") for each in _by_name(file))
+        tensors = sorted(span for file in found.glob("*.safetensors") for span in _by_name(file))
         others = (file for pattern in OTHER_WEIGHTS for file in sorted(found.glob(pattern)))
-        return tensors or [each for file in others for each in _by_position(file)]
+        return tensors or [span for file in others for span in _by_position(file)]
     except (ImportError, OSError, ValueError):
         return []
 
 
 def head_digest(found: list[Range]) -> str:
-    """Twelve digits from the beginnings of these ranges, as release 0.2.0 computes them; "" if
-    there are none.
+    """Return twelve digits from the beginnings of these ranges, as release 0.2.0 computes them;
+    "" if there are none.
     """
     heads = hashlib.sha256()
     try:
@@ -104,75 +107,69 @@ def head_digest(found: list[Range]) -> str:
 
 
 def of_files(found: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Sample]:
-    """The sample of every tensor in these ranges, by name. Empty if they cannot be read.
+    """Return the sample of every tensor in these ranges, by name. Empty if they cannot be read.
 
     loaded: the samples that the engine has taken in. They prevail, because the files may have
     changed since.
     """
-    counts = Counter(each.name for each in found)
+    counts = Counter(span.name for span in found)
     sizes = {name: end - begin for name, _, begin, end in found if counts[name] == 1}
-    samples = {name: each for name, each in loaded.items() if each.nbytes == sizes.get(name)}
+    samples = {name: seen for name, seen in loaded.items() if seen.nbytes == sizes.get(name)}
     in_order = sorted(
-        (each for each in found if each.name not in samples),
-        key=lambda each: (each.file, each.begin),
+        (span for span in found if span.name not in samples),
+        key=lambda span: (span.file, span.begin),
     )
-    by_file = [list(group) for _, group in groupby(in_order, lambda each: each.file)]
+    by_file = [list(group) for _, group in groupby(in_order, lambda span: span.file)]
     try:
         with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
-            for name, each in (
-                each for of_one_file in pool.map(_read, by_file) for each in of_one_file
-            ):
-                known = samples.get(name)
-                samples[name] = (
-                    each if known is None else sample(each.nbytes, (known.digest, each.digest))
-                )
+            for name, new in chain.from_iterable(pool.map(_read, by_file)):
+                if name in samples:  # Several ranges have this name, as with ``WHOLE``.
+                    samples[name] = sample(new.nbytes, (samples[name].digest, new.digest))
+                else:
+                    samples[name] = new
     except OSError:
         return {}
     return samples
 
 
 def digest(samples: Mapping[str, Sample], more: str = "") -> str:
-    """Sixteen digits for these samples, as release 0.3.0 computes them; "" if there are none, or
-    one is unknown.
+    """Return sixteen digits for these samples, as release 0.3.0 computes them; "" if there are
+    none, or one is unknown.
     """
-    counted = sorted(each for each in samples.items() if not each[0].endswith(DERIVED_TENSOR))
-    if not counted or not all(each.digest for _, each in counted):
+    counted = sorted((name, samples[name]) for name in samples if not name.endswith(DERIVED_TENSOR))
+    if not counted or not all(sampled.digest for _, sampled in counted):
         return ""
     return hashlib.sha256(msgspec.msgpack.encode([counted, more])).hexdigest()[:16]
 
 
 def _read(of_one_file: list[Range]) -> list[tuple[str, Sample]]:
+    samples = []
     with of_one_file[0].file.open("rb", buffering=0) as opened:
-        file = opened.fileno()
-        return [
-            (
-                name,
-                sample(
-                    end - begin,
-                    [os.pread(file, size, begin + at) for at, size in pieces(end - begin)],
-                ),
-            )
-            for name, _, begin, end in of_one_file
-        ]
+        fd = opened.fileno()
+        for name, _, begin, end in of_one_file:
+            nbytes = end - begin
+            contents = [os.pread(fd, size, begin + offset) for offset, size in pieces(nbytes)]
+            samples.append((name, sample(nbytes, contents)))
+    return samples
 
 
 def pieces(length: int, size: int = PIECE_BYTES) -> list[tuple[int, int]]:
-    """The offset and the size of each piece of a tensor."""
+    """Return the offset and the size of each piece of a tensor."""
     if length <= PIECES * size:
         return [(0, length)]
     return [((length - size) * number // (PIECES - 1), size) for number in range(PIECES)]
 
 
 def sample(nbytes: int, contents: Iterable[bytes]) -> Sample:
-    """The sample of a tensor whose pieces have these contents."""
-    return Sample(nbytes, hashlib.sha256(b"".join(contents)).digest()[:16])
+    """Return the sample of a tensor whose pieces have these contents."""
+    return Sample(nbytes=nbytes, digest=hashlib.sha256(b"".join(contents)).digest()[:16])
 
 
 def _by_name(file: Path) -> list[Range]:
-    """The tensors of a safetensors file. Raises ValueError for another kind of file."""
+    """Return the tensors of a safetensors file. Raises ValueError for another kind of file."""
     with file.open("rb") as opened:
         size = int.from_bytes(opened.read(8), "little")
-        # the format's own limit
+        # The format limits its header to 100 MB.
         header = json.loads(opened.read(min(size, file.stat().st_size, 100_000_000)))
     try:
         places = [
@@ -180,7 +177,10 @@ def _by_name(file: Path) -> list[Range]:
             for name, about in header.items()
             if name != "__metadata__"
         ]
-        return [Range(name, file, 8 + size + begin, 8 + size + end) for name, begin, end in places]
+        return [
+            Range(name=name, file=file, begin=8 + size + begin, end=8 + size + end)
+            for name, begin, end in places
+        ]
     except (AttributeError, KeyError, TypeError):
         raise ValueError(f"{file} is no safetensors file") from None
 
@@ -188,4 +188,4 @@ def _by_name(file: Path) -> list[Range]:
 def _by_position(file: Path) -> list[Range]:
     size = file.stat().st_size
     step = size // RANGES + 1
-    return [Range(WHOLE, file, begin, size) for begin in range(0, size, step)]
+    return [Range(name=WHOLE, file=file, begin=begin, end=size) for begin in range(0, size, step)]

@@ -27,7 +27,7 @@ Corners = dict[str, digests.Sample | None]
 
 
 def of_model(model: Any) -> Corners:
-    """The corners of the linear layers, embeddings and norms on this rank."""
+    """Return the corners of the linear layers, embeddings and norms on this rank."""
     found: Corners = {}
     for path, module in model.named_modules():
         name = f"{path.replace('.base_layer', '')}.weight"
@@ -41,7 +41,8 @@ def of_model(model: Any) -> Corners:
 
 
 def _corner(module: Any, part: str) -> digests.Sample | None:
-    weight, method = getattr(module, "weight", None), getattr(module, "quant_method", None)
+    weight = getattr(module, "weight", None)
+    method = getattr(module, "quant_method", None)
     is_plain = method is None or type(method).__name__.startswith("Unquantized")
     if weight is None or not is_plain or getattr(module, "use_intel_amx_backend", False):
         return None
@@ -56,21 +57,21 @@ def _corner(module: Any, part: str) -> digests.Sample | None:
         values = weight.data[:COLUMNS]
     elif weight.ndim == 2 and part in ("embeddings", "output head"):
         values = weight.data[:VOCABULARY_ROWS, :COLUMNS]
-    elif weight.ndim == 2:  # a fused layer has one matrix after the other, such as q, k and v
+    elif weight.ndim == 2:  # A fused layer has one matrix after the other, such as q, k and v.
         starts = accumulate(getattr(module, "output_partition_sizes", ())[:-1], initial=0)
         values = weight.data[[row for row in starts if row < len(weight)], :COLUMNS]
     else:
         return None
     return digests.Sample(
-        0, f"{tuple(values.shape)} {values.dtype}", digests.hashed(values.tolist(), 16)
+        size=0,
+        form=f"{tuple(values.shape)} {values.dtype}",
+        values=digests.hashed(values.tolist(), 16),
     )
 
 
 def merged(ranks: Iterable[Corners]) -> Corners:
-    """The corners of a whole model. ranks: in their order, so that each stage's first TP rank has
-    the say.
-    """
-    return {name: each for own in reversed([*ranks]) for name, each in own.items()}
+    """Merge the corners of all ranks, given in rank order. Each stage's first TP rank wins."""
+    return {name: corner for own in reversed([*ranks]) for name, corner in own.items()}
 
 
 def on_stage(found: Corners, is_last: bool) -> Corners:
@@ -78,8 +79,8 @@ def on_stage(found: Corners, is_last: bool) -> Corners:
     without loading them.
     """
     return {
-        name: each
-        for name, each in found.items()
+        name: corner
+        for name, corner in found.items()
         if is_last
         or digests.NUMBER.search(name)
         or digests.part_of(name) not in ("output head", "norms")
@@ -87,19 +88,23 @@ def on_stage(found: Corners, is_last: bool) -> Corners:
 
 
 def digest(found: Mapping[str, digests.Sample | None]) -> bytes:
-    """One digest for each of ``digests.PARTS``; b"" if nothing was sampled. A tied head does not
-    count.
+    """Return one digest for each of ``digests.PARTS``; b"" if nothing was sampled.
+
+    A tied head does not count.
     """
+    if not any(found.values()):
+        return b""
     by_part = {
         part: {name: found[name] for name in found if digests.part_of(name) == part}
         for part in digests.PARTS
     }
     tied = [*filter(None, by_part["embeddings"].values())]
     by_part["output head"] = {
-        name: each for name, each in by_part["output head"].items() if each not in tied
+        name: corner for name, corner in by_part["output head"].items() if corner not in tied
     }
     parts = []
     for own in by_part.values():
-        known = [(name, each) for name, each in own.items() if each]
-        parts.append(digests.digest(known) if known or not own else digests.UNKNOWN)
-    return b"".join(parts) * any(found.values())
+        known = [(name, corner) for name, corner in own.items() if corner]
+        is_unsampled = bool(own) and not known
+        parts.append(digests.UNKNOWN if is_unsampled else digests.digest(known))
+    return b"".join(parts)

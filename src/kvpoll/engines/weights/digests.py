@@ -11,7 +11,7 @@ import functools
 import hashlib
 import re
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -29,15 +29,20 @@ PARTS: Final = {
 order.
 """
 
-FORM_BYTES, PART_BYTES = 3, 7
+FORM_BYTES = 3
+PART_BYTES = 7
 UNKNOWN: Final = bytes(PART_BYTES)
 
 NUMBER: Final = re.compile(r"(?<![^.])\d+(?![^.])")
 
 
 class Sample(NamedTuple):
-    """form: shape and dtype. values: a digest of some; b"" if they are unknown. stored: for a peer
-    of release 0.3.0.
+    """The sample of one tensor.
+
+    * size: its number of elements.
+    * form: its shape and dtype.
+    * values: a digest of some of its values, or b"" if they are unknown.
+    * stored: the sample that a peer of release 0.3.0 expects.
     """
 
     size: int
@@ -47,34 +52,39 @@ class Sample(NamedTuple):
 
 
 class Record:
-    """What a model has loaded. stored: its tensors as release 0.3.0 describes them, used or not.
+    """What a model has loaded.
 
-    calls: counts the calls with tensors, and the unseen writes. changes: counts those that made a
-    difference.
+    * stored: its tensors, used or not, as release 0.3.0 describes them.
+    * calls: counts the loads of tensors, and the writes that could not be sampled.
+    * changes: counts those of them that made a difference.
     """
 
     def __init__(self) -> None:
         self.stored: dict[str, checkpoints.Sample] = {}
-        self.calls = self.changes = 0
+        self.calls = 0
+        self.changes = 0
 
     def overwritten(self) -> None:
-        """Any tensor may have changed. Each is unknown until it is loaded again."""
-        self.stored = {name: each._replace(digest=b"") for name, each in self.stored.items()}
-        self.calls, self.changes = self.calls + 1, self.changes + 1
+        """Mark every tensor as unknown until it is loaded again."""
+        self.stored = {name: sample._replace(digest=b"") for name, sample in self.stored.items()}
+        self.calls += 1
+        self.changes += 1
 
 
 def digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
-    """The digest of one part. Names count without their prefix, which depends on the tool that has
-    saved them.
+    """Return the digest of one part.
+
+    Names count without their prefix, which depends on the tool that has saved them.
     """
-    found = sorted((_without_prefix(name), each.form, each.values) for name, each in samples)
+    found = sorted((_without_prefix(name), sample.form, sample.values) for name, sample in samples)
     if not all(values for _, _, values in found):
         return UNKNOWN
-    return hashed([each[:2] for each in found], FORM_BYTES) + hashed(found, PART_BYTES - FORM_BYTES)
+    forms = [(name, form) for name, form, _ in found]
+    return hashed(forms, FORM_BYTES) + hashed(found, PART_BYTES - FORM_BYTES)
 
 
-def hashed(value: Any, nbytes: int) -> bytes:
-    """A digest of plain data."""
+def hashed(value: object, nbytes: int) -> bytes:
+    """Return a digest of plain data."""
     return hashlib.sha256(msgspec.msgpack.encode(value)).digest()[:nbytes]
 
 
@@ -85,5 +95,5 @@ def _without_prefix(name: str) -> str:
 
 @functools.cache
 def part_of(name: str) -> str:
-    """The part to which a tensor belongs."""
+    """Return the part to which a tensor belongs."""
     return next(part for part, pattern in PARTS.items() if pattern.search(name))

@@ -13,7 +13,7 @@ need torch.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -27,10 +27,11 @@ from kvpoll.spec.source import BadInput
 
 @dataclass
 class Update:
-    """As ``stamps.Update``. checkpoint: path, revision and download folder of the files that the
-    call has loaded.
+    """One call in which the engine may change the weights.
 
-    loaded: what has passed ``load_weights``.
+    * checkpoint: the path, revision and download folder of the files that the call has loaded.
+    * is_refused, is_hidden: as in ``stamps.Update``.
+    * loaded: the samples of the tensors that have passed ``load_weights``.
     """
 
     checkpoint: tuple[str, str | None, str | None] | None = None
@@ -42,8 +43,11 @@ class Update:
 class Weights(stamps.Stamper):
     """The weights of one rank's model. Use it from one thread.
 
-    given: the engine options. path, revision, cache: as for ``identify``. load_format: the engine's
-    setting. Raises BadInput if it finds no weights, unless they are a draft's.
+    * given: the engine options.
+    * path, revision, cache: as for ``identify``.
+    * load_format: the engine's setting.
+
+    Raises BadInput if it finds no weights, unless they are a draft model's.
     """
 
     def __init__(
@@ -55,7 +59,9 @@ class Weights(stamps.Stamper):
         load_format: str = "auto",
         is_draft: bool = False,
     ) -> None:
-        record, self._is_exact, self._has_label = digests.Record(), True, bool(given.get("model"))
+        record = digests.Record()
+        self._is_exact = True
+        self._has_label = bool(given.get("model"))
         record.stored = stamps.stored_at_start(given, (path, revision, cache), load_format, {})
         super().__init__(given, record)
         if not self._first_stored and self._is_checked and not is_draft:
@@ -67,8 +73,8 @@ class Weights(stamps.Stamper):
 
     @contextmanager
     def update(self, model: Any) -> Iterator[Update]:
-        """Follow one call of the engine that may change the weights of ``model``, a
-        torch module.
+        """Follow one call of the engine that may change the weights of ``model``, a torch
+        module.
         """
         update = Update()
         with self._updating() as outcome:
@@ -77,24 +83,31 @@ class Weights(stamps.Stamper):
                     yield update
             finally:
                 files = _of_files(*update.checkpoint) if update.checkpoint else {}
-                outcome.is_refused, outcome.is_hidden = (
-                    update.is_refused,
-                    update.is_hidden and not files,
-                )
-                self._take(_counted(files or update.loaded), bool(files) and not self._has_label)
+                outcome.is_refused = update.is_refused
+                outcome.is_hidden = update.is_hidden and not files
+                is_checkpoint = bool(files) and not self._has_label
+                self._take(_counted(files or update.loaded), is_checkpoint)
 
     def _take(self, new: dict[str, Sample], is_checkpoint: bool) -> None:
-        """A checkpoint replaces everything, unless it lacks some of the known tensors."""
-        record, old = self.loaded, _counted(self.loaded.stored)
+        """Record new samples.
+
+        A checkpoint replaces everything, unless it lacks some of the known tensors.
+        """
+        record = self.loaded
+        old = _counted(self.loaded.stored)
         if is_checkpoint and (WHOLE in new or new.keys() >= old.keys() - {WHOLE}):
-            record.stored, self._is_exact = new, True
+            record.stored = new
+            self._is_exact = True
         else:  # under another name or dtype than the checkpoint's, equal weights have other samples
             self._is_exact &= all(
-                name in old and old[name].nbytes == each.nbytes for name, each in new.items()
+                name in old and old[name].nbytes == sample.nbytes for name, sample in new.items()
             )
             record.stored = old | new
-        record.calls += bool(new)
-        record.changes += record.stored != old or not all(each.digest for each in new.values())
+        if new:
+            record.calls += 1
+        has_unknown = not all(sample.digest for sample in new.values())
+        if record.stored != old or has_unknown:
+            record.changes += 1
 
     def _without_comparing(self, parts: tuple[str, ...]) -> str | None:
         return (
@@ -112,44 +125,47 @@ class Weights(stamps.Stamper):
 def adapter_weights(
     path: str, tensors: Mapping[str, Any] | None = None, config: Mapping[str, Any] | None = None
 ) -> str:
-    """A LoRA adapter for a stamp; "" if it is unknown. tensors, config: of one that is not loaded
-    from ``path``.
+    """Describe a LoRA adapter for a stamp. Returns "" if its weights are unknown.
+
+    * tensors, config: those of an adapter that is not loaded from ``path``.
     """
     if tensors is None:
         with suppress(ImportError, OSError, ValueError):
             config = json.loads((checkpoints.folder(path) / "adapter_config.json").read_bytes())
-    samples = (
-        _of_files(path)
-        if tensors is None
-        else {name: _of_tensor(each) for name, each in tensors.items()}
-    )
+        samples = _of_files(path)
+    else:
+        samples = {name: _of_tensor(tensor) for name, tensor in tensors.items()}
     return checkpoints.digest(samples, stamps.scale_of(config or {}))
 
 
 @contextmanager
 def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
-    """Sample the tensors that pass ``model.load_weights``. After a call that raises, they count as
-    unknown.
+    """Sample the tensors that pass ``model.load_weights``.
+
+    After a call that raises, they count as unknown.
     """
-    if (load := getattr(model, "load_weights", None)) is None:
+    load = getattr(model, "load_weights", None)
+    if load is None:
         yield
         return
 
-    def sampled(each: Any) -> Any:
-        loaded[each[0]] = _of_tensor(each[1])
-        return each
+    def sampled(entry: Sequence[Any]) -> Sequence[Any]:
+        name, tensor = entry[:2]
+        loaded[name] = _of_tensor(tensor)
+        return entry
 
-    def load_sampled(weights: Iterable[Any], *rest: Any, **more: Any) -> Any:
+    def load_sampled(weights: Iterable[Any], *rest: Any, **kwargs: Any) -> Any:
         try:
             passing = map(sampled, weights)
             return load(
-                list(passing) if isinstance(weights, list | tuple) else passing, *rest, **more
+                list(passing) if isinstance(weights, list | tuple) else passing, *rest, **kwargs
             )
         except BaseException:
-            loaded.update({name: each._replace(digest=b"") for name, each in loaded.items()})
+            loaded.update({name: sample._replace(digest=b"") for name, sample in loaded.items()})
             raise
 
-    had_own, model.load_weights = "load_weights" in vars(model), load_sampled
+    had_own = "load_weights" in vars(model)
+    model.load_weights = load_sampled
     try:
         yield
     finally:
@@ -173,7 +189,7 @@ def _of_tensor(tensor: Any) -> Sample:
 
 def _counted(samples: Mapping[str, Sample]) -> dict[str, Sample]:
     return {
-        name: each
-        for name, each in samples.items()
+        name: sample
+        for name, sample in samples.items()
         if not name.endswith(checkpoints.DERIVED_TENSOR)
     }

@@ -6,15 +6,15 @@ adapter reports only what it cannot see:
 
     with weights.update() as update:                 # a call that may write tensors in another way
         update.is_refused = not engine_call()
-    weights.begin(); ...; weights.end()              # around several such calls, where the engine has sessions
-    weights.named("v2")                              # the engine's weight version, whenever one is given
+    weights.begin(); ...; weights.end()              # around a session of several such calls
+    weights.named("v2")                              # the engine's weight version, if given
 
 Prefill stamps the KV. Decode compares the stamp with its weights of the moment at which it takes
 the KV:
 
-    mark = weights.mark                                          # prefill, before the first forward pass
+    mark = weights.mark                              # prefill, before the first forward pass
     transfer.send(pages, last=True, payload=digest(...), stamp=weights.stamp(mark))
-    if problem := weights.problem(transfer.stamp()): ...         # decode, at Success: fail in place of commit
+    problem = weights.problem(transfer.stamp())      # decode, at Success: commit only without one
 
 Only evidence of a difference refuses a transfer. What cannot be compared is left to the weight
 versions, and is reported if there are none.
@@ -63,9 +63,11 @@ Verdict = tuple[str | None, tuple[str, ...]]
 
 
 class Adapter(NamedTuple):
-    """A LoRA adapter. digest: of its tensors and their scale. stored: the same for release 0.3.0.
-    Both are empty if it is unknown. prompt: the request's digest without the adapter, if the
-    engine's transfers check it (``has_prompt``).
+    """The description of a LoRA adapter.
+
+    * digest: the digest of its tensors and their scale; empty if they are unknown.
+    * stored: the same, as release 0.3.0 computes it.
+    * prompt: the request's digest without the adapter, if the engine uses ``has_prompt``.
     """
 
     digest: bytes = b""
@@ -76,31 +78,29 @@ class Adapter(NamedTuple):
     def of(
         cls, samples: Mapping[str, digests.Sample], config: Mapping[str, Any], path: str = ""
     ) -> Adapter:
-        """From the tensors and the configuration that the engine has just loaded. path: their
-        folder, if any.
-        """
+        """Describe an adapter that the engine has just loaded, from the folder ``path`` if any."""
         scale = scale_of(config)
-        stored = {name: each.stored for name, each in samples.items()}
+        stored = {name: sample.stored for name, sample in samples.items()}
         stored = checkpoints.of_files(checkpoints.ranges(path) if path else [], stored) or stored
         found = digests.digest(samples.items()) if samples else UNKNOWN
         return cls(
-            b"" if found == UNKNOWN else digests.hashed([found, scale], 8),
-            checkpoints.digest(stored, scale),
+            digest=b"" if found == UNKNOWN else digests.hashed([found, scale], 8),
+            stored=checkpoints.digest(stored, scale),
         )
 
 
 def scale_of(config: Mapping[str, Any]) -> str:
-    """The settings that scale a LoRA adapter, as text."""
+    """Return the settings that scale a LoRA adapter, as text."""
     values = [config.get(key) or 0 for key in ADAPTER_KEYS]
-    return json.dumps([each if isinstance(each, dict) else float(each) for each in values])
+    return json.dumps([value if isinstance(value, dict) else float(value) for value in values])
 
 
 @dataclass
 class Update:
     """One call in which the engine may change the weights.
 
-    is_refused: it has failed, so no tensors means no change. is_hidden: it may also have written
-    tensors without ``load_weights``.
+    * is_refused: the call has failed, so if it has loaded no tensors, nothing has changed.
+    * is_hidden: it may also have written tensors without ``load_weights``.
     """
 
     is_refused: bool = False
@@ -109,17 +109,22 @@ class Update:
 
 @decodable
 class Described(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a stamp. Release 0.3.0 has the fields up to ``stored_adapter``, and 0.4.0 up
-    to ``prompt``.
+    """The contents of a stamp.
 
-    * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown. is_exact:
-      equal weights would have it, so another one proves a difference. stored_adapter: None without
-      one.
+    * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown.
+    * is_exact: equal weights would have the same ``stored``, so another one proves a difference.
+    * version: the operator's weight version, or "".
     * is_steady: no update was under way.
-    * parts: ``digests.digest`` of each; b"" while a label stands for the weights.
+    * is_checked: the option ``skip_checks`` does not list the weights.
+    * stored_draft, stored_adapter: ``stored`` for the draft model and the LoRA adapter, if any.
+    * parts: ``digests.digest`` of each part; b"" while a label stands for the weights.
     * replaced: a digest of the parts before they last became unknown, or changed their form.
-    * corners: ``corners.digest`` at the start. is_updated: the weights may be others by now. Both
-      are left out if a long version needs their room.
+    * draft: one digest of all parts of the draft model.
+    * adapter, prompt: see ``Adapter``.
+    * corners: ``corners.digest`` at the start.
+    * is_updated: the weights may have changed since the start.
+
+    Release 0.3.0 has the fields up to ``stored_adapter``, and 0.4.0 those up to ``prompt``.
     """
 
     stored: str
@@ -141,10 +146,9 @@ class Described(msgspec.Struct, frozen=True, array_like=True):
 def stored_at_start(
     given: Mapping[str, Any], files: Files, load_format: str, seen: dict[str, checkpoints.Sample]
 ) -> dict[str, checkpoints.Sample]:
-    """``Record.stored`` after the first load: a label, or else the files, or else the tensors that
-    were seen.
-    """
-    if label := _label(given, load_format):
+    """Return the first ``Record.stored``: a label, or else the files, or else the seen tensors."""
+    label = _label(given, load_format)
+    if label:
         return {checkpoints.WHOLE: checkpoints.Sample(0, f"model {label}".encode())}
     has_files = (
         "weights" not in given.get("skip_checks", ())
@@ -156,15 +160,15 @@ def stored_at_start(
 
 
 def _label(given: Mapping[str, Any], load_format: str) -> str:
-    return given.get("model") or "with dummy weights" * (load_format == "dummy")
+    default = "with dummy weights" if load_format == "dummy" else ""
+    return given.get("model") or default
 
 
 class Stamper(ABC):
-    """Makes and compares the stamps of one rank's model. Use it from one thread; the module's
-    docstring says how.
+    """Makes and compares the stamps of one rank's model. Use it from one thread.
 
-    draft: compared if both servers have one. on_uncompared: gets the parts that could not be
-    compared, for each transfer that is accepted nevertheless.
+    * draft: the draft model's weights, which are compared if both servers have one.
+    * on_uncompared: gets the parts that could not be compared, for each accepted transfer.
     """
 
     def __init__(self, given: Mapping[str, Any], loaded: digests.Record) -> None:
@@ -172,9 +176,20 @@ class Stamper(ABC):
         self.draft: Self | None = None
         self.on_uncompared: Callable[[Sequence[str]], None] = lambda parts: None
         self._is_checked = "weights" not in given.get("skip_checks", ())
-        self._version, self._next_version = ("", 0), ""
-        self._open = self._calls_at_begin = 0
-        self._own, self._own_calls = Described("", False, "", True, self._is_checked, "", None), -1
+        self._version = ("", 0)
+        self._next_version = ""
+        self._open = 0  # The number of updates and sessions in progress.
+        self._calls_at_begin = 0
+        self._own = Described(
+            stored="",
+            is_exact=False,
+            version="",
+            is_steady=True,
+            is_checked=self._is_checked,
+            stored_draft="",
+            stored_adapter=None,
+        )
+        self._own_calls = -1
         self._first_stored = self._described().stored
 
     @property
@@ -186,7 +201,8 @@ class Stamper(ABC):
 
     @contextmanager
     def _updating(self) -> Iterator[Update]:
-        update, calls = Update(), self.loaded.calls
+        update = Update()
+        calls = self.loaded.calls
         self._open += 1
         try:
             yield update
@@ -199,12 +215,14 @@ class Stamper(ABC):
             self._close()
 
     def begin(self) -> None:
-        """A session of updates begins. Until its ``end``, the weights match no others."""
-        self._open, self._calls_at_begin = self._open + 1, self.loaded.calls
+        """Begin a session of updates. Until its ``end``, the weights match no others."""
+        self._open += 1
+        self._calls_at_begin = self.loaded.calls
 
     def end(self) -> None:
-        """A session ends. If it has loaded no tensor, the weights were written from outside, such
-        as over RDMA.
+        """End a session.
+
+        If it has loaded no tensor, the weights were written from outside, such as over RDMA.
         """
         if self._open:
             if self._calls_at_begin == self.loaded.calls:
@@ -214,24 +232,22 @@ class Stamper(ABC):
     def _close(self) -> None:
         self._open -= 1
         if self._next_version and not self._open:
-            self._version, self._next_version = (self._next_version, self.mark), ""
+            self._version = (self._next_version, self.mark)
+            self._next_version = ""
 
     def overwritten(self) -> None:
-        """Any tensor may have changed. Each is unknown until it is loaded again."""
+        """Mark every tensor as unknown until it is loaded again."""
         self._refresh()
         self.loaded.overwritten()
 
     def named(self, version: str | None) -> None:
-        """The operator has given a version to the weights, or to those that the current update
-        brings.
-        """
+        """Record the operator's version of the weights, or of those that the open update brings."""
         if version is None:
             return
         text = ascii(str(version))[1:-1]
         if len(text) > VERSION_CHARS_MAX:
-            text = (
-                f"{text[: VERSION_CHARS_MAX - 13]}#{hashlib.sha256(text.encode()).hexdigest()[:12]}"
-            )
+            suffix = f"#{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+            text = text[: VERSION_CHARS_MAX - len(suffix)] + suffix
         if self._open:
             self._next_version = text
         else:
@@ -240,22 +256,27 @@ class Stamper(ABC):
     # -- transfers
 
     def stamp(self, mark: int | None = None, adapter: Adapter | str | None = None) -> Stamp:
-        """Prefill: the stamp for a prompt's last pages. mark: its value when the prompt's
-        computation began.
+        """Make the stamp that prefill sends with a prompt's last pages.
+
+        * mark: the value of ``self.mark`` when the prompt's computation began.
         """
-        own = self._described(adapter, mark in (None, self.mark))
-        if len(data := msgspec.msgpack.encode(own)) > STAMP_DATA_BYTES:
+        own = self._described(adapter, is_steady=mark in (None, self.mark))
+        data = msgspec.msgpack.encode(own)
+        if len(data) > STAMP_DATA_BYTES:
+            # A long version takes the space of ``corners`` and ``is_updated``.
             data = msgspec.msgpack.encode(msgspec.structs.astuple(own)[:-2])
         return Stamp(data, is_required=self._is_checked and not self._is_as_started(own))
 
     def problem(self, stamp: bytes | None, adapter: Adapter | str | None = None) -> str | None:
-        """Decode: why KV with this stamp must not be used now, as a cause of failure; or None."""
+        """Return why decode must not use KV with this stamp now, as a failure cause, or None."""
         own = self._described(adapter)
         if stamp is None:
             is_served = self._is_as_started(own) or not own.is_checked
             return None if is_served else f"layout_mismatch: {lacks_stamps('prefill', 'decode')}"
         found, uncompared = _compare(stamp, own)
-        return self._without_comparing(uncompared) if uncompared and not found else found
+        if uncompared and not found:
+            return self._without_comparing(uncompared)
+        return found
 
     def _without_comparing(self, parts: tuple[str, ...]) -> str | None:
         _warn(parts, self._own.parts)
@@ -263,7 +284,9 @@ class Stamper(ABC):
         return None
 
     def _is_as_started(self, own: Described) -> bool:
-        """A peer of release 0.2.0 has no stamps. It compares the layouts, which have the weights of
+        """Return whether the weights are still those of the start.
+
+        A peer of release 0.2.0 has no stamps. It compares the layouts, which have the weights of
         the start.
         """
         return own.stored == self._first_stored and own.is_steady
@@ -273,14 +296,17 @@ class Stamper(ABC):
             self._refresh()
         version, mark = self._version
         more: dict[str, Any] = {
-            "version": version * (mark == self.mark),
+            # A version names only the weights that were loaded when it was given.
+            "version": version if mark == self.mark else "",
             "is_steady": is_steady and not self._open,
         }
-        if self.draft is not None and (draft := self.draft._described()).is_steady:
+        draft = None if self.draft is None else self.draft._described()
+        if draft is not None and draft.is_steady:
             parts = _split(draft.parts)
-            forms = digests.hashed([each[:FORM_BYTES] for each in parts], FORM_BYTES)
+            forms = digests.hashed([part[:FORM_BYTES] for part in parts], FORM_BYTES)
             is_known = bool(parts) and UNKNOWN not in parts
-            more["draft"] = (forms + digests.hashed(parts, PART_BYTES - FORM_BYTES)) * is_known
+            values = digests.hashed(parts, PART_BYTES - FORM_BYTES)
+            more["draft"] = forms + values if is_known else b""
             more["stored_draft"] = draft.stored if draft.is_exact else ""
         if isinstance(adapter, str):  # from ``file_weights.adapter_weights``
             more["stored_adapter"] = adapter
@@ -293,22 +319,24 @@ class Stamper(ABC):
         return msgspec.structs.replace(self._own, **more)
 
     def _refresh(self) -> None:
-        """Digest the samples again after an update, and not after each of its calls, which can be
-        thousands.
+        """Digest the samples again after an update, and not after each of its calls, which can
+        be thousands.
         """
         if self._own_calls != self.loaded.calls:
-            self._own, self._own_calls = self._describe(), self.loaded.calls
+            self._own = self._describe()
+            self._own_calls = self.loaded.calls
 
     @abstractmethod
     def _describe(self) -> Described:
-        """``_own`` with the digests of what is loaded now."""
+        """Return ``_own`` with the digests of what is loaded now."""
 
 
 class Weights(Stamper):
-    """Weights as the engine has loaded them. given: the engine options. loaded: their record, after
-    the first load.
+    """Weights as the engine has loaded them.
 
-    files, load_format: the engine's settings, for older peers.
+    * given: the engine options.
+    * loaded: the record of the model's tensors, after the first load.
+    * files, load_format: the engine's settings, which are needed for older peers.
     """
 
     loaded: Loaded
@@ -322,26 +350,32 @@ class Weights(Stamper):
     ) -> None:
         loaded.started()
         loaded.stored = stored_at_start(given, files, load_format, loaded.stored)
-        self._has_label, self._first_calls = bool(_label(given, load_format)), loaded.calls
+        self._has_label = bool(_label(given, load_format))
+        self._first_calls = loaded.calls
         if self._has_label:
-            loaded.samples, loaded.corners = {}, {}
-        self._first_sizes = {name: each.nbytes for name, each in loaded.stored.items()}
+            loaded.samples = {}
+            loaded.corners = {}
+        self._first_sizes = {name: sample.nbytes for name, sample in loaded.stored.items()}
         super().__init__(given, loaded)
         self._first_parts = _split(self._own.parts)
 
     def update(self) -> AbstractContextManager[Update]:
-        """Follow one call of the engine. If it succeeds without loading a tensor, it has written
-        them otherwise.
+        """Follow one call of the engine.
+
+        If it succeeds without loading a tensor, it has written them otherwise.
         """
         return self._updating()
 
     def _describe(self) -> Described:
-        loaded, old = self.loaded, _split(self._own.parts)
-        by_part, is_first = loaded.parts(), loaded.calls == self._first_calls
-        parts = [
-            digests.digest(each) if any(by_part.values()) else UNKNOWN for each in by_part.values()
-        ]
-        is_reformed = [each[:FORM_BYTES] for each in parts] != [each[:FORM_BYTES] for each in old]
+        loaded = self.loaded
+        old = _split(self._own.parts)
+        by_part = loaded.parts()
+        is_first = loaded.calls == self._first_calls
+        if any(by_part.values()):
+            parts = [digests.digest(samples) for samples in by_part.values()]
+        else:
+            parts = [UNKNOWN] * len(by_part)
+        is_reformed = [part[:FORM_BYTES] for part in parts] != [part[:FORM_BYTES] for part in old]
         replaced = (
             digests.hashed(self._own.parts, 4)
             if is_reformed and UNKNOWN not in old
@@ -349,7 +383,7 @@ class Weights(Stamper):
         )
         # Release 0.3.0 counts every tensor of the files, so it differs for one that an update has
         # left out or recast.
-        sizes = {name: each.stored.nbytes for found in by_part.values() for name, each in found}
+        sizes = {name: sample.stored.nbytes for found in by_part.values() for name, sample in found}
         stored = checkpoints.digest(loaded.stored)
         return msgspec.structs.replace(
             self._own,
@@ -363,8 +397,10 @@ class Weights(Stamper):
 
 
 def has_prompt(stamp: bytes | None, adapter: Adapter | None) -> bool:
-    """Does this stamp name the prompt of this request with an adapter? The digest in the payload
-    cannot tell, because for older peers it covers the adapter's files.
+    """Return whether a stamp names the prompt of this request, which has a LoRA adapter.
+
+    The digest in the payload cannot show that, because for older peers it covers the adapter's
+    files.
     """
     theirs = _read(stamp or b"")
     return bool(theirs and adapter and theirs.prompt and theirs.prompt == adapter.prompt[:8])
@@ -387,14 +423,19 @@ def _are_comparable(one: bytes, other: bytes) -> bool:
 
 @lru_cache(256)
 def _compare(stamp: bytes, decode: Described) -> Verdict:
-    if (prefill := _read(stamp)) is None:
+    prefill = _read(stamp)
+    if prefill is None:
+        if not decode.is_checked:
+            return None, ()
         why = (
             f"{DIFFERS}: prefill's description of them is unreadable; "
             "run the same kvpoll on both servers"
         )
-        return why if decode.is_checked else None, ()
+        return why, ()
     if not (prefill.is_checked and decode.is_checked):
-        return _of_adapter(prefill, decode) if prefill.adapter and decode.adapter else None, ()
+        if prefill.adapter and decode.adapter:
+            return _of_adapter(prefill, decode), ()
+        return None, ()
     found, uncompared = _of_model(prefill, decode)
     if "" in _adapters(prefill, decode):
         uncompared += ("a LoRA adapter",)
@@ -410,51 +451,59 @@ def _of_model(prefill: Described, decode: Described) -> Verdict:
     if prefill.version and decode.version and prefill.version != decode.version:
         return f"{DIFFERS}: {both}; give both servers the same weights and weight version", ()
     why, uncompared = _by_parts(prefill, decode) if has_parts else (_by_stored(prefill, decode), ())
-    return why and f"{DIFFERS}: {both}; {why}", uncompared
+    if why is None:
+        return None, uncompared
+    return f"{DIFFERS}: {both}; {why}", uncompared
 
 
 def _shown(side: Described, has_parts: bool) -> str:
-    known = side.corners * (not side.is_updated) if UNKNOWN in _split(side.parts) else side.parts
-    digest = digests.hashed(known, 4).hex() * bool(known) if has_parts else side.stored
-    return (digest or "unknown weights") + f" (version {side.version})" * bool(side.version)
+    """Name one server's weights in a message."""
+    if not has_parts:
+        name = side.stored
+    elif UNKNOWN not in _split(side.parts):
+        name = digests.hashed(side.parts, 4).hex()
+    elif side.corners and not side.is_updated:
+        name = digests.hashed(side.corners, 4).hex()
+    else:
+        name = ""
+    version = f" (version {side.version})" if side.version else ""
+    return (name or "unknown weights") + version
 
 
 def _equality(one: bytes, other: bytes) -> dict[str, bool]:
-    """Whether each part is equal, for those that can be compared."""
+    """Return whether each part is equal, for those that can be compared."""
     rows = zip(PARTS, _split(one), _split(other), strict=False)
     return {part: ours == theirs for part, ours, theirs in rows if _are_comparable(ours, theirs)}
 
 
 def _by_parts(prefill: Described, decode: Described) -> Verdict:
-    """The loaded tensors decide. Where they cannot, the parameters of the start do, until an
-    update.
+    """Compare the weights part by part.
+
+    The loaded tensors decide. Where they cannot, the parameters of the start do, until an update.
     """
-    seen, at_start = (
-        _equality(prefill.parts, decode.parts),
-        _equality(prefill.corners, decode.corners),
-    )
+    seen = _equality(prefill.parts, decode.parts)
+    at_start = _equality(prefill.corners, decode.corners)
     equal = seen if prefill.is_updated or decode.is_updated else at_start | seen
-    if different := [part for part in PARTS if equal.get(part) is False]:
+    different = [part for part in PARTS if equal.get(part) is False]
+    if different:
         return f"they differ in: {', '.join(different)}; load the same weights on both servers", ()
     uncompared = tuple(part for part in PARTS if part not in equal)
     if not uncompared or (prefill.version and decode.version):
         return None, ()
     began_equal = not seen and bool(at_start) and all(at_start.values())
     for side, one, other in (("prefill", prefill, decode), ("decode", decode, prefill)):
-        if one.replaced == digests.hashed(other.parts, 4) or (
-            began_equal and one.is_updated and not other.is_updated
-        ):
-            return (
-                f"{side} has replaced the weights that the other server still has; {NAME_THEM}",
-                (),
-            )
+        had_the_others = one.replaced == digests.hashed(other.parts, 4)
+        is_updated_alone = began_equal and one.is_updated and not other.is_updated
+        if had_the_others or is_updated_alone:
+            why = f"{side} has replaced the weights that the other server still has; {NAME_THEM}"
+            return why, ()
     if UNKNOWN in _split(prefill.parts + decode.parts) and prefill.version != decode.version:
         return f"only one has a weight version; {NAME_THEM}", ()
     return None, uncompared
 
 
 def _by_stored(prefill: Described, decode: Described) -> str | None:
-    """The rule for a label, and for a peer of release 0.3.0, which applies it too."""
+    """Compare by ``stored``, for a label or for a peer of release 0.3.0, which does the same."""
     if prefill.stored and prefill.stored == decode.stored:
         return None
     if prefill.is_exact and decode.is_exact:
@@ -463,12 +512,13 @@ def _by_stored(prefill: Described, decode: Described) -> str | None:
 
 
 def _of_draft(prefill: Described, decode: Described) -> str | None:
-    one, other = prefill.stored_draft, decode.stored_draft
+    one = prefill.stored_draft
+    other = decode.stored_draft
     if prefill.parts and decode.parts:
-        one, other = (
-            each.draft.hex() * _are_comparable(prefill.draft, decode.draft)
-            for each in (prefill, decode)
-        )
+        if not _are_comparable(prefill.draft, decode.draft):
+            return None
+        one = prefill.draft.hex()
+        other = decode.draft.hex()
     if not one or not other or one == other:
         return None
     drafts = f"prefill has {one}, decode has {other}; load the same draft model on both servers"

@@ -1,5 +1,4 @@
-"""What a model has loaded: a sample of each tensor that passes its ``load_weights``, from the first
-call on.
+"""Samples each tensor that passes a model's ``load_weights``, from the first call on.
 
 Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats
 leave no trace.
@@ -15,7 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from weakref import WeakValueDictionary
 
 import torch
@@ -29,40 +28,46 @@ PIECE_VALUES: Final = 512
 
 
 def sample(tensor: Any, dtype: torch.dtype) -> Sample:
-    """Sample a tensor on any device. Floats count as rounded to ``dtype``, in which the engine
-    keeps them.
+    """Sample a tensor on any device.
+
+    Floats count as rounded to ``dtype``, in which the engine keeps them.
     """
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, _Untouched) or tensor.is_meta:
-        # reading another class can be a collective, or be recorded as a load
-        return Sample(0, "", b"")
+        # Reading another class can be a collective, or be recorded as a load.
+        return Sample(size=0, form="", values=b"")
     try:
-        size, width = tensor.numel(), tensor.element_size()
+        size = tensor.numel()
+        width = tensor.element_size()
         places = [
             (at * width, count * width) for at, count in checkpoints.pieces(size, PIECE_VALUES)
         ]
-        data, split = (
-            _read(tensor, places + checkpoints.pieces(size * width)),
-            sum(count for _, count in places),
-        )
-        values, is_patch = data[:split], False
-        if is_float := tensor.is_floating_point() and width > 1 and size > 0:
+        # One read fetches both samples: first by values, then by bytes for release 0.3.0.
+        data = _read(tensor, places + checkpoints.pieces(size * width))
+        split = sum(count for _, count in places)
+        values = data[:split]
+        is_patch = False
+        is_float = tensor.is_floating_point() and width > 1 and size > 0
+        if is_float:
             numbers = torch.frombuffer(values, dtype=tensor.dtype)
-            is_patch = math.isnan(numbers.max())  # in vLLM's sparse updates, NaN means "as before"
-            values = (
-                values
-                if dtype == tensor.dtype
-                else _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
-            )
+            is_patch = math.isnan(numbers.max())  # In vLLM's sparse updates, NaN means "as before".
+            if dtype != tensor.dtype:
+                values = _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
         form = f"{tuple(tensor.shape)} {dtype if is_float else tensor.dtype}"
         digest = b"" if is_patch else hashlib.sha256(values).digest()[:16]
-        return Sample(size, form, digest, checkpoints.sample(size * width, [bytes(data[split:])]))
+        return Sample(
+            size=size,
+            form=form,
+            values=digest,
+            stored=checkpoints.sample(size * width, [bytes(data[split:])]),
+        )
     except (RuntimeError, TypeError):
-        return Sample(0, "", b"")
+        return Sample(size=0, form="", values=b"")
 
 
 def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
-    """The bytes at these offsets. A large model has 100,000 tensors, so this makes few calls of
-    torch.
+    """Return the bytes at these offsets.
+
+    A large model has 100,000 tensors, so this makes few calls of torch.
     """
     flat = tensor.detach().ravel().view(torch.uint8)
     if flat.device.type != "cpu":
@@ -73,12 +78,25 @@ def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
     return bytearray().join([memory[at : at + size] for at, size in pieces])
 
 
-class Loaded(Record):
-    """The tensors of one rank's model. dtype: the model's. layers: its number of layers.
+def _contents(sampled: Sample) -> tuple[int, str, bytes]:
+    """Return a sample without ``stored``, which depends on the dtype in the checkpoint."""
+    return sampled.size, sampled.form, sampled.values
 
-    * samples: by name, the newest last. used: the kinds of tensor (``_kind``) that the model has
-      touched.
-    * corners: of the parameters after the first load; None until ``sample_parameters``.
+
+class RankGroup(Protocol):
+    """What is used of an engine's ``GroupCoordinator``."""
+
+    world_size: int
+    cpu_group: torch.distributed.ProcessGroup
+
+
+class Loaded(Record):
+    """The record of the tensors that one rank's model has loaded.
+
+    * dtype, layers: the model's dtype, and its number of layers.
+    * samples: the samples by tensor name, the newest last.
+    * used: the kinds of tensor (``_kind_of``) that the model has touched.
+    * corners: the samples of its parameters after the first load; None until ``sample_parameters``.
     """
 
     def __init__(self, dtype: torch.dtype = torch.bfloat16, layers: int = 0) -> None:
@@ -87,27 +105,32 @@ class Loaded(Record):
         self.used: set[str] = set()
         self.corners: corners.Corners | None = None
         self._kind = functools.cache(self._kind_of)
-        self._dtype, self._layers, self._is_watching = dtype, layers, True
+        self._dtype = dtype
+        self._layers = layers
+        self._is_watching = True
         self._sizes: Counter[str] = Counter()
 
     @classmethod
     def of(cls, model: Any, dtype: torch.dtype, layers: int) -> Loaded:
-        """The record of a model. The first call makes it, and must come before the weights are
-        loaded.
+        """Return the record of a model.
+
+        The first call makes it, and must come before the weights are loaded.
         """
-        if (found := getattr(model, "kvpoll_loaded", None)) is None:
+        found = getattr(model, "kvpoll_loaded", None)
+        if found is None:
             found = cls(dtype, layers)
             if hasattr(model, "load_weights"):
-                model.load_weights, model.kvpoll_loaded = found._watching(model.load_weights), found
+                model.load_weights = found._watching(model.load_weights)
+                model.kvpoll_loaded = found
         return found
 
     def _watching(self, load: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(load)
-        def load_weights(*arguments: Any, **more: Any) -> Any:
-            if not self._is_watching or not (arguments or "weights" in more):
-                return load(*arguments, **more)
-            weights = arguments[0] if arguments else more.pop("weights")
-            return self._load(lambda sampled: load(sampled, *arguments[1:], **more), weights)
+        def load_weights(*args: Any, **kwargs: Any) -> Any:
+            if not self._is_watching or not (args or "weights" in kwargs):
+                return load(*args, **kwargs)
+            weights = args[0] if args else kwargs.pop("weights")
+            return self._load(lambda sampled: load(sampled, *args[1:], **kwargs), weights)
 
         if hasattr(load, "__func__"):  # SGLang's flash_rl identifies the model's loader by it
             vars(load_weights)["__func__"] = load.__func__
@@ -122,7 +145,8 @@ class Loaded(Record):
     @contextmanager
     def ignoring(self) -> Iterator[None]:
         """In this block, what passes ``load_weights`` are not the model's whole tensors."""
-        was_watching, self._is_watching = self._is_watching, False
+        was_watching = self._is_watching
+        self._is_watching = False
         try:
             yield
         finally:
@@ -134,18 +158,19 @@ class Loaded(Record):
         used = set(self.used)
 
         def sampled() -> Iterator[Any]:
-            for each in weights:
-                name, tensor = each[:2]
+            for entry in weights:
+                name, tensor = entry[:2]
                 replaced.setdefault(name, self.samples.pop(name, None))
                 self.samples[name] = sample(tensor, self._dtype)
                 self.stored[name] = self.samples[name].stored
-                if (kind := self._kind(name)) in self.used or type(tensor) is not torch.Tensor:
+                kind = self._kind(name)
+                if kind in self.used or type(tensor) is not torch.Tensor:
                     self.used.add(kind)
-                    yield each
+                    yield entry
                 else:
                     view = _Untouched.view_of(tensor, functools.partial(self.used.add, kind))
                     untouched[id(view)] = view
-                    yield name, view, *each[2:]
+                    yield name, view, *entry[2:]
 
         try:
             return load(list(sampled()) if isinstance(weights, list | tuple) else sampled())
@@ -159,34 +184,36 @@ class Loaded(Record):
             changed = (
                 name
                 for name, old in replaced.items()
-                if old is None or old[:3] != self.samples[name][:3]
+                if old is None or _contents(old) != _contents(self.samples[name])
             )
-            self.changes += used != self.used or any(
-                self._kind(name) in self.used for name in changed
-            )
-            self.calls += bool(replaced)
+            if used != self.used or any(self._kind(name) in self.used for name in changed):
+                self.changes += 1
+            if replaced:
+                self.calls += 1
 
     def _kind_of(self, name: str) -> str:
-        """The name without its numbers. That of a layer behind the model's last one stays: it is an
-        MTP layer.
+        """Return the name without its numbers.
+
+        That of a layer behind the model's last one stays: it is an MTP layer.
         """
         first = NUMBER.search(name)
         at = first.end() if first and int(first[0]) >= self._layers else 0
         return name[:at] + NUMBER.sub("N", name[at:])
 
     def _drop_tied_head(self) -> None:
-        """Engines and pipeline stages differ in whether they load a head that repeats the
-        embeddings.
+        """Stop counting a tied output head.
+
+        Engines and pipeline stages differ in whether they load a head that repeats the embeddings.
         """
-        plain = {name: self.samples[name][:3] for name in self.used if name in self.samples}
+        in_use = {name: self.samples[name] for name in self.used if name in self.samples}
         embeddings = {
-            each for name, each in plain.items() if part_of(name) == "embeddings" and each[2]
+            _contents(sampled)
+            for name, sampled in in_use.items()
+            if part_of(name) == "embeddings" and sampled.values
         }
-        self.used -= {
-            name
-            for name, each in plain.items()
-            if part_of(name) == "output head" and each in embeddings
-        }
+        for name, sampled in in_use.items():
+            if part_of(name) == "output head" and _contents(sampled) in embeddings:
+                self.used.discard(name)
 
     def _forget(self, names: Iterable[str]) -> None:
         for name in names:
@@ -194,11 +221,11 @@ class Loaded(Record):
             self.stored[name] = self.samples[name].stored._replace(digest=b"")
 
     def overwritten(self) -> None:
-        """Any tensor may have changed. Each is unknown until it is loaded again."""
+        """Mark every tensor as unknown until it is loaded again."""
         self._forget(list(self.samples))
         super().overwritten()
 
-    def join(self, group: Any) -> None:
+    def join(self, group: RankGroup) -> None:
         """Add what the other ranks of an engine's group have loaded at the start. A collective.
 
         A stage uses only its own layers, a rank may read only its own experts, and files can change
@@ -212,44 +239,48 @@ class Loaded(Record):
 
         if group.world_size == 1:
             return
-        outlines = of_all_ranks(
-            (self.used, hashed(sorted(self.samples.items()), 16), self.corners or {})
-        )
+        # The samples are many, so the ranks exchange them only if their digests differ.
+        own_digest = hashed(sorted(self.samples.items()), 16)
+        outlines = of_all_ranks((self.used, own_digest, self.corners or {}))
         self.corners = corners.merged(found for _, _, found in outlines)
         self.used = self.used.union(*(used for used, _, _ in outlines))
-        if len({each for _, each, _ in outlines}) > 1:
-            tables, self.samples = of_all_ranks(self.samples), {}
-            for name, each in (item for table in tables for item in table.items()):
-                known = self.samples.setdefault(name, each)
-                if known.values != each.values:
+        if len({digest for _, digest, _ in outlines}) > 1:
+            tables = of_all_ranks(self.samples)
+            self.samples = {}
+            for name, sampled in (item for table in tables for item in table.items()):
+                known = self.samples.setdefault(name, sampled)
+                if known.values != sampled.values:
                     self.samples[name] = known._replace(
-                        values=hashed([known.values, each.values], 16)
+                        values=hashed([known.values, sampled.values], 16)
                     )
         self._drop_tied_head()
 
     def started(self) -> None:
-        """The first load is over. It has shown the size of each part, unless it had no tensors."""
+        """Record the size of each part, as the first load has shown it."""
         self._sizes = Counter(
-            {part: sum(each.size for _, each in found) for part, found in self.parts().items()}
+            {
+                part: sum(sampled.size for _, sampled in found)
+                for part, found in self.parts().items()
+            }
         )
 
     def parts(self) -> dict[str, list[tuple[str, Sample]]]:
-        """The samples that count, by part.
+        """Return the samples that count, by part.
 
         An update may bring a part under other names than before. Its size stays, so the oldest
         names are gone then.
         """
         found: dict[str, list[tuple[str, Sample]]] = {part: [] for part in PARTS}
         sizes: Counter[str] = Counter()
-        for name, each in [
-            item for item in reversed(self.samples.items()) if self._kind(item[0]) in self.used
-        ]:
+        for name, sampled in reversed(list(self.samples.items())):
+            if self._kind(name) not in self.used:
+                continue
             part = part_of(name)
-            if each.size and 0 < self._sizes[part] <= sizes[part]:
+            if sampled.size and 0 < self._sizes[part] <= sizes[part]:
                 del self.samples[name]
             else:
-                found[part].append((name, each))
-                sizes[part] += each.size
+                found[part].append((name, sampled))
+                sizes[part] += sampled.size
         return found
 
 
@@ -275,7 +306,8 @@ class _Untouched(torch.Tensor):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        for each in tree_leaves((args, kwargs)):
-            if type(each) is cls:
-                cls.restore(each)()
+        for argument in tree_leaves((args, kwargs)):
+            if type(argument) is cls:
+                on_touch = cls.restore(argument)
+                on_touch()
         return func(*args, **kwargs or {})
