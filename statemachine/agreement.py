@@ -266,24 +266,24 @@ def stage0_decisions(
     return drops + [Decision(rid, "admit") for rid in agreed if rid in queued]
 
 
-class Memory(NamedTuple):
+class FreeMemory(NamedTuple):
     """What a decode rank has left: KV pages, aux rows, slots of its running batch."""
 
     pages: int
     rows: int
     slots: int
 
-    def less(self, pages: int) -> Memory:
+    def less(self, pages: int) -> FreeMemory:
         """Return what is left after one more request of this many pages."""
-        return Memory(pages=self.pages - pages, rows=self.rows - 1, slots=self.slots - 1)
+        return FreeMemory(pages=self.pages - pages, rows=self.rows - 1, slots=self.slots - 1)
 
 
-def tightest(budgets: Iterable[Memory]) -> Memory:
+def tightest(budgets: Iterable[FreeMemory]) -> FreeMemory:
     """Return the minimum over a group's ranks. Granting from it makes all ranks decide alike."""
     # This runs in every scheduler iteration, so it skips the slower constructor.
-    return tuple.__new__(Memory, map(min, zip(*budgets, strict=True)))
+    return tuple.__new__(FreeMemory, map(min, zip(*budgets, strict=True)))
 
 
-def fits(needed_pages: int, memory: Memory) -> bool:
+def fits(needed_pages: int, memory: FreeMemory) -> bool:
     """Return whether the next request can get its pages, an aux row and a batch slot."""
     return needed_pages <= memory.pages and memory.rows >= 1 and memory.slots >= 1

@@ -46,7 +46,7 @@ def joined(*parts: Pages) -> Pages:
     return whole
 
 
-class Group(NamedTuple):
+class PageGroup(NamedTuple):
     """One group of a rank.
 
     first: the number of its first page.
@@ -70,14 +70,14 @@ class Span(NamedTuple):
     pages: int
 
 
-def partners(prefill: Sequence[Group], decode: Sequence[Group]) -> list[int | None]:
+def partners(prefill: Sequence[PageGroup], decode: Sequence[PageGroup]) -> list[int | None]:
     """Return, for each prefill group, the index of the decode group that it fills, or None."""
     prefill_keys = _keys(prefill, decode)
     decode_keys = _keys(decode, prefill)
     return [decode_keys.index(key) if key in decode_keys else None for key in prefill_keys]
 
 
-def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
+def _keys(groups: Sequence[PageGroup], others: Sequence[PageGroup]) -> list[str | int]:
     """Return what each group is matched by: its name, or its position.
 
     A peer that names no group is taken to have all of them, or else the required ones.
@@ -94,7 +94,9 @@ def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
     return keys
 
 
-def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: bool) -> str | None:
+def unmatched(
+    prefill: Sequence[PageGroup], decode: Sequence[PageGroup], is_only_stage: bool
+) -> str | None:
     """Return why two caches do not fit, or None.
 
     is_only_stage: prefill is no pipeline. One of several stages may lack a named group of decode.
@@ -124,7 +126,7 @@ def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: 
     return None
 
 
-def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) -> list[int]:
+def required_layers(groups: Sequence[PageGroup], stages: Iterable[Collection[int]]) -> list[int]:
     """Return the layers of a decode rank that need a writer.
 
     An optional part needs none if no prefill stage has any of its layers.
@@ -135,7 +137,7 @@ def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) 
     return [layer for group in groups for layer in group.layers if layer not in absent]
 
 
-def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
+def split(groups: Sequence[PageGroup], pages: Pages) -> list[Pages]:
     """Split pages by group, in order. A number outside the pool counts for the nearest group."""
     firsts = [group.first for group in groups[1:]]
     if isinstance(pages, CompactPages):
@@ -147,7 +149,7 @@ def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
 
 
 def arranged(
-    prefill: Sequence[Group], decode: Sequence[Group], pages: Pages
+    prefill: Sequence[PageGroup], decode: Sequence[PageGroup], pages: Pages
 ) -> tuple[Pages, tuple[Span | None, ...]]:
     """Sort published pages by group.
 

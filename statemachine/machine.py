@@ -83,8 +83,9 @@ from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import ILLEGAL, Row
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.tables import Role
-from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Lease, Poll
+from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Poll
 from kvpoll.statemachine.decisions import believes_in_attempts
+from kvpoll.statemachine.states import Local as Local
 from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES, holds, observe
 
 Argument = str | int | tuple[str | int, ...] | None
@@ -130,39 +131,6 @@ class IllegalFact(Exception):
 
     def __str__(self) -> str:
         return f"{self.fact} is illegal for a {self.role} in {self.state}"
-
-
-class Local(NamedTuple):
-    """The state of a room, apart from its identity.
-
-    There are few distinct values, so rooms share them.
-
-    Masks have bit i set for the peer rank with index i.
-
-    expected: how many destinations a sender needs, or responses a receiver.
-    arrived: the mask of those that have come.
-    contacted: the peers that may write to a receiver.
-    drained: those proven to have stopped.
-    outstanding: a sender's writes that are posted and not settled.
-    last: the final write is posted.
-    owned: a scheduler has opened the room.
-    cleared: the scheduler has finished with the room.
-    asked: the peers whose abort awaits an acknowledgement.
-    cause: the first failure cause.
-    """
-
-    poll: Poll = "Absent"
-    lease: Lease = "Unreserved"
-    expected: int = 0
-    arrived: int = 0
-    contacted: int = 0
-    drained: int = 0
-    outstanding: int = 0
-    last: bool = False
-    owned: bool = False
-    cleared: bool = False
-    asked: int = 0
-    cause: str | None = None
 
 
 class Change(NamedTuple):
@@ -298,8 +266,8 @@ class Machine:
             try:
                 if not row.guards or holds(row, state, detail, self.profile):
                     return row
-            except (TypeError, IndexError):
-                raise _misfit(row, key[1], detail) from None
+            except (TypeError, ValueError):
+                raise _detail_error(row, key[1], detail) from None
         return None
 
     def _apply(self, row: Row, state: Any, fact: str, detail: Any) -> tuple[Any, Actions]:
@@ -307,8 +275,8 @@ class Machine:
         try:
             for name in row.updates:
                 state = UPDATES[name](state, detail)
-        except (TypeError, IndexError):
-            raise _misfit(row, fact, detail) from None
+        except (TypeError, ValueError):
+            raise _detail_error(row, fact, detail) from None
         if row.cause and state.cause is None:
             state = state._replace(cause=_cause(row.cause, fact, detail))
         if row.to:
@@ -464,7 +432,7 @@ class RoomMachine(Machine):
         return result
 
 
-def _misfit(row: Row, fact: str, detail: Any) -> BadInput:
+def _detail_error(row: Row, fact: str, detail: Any) -> BadInput:
     """Return the error for a row whose guard or update needs a detail that its fact lacks."""
     return BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})")
 

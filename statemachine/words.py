@@ -2,18 +2,60 @@
 
 A *guard* is called as ``guard(state, detail, profile)`` and returns a truth value; a row may put
 ``not`` before it. An *update* is called as ``update(state, detail)`` and returns the changed state.
-All are pure.
+All are pure. They are grouped by the type of state that they read.
+
+The type of a detail depends on the fact. A user's row may name a guard for any fact, so details are
+unpacked with ``*_``, and ``Machine`` reports one that does not fit as bad input.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import Row
 from kvpoll.spec.vocabulary import Lease
 from kvpoll.statemachine.decisions import derives_dp_rank
+from kvpoll.statemachine.states import (
+    Attempt,
+    Collective,
+    DpEntry,
+    Ending,
+    Local,
+    Peer,
+    Registration,
+    Registry,
+    Resolution,
+)
+
+State = TypeVar("State")
+Guards = dict[str, Callable[[State, Any, Profile], object]]
+Updates = dict[str, Callable[[State, Any], State]]
+
+FromRank = tuple[int, *tuple[object, ...]]
+"""Any detail that begins with the index of a peer rank."""
+
+Arrival = tuple[int, int]
+"""The index of a destination, and the number of destinations required."""
+
+Response = tuple[int, str, str | None]
+"""The index of a prefill rank, the outcome in its status, and the failure cause."""
+
+Routes = tuple[int, int]
+"""The mask of the contacted ranks, and the number of responses required."""
+
+RankPut = tuple[str, int, int]
+"""A registering rank's name and epoch, and the number of ranks in its engine."""
+
+RankInstance = tuple[str, int] | RankPut
+"""Any detail that begins with a rank's name and epoch."""
+
+Topology = tuple[int, bool, int]
+"""The DP size, whether the request implies its DP rank, and that DP rank."""
+
+CollectiveCall = tuple[int, int, object]
+"""The index of the calling rank, the size of its group, and the shape of its call."""
 
 HELD: Final[tuple[Lease, ...]] = ("Reserved", "Exposed", "Draining", "Quarantined")
 """The leases in which a room holds pages."""
@@ -51,13 +93,13 @@ times ``reuse_wait_s``.
 """
 
 
-def observe(detail: Any, name: str) -> bool:
+def observe(detail: object, name: str) -> bool:
     """Evaluate an ``OBSERVED`` guard. A guard of the other side is false."""
     # Asking the type does not evaluate the property, or hide an AttributeError inside it.
     return hasattr(type(detail), name) and bool(getattr(detail, name))
 
 
-def holds(row: Row, state: Any, detail: Any, profile: Profile) -> bool:
+def holds(row: Row, state: object, detail: object, profile: Profile) -> bool:
     """Return whether all guards of the row hold."""
     for guard in row.guards:
         name = guard.removeprefix("not ")
@@ -67,8 +109,8 @@ def holds(row: Row, state: Any, detail: Any, profile: Profile) -> bool:
     return True
 
 
-def _is_listed(state: Any, detail: Any) -> bool:
-    return any(name == detail[0] for name, _ in state.ranks)
+def _observer(name: str) -> Callable[[object, object, Profile], bool]:
+    return lambda state, detail, _: observe(detail, name)
 
 
 def _count_with(mask: int, index: int) -> int:
@@ -76,83 +118,141 @@ def _count_with(mask: int, index: int) -> int:
     return (mask | 1 << index).bit_count()
 
 
-def _arrival_completes(state: Any, detail: Any, _: Profile) -> bool:
+def _arrival_completes(state: Local, detail: Arrival, profile: Profile) -> bool:
     """Return whether this destination is the last one that the sender lacked."""
-    index: int = detail[0]
-    required: int = detail[1]
+    index, required, *_ = detail
     return _count_with(state.arrived, index) >= required
 
 
-def _response_completes(state: Any, detail: Any, _: Profile) -> bool:
+def _outcome_is_failed(state: Local, detail: Response, profile: Profile) -> bool:
+    _index, outcome, *_ = detail
+    return outcome == "Failed"
+
+
+def _outcome_is_success(state: Local, detail: Response, profile: Profile) -> bool:
+    _index, outcome, *_ = detail
+    return outcome == "Success"
+
+
+def _response_completes(state: Local, detail: Response, profile: Profile) -> bool:
     """Return whether this status is the last Success that the receiver lacked."""
-    index: int = detail[0]
-    outcome: str = detail[1]
+    index, outcome, *_ = detail
     if outcome != "Success":
         return False
-    required: int = state.expected
-    return _count_with(state.arrived, index) >= required > 0
+    return _count_with(state.arrived, index) >= state.expected > 0
 
 
-GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
+def _registration_completes(state: Registry, detail: RankPut, profile: Profile) -> bool:
+    """Return whether every expected rank is registered once this one is."""
+    rank, _epoch, expected, *_ = detail
+    return len({name for name, _ in state.ranks} | {rank}) >= expected
+
+
+def _puts_are_enough(state: Registry, detail: RankPut, profile: Profile) -> bool:
+    """Return whether there are as many PUTs as ranks. A repeated PUT counts twice."""
+    _rank, _epoch, expected, *_ = detail
+    return state.puts + 1 >= expected
+
+
+def _rank_is_listed(state: Registry, detail: RankInstance, profile: Profile) -> bool:
+    rank, *_ = detail
+    return any(name == rank for name, _ in state.ranks)
+
+
+def _newer_process_is_listed(state: Registry, detail: RankInstance, profile: Profile) -> bool:
+    rank, epoch, *_ = detail
+    return any(name == rank and listed_epoch > epoch for name, listed_epoch in state.ranks)
+
+
+def _is_the_last_rank(state: Registry, detail: RankInstance, profile: Profile) -> bool:
+    return len(state.ranks) == 1 and _rank_is_listed(state, detail, profile)
+
+
+def _one_dp_rank(state: Resolution, detail: Topology, profile: Profile) -> bool:
+    dp_size, *_ = detail
+    return dp_size == 1
+
+
+def _follows_the_room(state: Resolution, detail: Topology, profile: Profile) -> bool:
+    _dp_size, is_implied, *_ = detail
+    return is_implied and derives_dp_rank(profile)
+
+
+def _shape_differs(state: Collective, detail: CollectiveCall, profile: Profile) -> bool:
+    if not state.entered:
+        return False
+    _index, _size, shape, *_ = detail
+    return bool(state.shape != shape)
+
+
+def _everyone_entered(state: Collective, detail: CollectiveCall, profile: Profile) -> bool:
+    index, size, *_ = detail
+    return _count_with(state.entered, index) >= size
+
+
+_ROOM_GUARDS: Final[Guards[Local]] = {
     # -- senders
-    "needs_no_destination": lambda state, detail, _: detail == 0,  # a dummy CP rank moves no bytes
+    # A dummy CP rank moves no bytes.
+    "needs_no_destination": lambda state, required, _: required == 0,
     "abort_was_asked": lambda state, *_: state.asked,
-    "destinations_are_complete": lambda state, detail, _: state.arrived.bit_count() >= detail,
+    "destinations_are_complete": lambda state, required, _: state.arrived.bit_count() >= required,
     "arrival_completes": _arrival_completes,
     "was_last_write": lambda state, *_: state.last and state.outstanding == 1,
     "no_write_outstanding": lambda state, *_: state.outstanding == 0,
     "is_owned": lambda state, *_: state.owned,
     # The engine works on earlier requests only, so this one may still be in its inbox.
-    "engine_is_busy": lambda state, detail, _: bool(detail),
-    # -- receivers. The detail of a status is (index, outcome, cause).
+    "engine_is_busy": lambda state, is_busy, _: bool(is_busy),
+    # -- receivers
     "has_routes": lambda state, *_: state.contacted,
-    "outcome_is_failed": lambda state, detail, _: detail[1] == "Failed",
-    "outcome_is_success": lambda state, detail, _: detail[1] == "Success",
+    "outcome_is_failed": _outcome_is_failed,
+    "outcome_is_success": _outcome_is_success,
     "response_completes": _response_completes,
     # The room's pages have not been handed to the running request yet (that happens with Cleared).
     "is_not_committed": lambda state, *_: state.poll == "Success" and not state.cleared,
     "memory_is_exposed": lambda state, *_: state.lease == "Exposed",
     "all_have_drained": lambda state, *_: state.drained & state.contacted == state.contacted,
-    "they_have_answered": lambda state, detail, _: not detail & ~state.arrived,
-    # The detail is the mask of the ranks that have just died.
-    "other_ranks_live": lambda state, detail, _: state.contacted & ~(detail | state.drained),
+    "they_have_answered": lambda state, rank_mask, _: not rank_mask & ~state.arrived,
+    "other_ranks_live": lambda state, dead_mask, _: state.contacted & ~(dead_mask | state.drained),
     # -- both
     "memory_is_back": lambda state, *_: state.lease not in HELD,
     "was_cleared": lambda state, *_: state.cleared,
     "remembers_success": lambda state, *_: state.cause is None,
-    **{f"timer_is_{name}": lambda state, detail, _, name=name: detail == name for name in TIMERS},
-    # -- attempts and endings
-    **{
-        name: lambda state, detail, _, name=name: observe(detail, name) for name in sorted(OBSERVED)
-    },
+    **{f"timer_is_{name}": lambda state, timer, _, name=name: timer == name for name in TIMERS},
+}
+
+_OBSERVED_GUARDS: Final[Guards[object]] = {name: _observer(name) for name in sorted(OBSERVED)}
+
+_ATTEMPT_GUARDS: Final[Guards[Attempt]] = {
     "has_rivals": lambda state, *_: state.rivals,
     "was_disowned": lambda state, *_: state.disowned,
     "follows_orphan": lambda state, *_: state.follows_orphan,
-    # -- rendezvous. The detail of a registration is (rank, epoch, number of ranks).
+}
+
+_REGISTRATION_GUARDS: Final[Guards[Registration]] = {
     "server_was_replaced": lambda state, *_: state.replaced,
     "attempts_left": lambda state, _, profile: state.attempt < profile.number("register_attempts"),
-    # With this rank, every expected one is there.
-    "registration_completes": lambda state, detail, _: (
-        len({name for name, _ in state.ranks} | {detail[0]}) >= detail[2]
-    ),
-    # As many PUTs as ranks are expected; one that was tried again counts twice.
-    "puts_are_enough": lambda state, detail, _: state.puts + 1 >= detail[2],
-    "rank_is_known": lambda state, detail, _: (
-        detail is None or any(name == detail for name, _ in state.ranks)
+}
+
+_REGISTRY_GUARDS: Final[Guards[Registry]] = {
+    "registration_completes": _registration_completes,
+    "puts_are_enough": _puts_are_enough,
+    "rank_is_known": lambda state, rank, _: (
+        rank is None or any(name == rank for name, _ in state.ranks)
     ),
     "is_draining": lambda state, *_: state.draining,
-    "rank_is_listed": lambda state, detail, _: _is_listed(state, detail),
-    "newer_process_is_listed": lambda state, detail, _: any(
-        name == detail[0] and epoch > detail[1] for name, epoch in state.ranks
-    ),
-    "is_the_last_rank": lambda state, detail, _: (
-        len(state.ranks) == 1 and _is_listed(state, detail)
-    ),
-    # The detail of a topology is (DP size, whether the DP rank is implied, that DP rank).
-    "one_dp_rank": lambda state, detail, _: detail[0] == 1,
-    "follows_the_room": lambda state, detail, profile: detail[1] and derives_dp_rank(profile),
-    "answer_is_known": lambda state, detail, _: detail is not None,
-    "epoch_is_new": lambda state, detail, _: state.epoch is not None and detail > state.epoch,
+    "rank_is_listed": _rank_is_listed,
+    "newer_process_is_listed": _newer_process_is_listed,
+    "is_the_last_rank": _is_the_last_rank,
+}
+
+_RESOLUTION_GUARDS: Final[Guards[Resolution]] = {
+    "one_dp_rank": _one_dp_rank,
+    "follows_the_room": _follows_the_room,
+    "answer_is_known": lambda state, dp_rank, _: dp_rank is not None,
+}
+
+_PEER_GUARDS: Final[Guards[Peer]] = {
+    "epoch_is_new": lambda state, epoch, _: state.epoch is not None and epoch > state.epoch,
     "miss_is_last": lambda state, _, profile: (
         state.misses + 1 >= profile.number("heartbeat_max_failure")
     ),
@@ -160,57 +260,94 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
         state.misses + 1
         >= max(profile.number("heartbeat_max_silent"), profile.number("heartbeat_max_failure"))
     ),
-    # -- collectives: detail is (index, size, shape)
-    "shape_differs": lambda state, detail, _: state.entered and state.shape != detail[2],
-    "everyone_entered": lambda state, detail, _: _count_with(state.entered, detail[0]) >= detail[1],
+}
+
+_COLLECTIVE_GUARDS: Final[Guards[Collective]] = {
+    "shape_differs": _shape_differs,
+    "everyone_entered": _everyone_entered,
+}
+
+GUARDS: Final[Guards[Any]] = {
+    **_ROOM_GUARDS,
+    **_OBSERVED_GUARDS,
+    **_ATTEMPT_GUARDS,
+    **_REGISTRATION_GUARDS,
+    **_REGISTRY_GUARDS,
+    **_RESOLUTION_GUARDS,
+    **_PEER_GUARDS,
+    **_COLLECTIVE_GUARDS,
 }
 
 
-def _list_rank(state: Any, detail: Any) -> Any:
+def _note_arrival(state: Local, detail: FromRank) -> Local:
+    index, *_ = detail
+    return state._replace(arrived=state.arrived | 1 << index)
+
+
+def _note_abort(state: Local, detail: FromRank) -> Local:
+    index, *_ = detail
+    return state._replace(asked=state.asked | 1 << index)
+
+
+def _note_routes(state: Local, detail: Routes) -> Local:
+    contacted, expected, *_ = detail
+    return state._replace(contacted=contacted, expected=expected)
+
+
+def _list_rank(state: Registry, detail: RankPut) -> Registry:
     """Register a rank. Its newest process replaces its predecessor, whichever PUT comes last."""
     rank, epoch, _ = detail
     if any(name == rank and known > epoch for name, known in state.ranks):
         return state._replace(puts=state.puts + 1)
-    others = tuple(entry for entry in state.ranks if entry[0] != rank)
-    return state._replace(
-        ranks=tuple(sorted((*others, (rank, epoch)))), puts=state.puts + 1, draining=False
-    )
+    others = [(name, known) for name, known in state.ranks if name != rank]
+    ranks = tuple(sorted([*others, (rank, epoch)]))
+    return state._replace(ranks=ranks, puts=state.puts + 1, draining=False)
 
 
-def _unlist_rank(state: Any, detail: Any) -> Any:
+def _unlist_rank(state: Registry, detail: RankInstance) -> Registry:
     """Unregister a rank that leaves on purpose, and take its PUT out of the count."""
-    ranks = tuple(entry for entry in state.ranks if entry[0] != detail[0])
+    rank, *_ = detail
+    ranks = tuple((name, epoch) for name, epoch in state.ranks if name != rank)
     draining = bool(ranks) and (state.draining or state.state == "Ready")
-    return state._replace(
-        ranks=ranks, puts=max(0, state.puts - 1) if ranks else 0, draining=draining
-    )
+    puts = max(0, state.puts - 1) if ranks else 0
+    return state._replace(ranks=ranks, puts=puts, draining=draining)
 
 
-UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
-    # -- rooms
+def _resolve_by_room(state: Resolution, detail: Topology) -> Resolution:
+    _dp_size, _is_implied, dp_rank, *_ = detail
+    return state._replace(rank=dp_rank)
+
+
+def _note_entry(state: Collective, detail: CollectiveCall) -> Collective:
+    index, _size, shape, *_ = detail
+    return state._replace(entered=state.entered | 1 << index, shape=shape)
+
+
+_ROOM_UPDATES: Final[Updates[Local]] = {
     "mark_owned": lambda state, _: state._replace(owned=True),
     # The newcomer uses the old entry as its own; the machine gives it the newcomer's identity.
     "share_room": lambda state, _: state._replace(cleared=False),
-    "note_expected": lambda state, detail: state._replace(expected=detail),
-    "note_arrival": lambda state, detail: state._replace(arrived=state.arrived | 1 << detail[0]),
-    "note_response": lambda state, detail: state._replace(arrived=state.arrived | 1 << detail[0]),
-    "note_abort": lambda state, detail: state._replace(asked=state.asked | 1 << detail[0]),
-    "count_write": lambda state, detail: state._replace(
-        outstanding=state.outstanding + 1, last=state.last or bool(detail)
+    "note_expected": lambda state, expected: state._replace(expected=expected),
+    "note_arrival": _note_arrival,
+    "note_response": _note_arrival,
+    "note_abort": _note_abort,
+    "count_write": lambda state, is_last: state._replace(
+        outstanding=state.outstanding + 1, last=state.last or bool(is_last)
     ),
     "uncount_write": lambda state, _: state._replace(outstanding=max(0, state.outstanding - 1)),
-    # The detail is (mask of the contacted ranks, number of responses required).
-    "note_routes": lambda state, detail: state._replace(contacted=detail[0], expected=detail[1]),
-    "note_drain": lambda state, detail: state._replace(drained=state.drained | 1 << detail),
+    "note_routes": _note_routes,
+    "note_drain": lambda state, index: state._replace(drained=state.drained | 1 << index),
     # A dead process writes nothing any more: its ranks have drained.
-    "note_death": lambda state, detail: state._replace(drained=state.drained | detail),
+    "note_death": lambda state, dead_mask: state._replace(drained=state.drained | dead_mask),
     # The owner itself has ended the access of these ranks, or of all.
-    "note_refusal": lambda state, detail: state._replace(
-        drained=state.drained | (detail or state.contacted)
+    "note_refusal": lambda state, rank_mask: state._replace(
+        drained=state.drained | (rank_mask or state.contacted)
     ),
     "mark_cleared": lambda state, _: state._replace(cleared=True),
     "forget": lambda state, _: type(state)(),
-    # -- attempts and endings
+}
+
+_ATTEMPT_UPDATES: Final[Updates[Attempt]] = {
     "count_rival": lambda state, _: state._replace(rivals=min(RIVALS_MAX, state.rivals + 1)),
     "uncount_rival": lambda state, _: state._replace(rivals=max(0, state.rivals - 1)),
     "note_orphan": lambda state, _: state._replace(follows_orphan=True),
@@ -223,8 +360,13 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "extend_wait": lambda state, _: state._replace(guesses=max(GUESSES_EXTENDED, state.guesses)),
     "clear_guesses": lambda state, _: state._replace(guesses=0),
     "clear_doubts": lambda state, _: type(state)(state.state),
+}
+
+_ENDING_UPDATES: Final[Updates[Ending]] = {
     "note_unplaced": lambda state, _: state._replace(unplaced=True),
-    # -- rendezvous
+}
+
+_REGISTRATION_UPDATES: Final[Updates[Registration]] = {
     # A new PUT goes to the current server, so an earlier restart no longer matters.
     "count_attempt": lambda state, _: state._replace(attempt=state.attempt + 1, replaced=False),
     "first_attempt": lambda state, _: state._replace(attempt=1, replaced=False),
@@ -232,18 +374,40 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     # As ``count_attempt``, but an exhausted registration no longer counts its PUTs.
     "await_new_server": lambda state, _: state._replace(replaced=False),
     "mark_replaced": lambda state, _: state._replace(replaced=True),
+}
+
+_REGISTRY_UPDATES: Final[Updates[Registry]] = {
     "list_rank": _list_rank,
     "unlist_rank": _unlist_rank,
-    "note_dp_rank": lambda state, detail: state._replace(rank=detail),
+}
+
+_DP_ENTRY_UPDATES: Final[Updates[DpEntry]] = {
+    "note_dp_rank": lambda state, dp_rank: state._replace(rank=dp_rank),
+}
+
+_RESOLUTION_UPDATES: Final[Updates[Resolution]] = {
     "resolve_zero": lambda state, _: state._replace(rank=0),
-    "resolve_by_room": lambda state, detail: state._replace(rank=detail[2]),
-    "resolve_by_answer": lambda state, detail: state._replace(rank=detail),
-    "note_epoch": lambda state, detail: state._replace(
-        epoch=max(detail, state.epoch or 0), misses=0
-    ),
+    "resolve_by_room": _resolve_by_room,
+    "resolve_by_answer": lambda state, dp_rank: state._replace(rank=dp_rank),
+}
+
+_PEER_UPDATES: Final[Updates[Peer]] = {
+    "note_epoch": lambda state, epoch: state._replace(epoch=max(epoch, state.epoch or 0), misses=0),
     "count_miss": lambda state, _: state._replace(misses=state.misses + 1),
-    # -- collectives
-    "note_entry": lambda state, detail: state._replace(
-        entered=state.entered | 1 << detail[0], shape=detail[2]
-    ),
+}
+
+_COLLECTIVE_UPDATES: Final[Updates[Collective]] = {
+    "note_entry": _note_entry,
+}
+
+UPDATES: Final[Updates[Any]] = {
+    **_ROOM_UPDATES,
+    **_ATTEMPT_UPDATES,
+    **_ENDING_UPDATES,
+    **_REGISTRATION_UPDATES,
+    **_REGISTRY_UPDATES,
+    **_DP_ENTRY_UPDATES,
+    **_RESOLUTION_UPDATES,
+    **_PEER_UPDATES,
+    **_COLLECTIVE_UPDATES,
 }

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import said
+from kvpoll.spec.invariants.monitor import format_pair
 
 RANGES_MAX: Final = 8
 
@@ -86,7 +86,7 @@ def label(event: Any) -> str:
         case trace.Queued():
             return f"queued in {event.entered}" if event.entered else f"leaves {event.left}"
         case trace.Waited():
-            holders = ", ".join(map(said, event.holders[:RANGES_MAX]))
+            holders = ", ".join(map(format_pair, event.holders[:RANGES_MAX]))
             return (
                 f"waits for {event.resource}; depends on {holders}" if holders else "stops waiting"
             )

@@ -244,7 +244,7 @@ class DecodeEndpoint(Endpoint):
                 transfer.absent_layers = self._absent_layers(entry.engine)
             self.host.copy_from_mirror(self.rank.held.get(pair, ()))
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
-            return poll, f"{cause}: {self.host.lookups.misfits.get(entry.engine)}"
+            return poll, f"{cause}: {self.host.lookups.mismatches.get(entry.engine)}"
         if cause is None:
             return poll, None
         return super()._prepare(transfer, poll, cause)

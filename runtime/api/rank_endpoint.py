@@ -23,7 +23,7 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.lookups import UNLISTED_LAYERS
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.memory import Memory
+from kvpoll.runtime.hosting.memory import RankMemory
 from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.health import Health
 from kvpoll.runtime.observability.page_trace import PageTrace
@@ -196,10 +196,10 @@ class Endpoint(RankClient, ABC):
         self._measure()
         self.host.on_tick = self._measure
 
-    def _describe_memory(self) -> Memory:
+    def _describe_memory(self) -> RankMemory:
         settings = self.settings
         address = listens(settings.transport, settings.host, settings.advertise)
-        return Memory(
+        return RankMemory(
             layout=settings.layout,
             transport=settings.transport,
             options={**address, **settings.options},

@@ -25,7 +25,7 @@ from kvpoll.runtime.hosting.lookups import Lookups
 from kvpoll.runtime.hosting.lookups import rank_info as rank_info
 from kvpoll.runtime.hosting.lookups import server_name as server_name
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.memory import Memory as Memory
+from kvpoll.runtime.hosting.memory import RankMemory as RankMemory
 from kvpoll.runtime.hosting.memory import open_memory
 from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.hosting.peer_watch import PeerWatch
@@ -45,6 +45,7 @@ from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import (
     Destination,
+    HttpDetail,
     Lengths,
     Listing,
     Path,
@@ -112,7 +113,7 @@ class Host:
         loop: Loop,
         lengths: Lengths,
         servers: dict[str, str],
-        memory: Memory,
+        memory: RankMemory,
         make_rank: Callable[[Host], Rank],
         *,
         seed: int | str = 0,
@@ -159,7 +160,7 @@ class Host:
             self._connect_rank(servers, token, fits)
             undo.pop_all()
 
-    def _open_transport(self, memory: Memory, undo: ExitStack) -> None:
+    def _open_transport(self, memory: RankMemory, undo: ExitStack) -> None:
         """Start the transport, and the parts that use it. The rank's constructor needs them."""
         opened = open_memory(
             memory,
@@ -479,7 +480,7 @@ class Host:
         """Send one heartbeat to the address of a peer that has ended."""
         self.peer_watch.probe(peer)
 
-    def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
+    def confirm_exit(self, peer: PeerInstance, fence: bool) -> bool:
         """Return whether the peer's process has exited on this host, at least ``PLACED_S`` ago.
 
         With ``fence``, a decode rank first asks its one-sided transport to lock the peer out, which
@@ -513,7 +514,7 @@ class Host:
     # -- HTTP
 
     def request(
-        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+        self, node: str, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
     ) -> None:
         """Send an HTTP request to a prefill engine's bootstrap server, without waiting for it."""
         name = server_name(engine)

@@ -131,7 +131,7 @@ class PresumedWrites:
 
     def _settle_ended(self, own: Incarnation) -> None:
         for bit, write in list(self._open.get(own, {}).items()):
-            if self.rank.peers.is_quiet(write.node, write.epoch):
+            if self.rank.peers.confirm_quiet(write.node, write.epoch):
                 self._settle(own, bit)
 
     def _settle(self, own: Incarnation, bit: int) -> None:

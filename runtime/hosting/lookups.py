@@ -28,11 +28,11 @@ from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
 from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import Listing, Plan, Problem, Reply
+from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, Reply
 from kvpoll.statemachine.ranks.rank import Rank
 
 ENTRIES_MAX: Final = 4096
-"""The limit of the tables of features and misfits; the oldest entry is evicted."""
+"""The limit of the tables of features and mismatches; the oldest entry is evicted."""
 
 UNLISTED_LAYERS: Final = (
     "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, "
@@ -91,7 +91,7 @@ class Lookups:
 
     plans: the topology of each prefill engine.
     features: what each prefill instance has registered, by name and epoch.
-    misfits: why an engine cannot be used.
+    mismatches: why an engine cannot be used.
     server_problems: by engine, how the latest call to its server has failed. Any thread may read
         it.
     last_answer: the route and the status of the latest response.
@@ -110,7 +110,7 @@ class Lookups:
     ) -> None:
         self.plans: dict[str, Plan] = {}
         self.features: dict[tuple[str, int], tuple[str, ...]] = {}
-        self.misfits: dict[str, str] = {}
+        self.mismatches: dict[str, str] = {}
         self.server_problems: dict[str, str] = {}
         self.last_answer: str | None = None
         self._rank = rank
@@ -194,7 +194,7 @@ class Lookups:
 
     # -- the rank's requests
 
-    def request(self, engine: str, route: str, detail: Any, reply: Reply) -> None:
+    def request(self, engine: str, route: str, detail: HttpDetail, reply: Reply) -> None:
         """Send a request to an engine's bootstrap server. The loop later calls ``reply``."""
         act = partial(self._act, route, detail)
         on_reply = partial(self._answered, engine, route, detail, reply)
@@ -251,7 +251,7 @@ class Lookups:
                     engine,
                     problem,
                 )
-                put_newest(self.misfits, engine, problem, ENTRIES_MAX)
+                put_newest(self.mismatches, engine, problem, ENTRIES_MAX)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
             put_newest(
@@ -265,7 +265,7 @@ class Lookups:
             problem = (
                 f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
             )
-            put_newest(self.misfits, engine, problem, ENTRIES_MAX)
+            put_newest(self.mismatches, engine, problem, ENTRIES_MAX)
         answered(status, body)
 
 

@@ -26,7 +26,7 @@ pool, so no KV leaks.
 _log = logging.getLogger("kvpoll.runtime")
 
 
-class Memory(NamedTuple):
+class RankMemory(NamedTuple):
     """A rank's pages, and the transport that is to move them.
 
     options: the keyword arguments of the transport.
@@ -56,7 +56,7 @@ class Opened(NamedTuple):
 
 
 def open_memory(
-    memory: Memory, node: str, epoch: int, writes: bool, wake: Wake, on_death: Death
+    memory: RankMemory, node: str, epoch: int, writes: bool, wake: Wake, on_death: Death
 ) -> Opened:
     """Start the transport and register the pool. Raises BadInput.
 

@@ -27,7 +27,7 @@ from kvpoll.runtime.transports.tcp.owner import REVOKED
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
-from kvpoll.statemachine.groups import Group, Pages, required_layers
+from kvpoll.statemachine.groups import PageGroup, Pages, required_layers
 from kvpoll.statemachine.mapping import unwritten_layers
 from kvpoll.statemachine.prefill.aux_rows import RowWrite
 from kvpoll.statemachine.prefill.sender import Sender
@@ -172,7 +172,7 @@ class Writes:
             )
         return self._checked_memory(destination.node, reach.descriptor, reach.layout, reach.epoch)
 
-    def most_pages(self, theirs: tuple[Group, ...]) -> int:
+    def most_pages(self, theirs: tuple[PageGroup, ...]) -> int:
         """Return how many pages a decode rank with these groups may publish."""
         # Each named group may be one that this rank lacks.
         named_groups = [group for group in theirs if group.name]
@@ -541,7 +541,7 @@ def _remove(index: dict[Any, dict[int, _Write]], key: object, handle: int) -> No
         del index[key]
 
 
-def _groups_in(layout: bytes) -> tuple[Group, ...]:
+def _groups_in(layout: bytes) -> tuple[PageGroup, ...]:
     """Return the groups of a peer's layout.
 
     One that cannot be read has none; ``problem`` reports it.

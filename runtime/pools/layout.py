@@ -30,7 +30,7 @@ import msgspec
 from kvpoll.runtime.pools.axes import AXES_MAX, Geometry, misreading
 from kvpoll.runtime.pools.page_list import are_below, page_list, shifted
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.statemachine.groups import Group, Pages, partners, unmatched
+from kvpoll.statemachine.groups import PageGroup, Pages, partners, unmatched
 
 ELEMENT_BYTES: Final = {
     "float16": 2,
@@ -257,15 +257,17 @@ class Layout:
         return tuple(found)
 
     @functools.cached_property
-    def outline(self) -> tuple[Group, ...]:
+    def outline(self) -> tuple[PageGroup, ...]:
         """The groups as the ranks see them."""
         return tuple(
-            Group(each.name, first, each.pages, each.optional, each.layers, each.optional_layers)
+            PageGroup(
+                each.name, first, each.pages, each.optional, each.layers, each.optional_layers
+            )
             for first, each in self.groups
         )
 
     @property
-    def rank_groups(self) -> tuple[Group, ...]:
+    def rank_groups(self) -> tuple[PageGroup, ...]:
         """``outline``, or () for a single group without a name or optional layers."""
         return self.outline if self.more or self.name or self.optional_layers else ()
 

@@ -148,7 +148,7 @@ def pick_in_order(self: Any, free_pages: int) -> Any:
 
 def ring_the_first_only(self: Any, name: str, at: float) -> None:
     """Fire the timers that are due, but do not schedule the next one."""
-    self._rings.pop(name, None)
+    self._wakeups_s.pop(name, None)
     due = self._due[name]
     while due and due[first := next(iter(due))] <= self.host.now + 1e-9:
         del due[first]
@@ -298,7 +298,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "statemachine.decode.backoff.Backoff.schedule", nothing),
     ("L2", "an abort that nobody has received is forgotten",
      "a partition outlasts decode's tombstone",
-     "statemachine.decode.endings.DecodeEndings.keeps_room", no),
+     "statemachine.decode.endings.DecodeEndings.expire_tombstone", no),
     ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
      "sim.simulator.mechanisms.prefill.DetailedPrefill._yield", nothing),
     ("L4", (

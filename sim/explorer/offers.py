@@ -1,7 +1,7 @@
 """The moves of the read path: an offer arrives at decode, and its read lands or fails.
 
-Each is a step of decode's ``Reader``, followed by the step in which prefill receives the answer. An
-offer that prefill has withdrawn ("dropped") can still arrive and be read.
+Each is a step of decode's ``ReadRunner``, followed by the step in which prefill receives the
+answer. An offer that prefill has withdrawn ("dropped") can still arrive and be read.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvpoll.sim.explorer.host import Lives, Process, State, Step, Write
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.inputs.faults import table
-from kvpoll.sim.schedulers.reader import Answer, Read, Reader, offer_name
+from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner, offer_name
 from kvpoll.sim.simulator.ordered import write_name
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
@@ -121,8 +121,8 @@ def _read(write: Write) -> Read:
     return Read(write.destination.incarnation, write.destination.generation, name)
 
 
-def _reader(process: Process, write: Write) -> Reader:
-    reader: Reader = process.body.host.reader_of(write.destination.node)
+def _reader(process: Process, write: Write) -> ReadRunner:
+    reader: ReadRunner = process.body.host.reader_of(write.destination.node)
     return reader
 
 

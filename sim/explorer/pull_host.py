@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvpoll.sim.explorer.host import Host, Process, Write
 from kvpoll.sim.simulator.engines import Engine
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import Copied, paste
 from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.trace import WriteLanded, WriteSettled
@@ -74,7 +74,7 @@ class PullHost(Host):
         self.process.reads[self.start_transfer(destination.node, read, pages)] = (rank, pages)
 
 
-class CalmStage(Stage):
+class CalmStage(MechanismContext):
     """The decisions of the profile. No fault is ever active, because the explorer's faults are
     moves.
     """

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.groups import PageGroup
 
 Pages = tuple[int, ...]
 
@@ -61,11 +61,11 @@ class RankCache(NamedTuple):
     page_tokens: int
 
     @property
-    def groups(self) -> tuple[Group, ...]:
+    def groups(self) -> tuple[PageGroup, ...]:
         """Return all groups in the order of their pages, as ``RankConfig`` takes them."""
-        attention = Group(name="", first=0, pages=self.pages)
+        attention = PageGroup(name="", first=0, pages=self.pages)
         others = [
-            Group(name=kind.name, first=first, pages=self.pages, optional=kind.optional)
+            PageGroup(name=kind.name, first=first, pages=self.pages, optional=kind.optional)
             for kind, first in zip(self.kinds, self.firsts, strict=True)
         ]
         return (attention, *sorted(others, key=lambda group: group.first))

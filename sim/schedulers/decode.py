@@ -8,16 +8,16 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.sim.schedulers import deep_queues
 from kvpoll.sim.schedulers.blocks import BlockPool
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.messages import Commands
 from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
-from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, rank_config
+from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Job, WorkerEngine, rank_config
 from kvpoll.spec.trace import Decided, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import (
     REPORTS,
     UNKNOWN,
-    Memory,
+    FreeMemory,
     Report,
     decide_bootstrap,
     decide_decode,
@@ -51,7 +51,7 @@ class DecodeScheduler(Scheduler):
         "Running": "num_running_reqs",
     }
 
-    def __init__(self, engine: Home, group: Group, node: str, index: int) -> None:
+    def __init__(self, engine: WorkerEngine, group: LockstepGroup, node: str, index: int) -> None:
         profile = engine.host.profile
         has_pins = (
             engine.prefill_first and agrees_by_request_id(profile) and waits_for_every_rank(profile)
@@ -152,7 +152,7 @@ class DecodeScheduler(Scheduler):
 
     def begin_turn(self) -> None:
         """Contribute this rank's polls and free memory to the turn, unless it is blocked."""
-        if self.rank.stopped or self.rank.finder.blocks(self.begin_turn):
+        if self.rank.stopped or self.rank.finder.defer_if_blocked(self.begin_turn):
             return
         if self.pauses:
             self.deferred += (self.begin_turn,)
@@ -172,18 +172,18 @@ class DecodeScheduler(Scheduler):
             slots += self.deep.lengths["Preallocation"]
             own_reports = self.notable_reports(self.deep)
         # This runs in every turn, and tuple.__new__ skips the NamedTuple's slow constructor.
-        memory = tuple.__new__(Memory, (len(self.kv.free), len(self.rank.aux.free), slots))
+        memory = tuple.__new__(FreeMemory, (len(self.kv.free), len(self.rank.aux.free), slots))
         if self.verdicts is None:
             self.agree(own_reports, memory)
         else:  # The ranks of all stages are in one collective.
             self.agree_on_verdicts(range(0), memory)
 
-    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: FreeMemory) -> None:
         if commands:
             self._apply_commands(commands)
             if self.deep is not None:
                 # An abort acts in this turn, and with the index only reported requests are read.
-                aborted = [arguments[0] for name, *arguments in commands if name == "abort"]
+                aborted = [command[1] for command in commands if command[0] == "abort"]
                 reports = dict.fromkeys(aborted, UNKNOWN) | reports
         if self.waiting:
             self._decide(reports)
@@ -281,7 +281,7 @@ class DecodeScheduler(Scheduler):
                 )
             )
 
-    def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
+    def _admit(self, reports: dict[str, Report], memory: FreeMemory) -> None:
         """Grant memory in arrival order, within the smallest rank's.
 
         The first request that does not fit blocks the rest.

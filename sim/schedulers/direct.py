@@ -14,7 +14,7 @@ from typing import ClassVar
 
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.messages import Command
-from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_config
+from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Job, Worker, WorkerEngine, rank_config
 from kvpoll.spec.trace import GivenUp, Pair
 from kvpoll.spec.vocabulary import DECLINED, NOBODY, NOT_SERVED, Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
@@ -228,7 +228,7 @@ class DirectWorker(Worker):
     jobs: dict[str, Call]  # type: ignore[assignment]
     by_pair: dict[Pair, Call]  # type: ignore[assignment]
 
-    def __init__(self, engine: Home, node: str) -> None:
+    def __init__(self, engine: WorkerEngine, node: str) -> None:
         super().__init__(engine, node)
         self.awaiting_pages: list[Call] = []
 
@@ -297,7 +297,7 @@ class DirectPrefill(DirectWorker):
     CALL = PrefillCall
     rank: Sender
 
-    def __init__(self, engine: Home, node: str, dp: int) -> None:
+    def __init__(self, engine: WorkerEngine, node: str, dp: int) -> None:
         super().__init__(engine, node)
         self.rank = Sender(self.host, self, rank_config(engine, node, dp, 0, 0))
 
@@ -316,7 +316,7 @@ class DirectDecode(DirectWorker):
     CALL = DecodeCall
     rank: Receiver
 
-    def __init__(self, engine: Home, node: str, dp: int) -> None:
+    def __init__(self, engine: WorkerEngine, node: str, dp: int) -> None:
         super().__init__(engine, node)
         self.rank = Receiver(self.host, self, rank_config(engine, node, dp, 0, 0))
         if engine.prefill_first:

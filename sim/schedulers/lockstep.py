@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from kvpoll.sim.schedulers.worker import Home
+from kvpoll.sim.schedulers.worker import WorkerEngine
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.mapping import Sizes
@@ -27,7 +27,7 @@ class Collectives:
     blocked: the ranks have entered different collectives, and wait forever.
     """
 
-    def __init__(self, engine: Home, name: str, size: int) -> None:
+    def __init__(self, engine: WorkerEngine, name: str, size: int) -> None:
         self.engine = engine
         self.host = engine.host
         self.name = name
@@ -141,14 +141,14 @@ def separate_stages(engine: str, sizes: Sizes) -> int:
     return sizes.pp if NodeName.parse(engine).is_prefill else 1
 
 
-class Group:
+class LockstepGroup:
     """The ranks that take their turns together: one prefill stage, or a decode replica.
 
     name: the name of their replica.
     names: the names of all ranks of that replica, stage by stage.
     """
 
-    def __init__(self, engine: Home, dp: int, pp: int) -> None:
+    def __init__(self, engine: WorkerEngine, dp: int, pp: int) -> None:
         sizes = engine.shape.sizes
         width = sizes.cp * sizes.tp * sizes.pp // separate_stages(engine.name, sizes)
         self.dp = dp

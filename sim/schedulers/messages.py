@@ -6,13 +6,20 @@ is the incarnation that a message is about.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine.agreement import Report, Ring
+from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.scheduling.verdicts import Verdict
 
-Command = tuple[Any, ...]
+Command = (
+    tuple[Literal["open"], Request]
+    | tuple[Literal["abort"], str, str]
+    | tuple[Literal["drain"]]
+    | tuple[Literal["sampled"], str]
+    | tuple[Literal["generated"], str]
+)
 """A command to a scheduler: its name, and then its arguments.
 
 The router sends ("open", request), ("abort", request id, cause) and ("drain",). Decode's first

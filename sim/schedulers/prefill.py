@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from kvpoll.sim.schedulers import deep_queues
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.messages import Agreed, Commands, StageStatus, Step, Work
 from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
-from kvpoll.sim.schedulers.worker import Home, Job, rank_config
+from kvpoll.sim.schedulers.worker import Job, WorkerEngine, rank_config
 from kvpoll.spec.trace import CollectiveEntered, Decided, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import (
@@ -19,7 +19,7 @@ from kvpoll.statemachine.agreement import (
     UNKNOWN,
     WAITING,
     Decision,
-    Memory,
+    FreeMemory,
     Report,
     Ring,
     decide_transfer,
@@ -67,7 +67,9 @@ class PrefillScheduler(Scheduler):
     }
     QUEUES: ClassVar = ("Bootstrap", "Transfer")
 
-    def __init__(self, engine: Home, group: Group, node: str, tp: int, cp: int) -> None:
+    def __init__(
+        self, engine: WorkerEngine, group: LockstepGroup, node: str, tp: int, cp: int
+    ) -> None:
         pp = group.pp
         profile = engine.host.profile
         turns = group.turns if pp == 0 else group.stage_turns()
@@ -226,7 +228,7 @@ class PrefillScheduler(Scheduler):
         free_pages = self._free_pages() if self.verdicts is None else len(self.kv.free)
         # This runs in every turn, and tuple.__new__ skips the NamedTuple's slow constructor.
         # Prefill counts only pages, not rows or slots.
-        memory = tuple.__new__(Memory, (free_pages, 0, 0))
+        memory = tuple.__new__(FreeMemory, (free_pages, 0, 0))
         if self.verdicts is not None:
             self.agree_on_verdicts(range(1, self.stages), memory)
         elif self.deep is not None:
@@ -250,7 +252,7 @@ class PrefillScheduler(Scheduler):
         assigned = sum(len(job.pages) for job in self.jobs.values())
         return min(len(self.kv.free), self.kv.size - assigned)
 
-    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: FreeMemory) -> None:
         """Take a turn of stage 0: apply what the ranks agree on, pass it on, and compute."""
         agreed = self.agreed
         self.agreed = ()

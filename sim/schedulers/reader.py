@@ -39,7 +39,7 @@ def offer_name(source: str, chunk: int, destination: Destination) -> str:
     )
 
 
-class Reader:
+class ReadRunner:
     """Runs the reads of one decode rank.
 
     table: the protocol's record of the reads.

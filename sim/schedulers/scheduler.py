@@ -9,16 +9,16 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from kvpoll.sim.schedulers.deep_queues import DeepQueues
-from kvpoll.sim.schedulers.lockstep import Group, Turns
+from kvpoll.sim.schedulers.lockstep import LockstepGroup, Turns
 from kvpoll.sim.schedulers.messages import Changes, Command, Commands
 from kvpoll.sim.schedulers.stages import StagedJob
-from kvpoll.sim.schedulers.worker import Home, Job, Worker
+from kvpoll.sim.schedulers.worker import Job, Worker, WorkerEngine
 from kvpoll.spec.trace import Pair, Queued
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import (
     UNKNOWN,
     Ballot,
-    Memory,
+    FreeMemory,
     Report,
     decide_bootstrap,
     decide_transfer,
@@ -65,7 +65,13 @@ class Scheduler(Worker):
     deferred: tuple[Callable[[], None], ...] = ()
 
     def __init__(
-        self, engine: Home, node: str, group: Group, turns: Turns, index: int, has_verdicts: bool
+        self,
+        engine: WorkerEngine,
+        node: str,
+        group: LockstepGroup,
+        turns: Turns,
+        index: int,
+        has_verdicts: bool,
     ) -> None:
         super().__init__(engine, node)
         self.group = group
@@ -163,7 +169,7 @@ class Scheduler(Worker):
 
     # -- agreement
 
-    def agree(self, own_reports: dict[str, Report], memory: Memory) -> None:
+    def agree(self, own_reports: dict[str, Report], memory: FreeMemory) -> None:
         """Agree with the other ranks on commands, polls, free pages and the tightest memory; then
         take the turn.
         """
@@ -200,7 +206,7 @@ class Scheduler(Worker):
         self.commands.clear()
         return commands
 
-    def agree_on_verdicts(self, stages: range, memory: Memory) -> None:
+    def agree_on_verdicts(self, stages: range, memory: FreeMemory) -> None:
         """Agree on verdicts with the other ranks of a pipeline, and then take the turn.
 
         Each rank brings its own report, and those that these stages have sent it.
@@ -230,7 +236,7 @@ class Scheduler(Worker):
         else:
             self._enter("step", "fixed", payload, self._merge_columns)
 
-    def _merge_columns(self, payloads: list[tuple[Commands, Column, Memory]]) -> None:
+    def _merge_columns(self, payloads: list[tuple[Commands, Column, FreeMemory]]) -> None:
         """Merge the verdicts that all ranks have brought, and take the turn."""
         assert self.verdicts is not None
         commands, columns, memories = zip(*payloads, strict=True)
@@ -290,7 +296,7 @@ class Scheduler(Worker):
             reports = (first_reports, *reports[1:])
         self.turn(commands[0], merge_by_request(reports), tightest(memories))
 
-    def _vote(self, ballot: Ballot, memory: Memory, commands: list[Commands]) -> None:
+    def _vote(self, ballot: Ballot, memory: FreeMemory, commands: list[Commands]) -> None:
         """Agree on the polls of one queue after another, by position; an empty queue is skipped."""
         while ballot.queues:
             name, *ballot.queues = ballot.queues
@@ -307,7 +313,7 @@ class Scheduler(Worker):
         self.turn(commands[0], ballot.merged, memory)
 
     def _count(
-        self, ballot: Ballot, memory: Memory, commands: list[Commands], vectors: list[Any]
+        self, ballot: Ballot, memory: FreeMemory, commands: list[Commands], vectors: list[Any]
     ) -> None:
         ballot.count(vectors)
         self._vote(ballot, memory, commands)
@@ -317,7 +323,7 @@ class Scheduler(Worker):
         """Collect this rank's polls for the next turn."""
 
     @abstractmethod
-    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: FreeMemory) -> None:
         """Run one iteration of the loop, in which all ranks of the group decide alike."""
 
     # -- requests

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any, Final
 
 from kvpoll.sim.inputs.topology import Topology
-from kvpoll.sim.schedulers.reader import Reader
+from kvpoll.sim.schedulers.reader import ReadRunner
 from kvpoll.sim.schedulers.worker import EngineHost, Worker
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import Pair, covers, engine_of
@@ -86,7 +86,7 @@ class Simulated(EngineHost, ABC):
     def forget_after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function that expires a table entry, after every timeout that is running."""
 
-    def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
+    def confirm_exit(self, peer: PeerInstance, fence: bool) -> bool:
         """Return whether a peer is provably gone, which is seen only once it has a successor."""
         engine = engine_of(peer.name)
         is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
@@ -106,13 +106,13 @@ class Simulated(EngineHost, ABC):
     def worker_of(self, node: str) -> Worker | None:
         """Return the worker of a rank, or None while its engine is down."""
 
-    def reader_of(self, node: str) -> Reader | None:
-        """Return a decode rank's ``Reader``, or None if it is down or does not read."""
+    def reader_of(self, node: str) -> ReadRunner | None:
+        """Return a decode rank's ``ReadRunner``, or None if it is down or does not read."""
         worker = self.worker_of(node) if self.topology.mapped else None
         if worker is None:
             return None
         if worker.reader is None:
-            worker.reader = Reader(self, node, self.topology.ends_reads)
+            worker.reader = ReadRunner(self, node, self.topology.ends_reads)
         return worker.reader
 
     def invite_offers(self, message: AnyMessage) -> None:

@@ -11,7 +11,7 @@ from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.sim.schedulers.messages import Command
-from kvpoll.sim.schedulers.reader import Reader
+from kvpoll.sim.schedulers.reader import ReadRunner
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
@@ -42,7 +42,7 @@ class EngineHost(Host, Protocol):
         """Answer the router's leg with its first token, or with the cause of its failure."""
 
 
-class Home(Protocol):
+class WorkerEngine(Protocol):
     """The engine that a worker belongs to. Its ranks start and stop together.
 
     dp_attention, follows_room: the settings of a prefill engine, as in ``RankConfig``.
@@ -80,7 +80,7 @@ def is_last_stage(node: str, stages: int) -> bool:
     return stages == 1 or NodeName.parse(node).pp == stages - 1
 
 
-def cache_of(engine: Home, node: str) -> RankCache | None:
+def cache_of(engine: WorkerEngine, node: str) -> RankCache | None:
     """Return a rank's cache groups other than its attention cache."""
     side = "prefill" if NodeName.parse(engine.name).is_prefill else "decode"
     shape = engine.shape
@@ -90,7 +90,9 @@ def cache_of(engine: Home, node: str) -> RankCache | None:
     )
 
 
-def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
+def rank_config(
+    engine: WorkerEngine, node: str, dp: int, pp: int, tp: int, cp: int = 0
+) -> RankConfig:
     """Return the configuration of one rank of an engine."""
     shape = engine.shape
     # As in vLLM, both sides are then given the DP rank (``Worker.named_dp``).
@@ -162,9 +164,9 @@ class Worker(ABC):
     rank: Rank
     choice: RoomChoice | None = None
     blocks: BlockPool | None = None
-    reader: Reader | None = None
+    reader: ReadRunner | None = None
 
-    def __init__(self, engine: Home, node: str) -> None:
+    def __init__(self, engine: WorkerEngine, node: str) -> None:
         self.engine = engine
         self.host = engine.host
         self.node = node

@@ -8,6 +8,7 @@ from typing import Any, Final
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested
 from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
+from kvpoll.statemachine.ranks.host import HttpDetail
 from kvpoll.statemachine.roles import Registry
 
 Reply = Callable[[int | str, Any], None]
@@ -69,7 +70,9 @@ class BootstrapServer:
 
     # -- HTTP as a client sees it
 
-    def request(self, client: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+    def request(
+        self, client: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
+    ) -> None:
         """Send one HTTP request to this server.
 
         ``reply`` gets the status and the body. The status is a code, "refused" or "timeout".
@@ -92,13 +95,15 @@ class BootstrapServer:
                 latency_s + self.slow_s, self._handle, client, route, detail, self.epoch, reply
             )
 
-    def _handle_unheard(self, route: str, detail: Any, epoch: int) -> None:
+    def _handle_unheard(self, route: str, detail: HttpDetail, epoch: int) -> None:
         """Apply a request whose client has already timed out."""
         if self.up and epoch == self.epoch:
             self.world.mark(self.name, "request_applied_unheard")
             self.serve(route, detail)
 
-    def _handle(self, client: str, route: str, detail: Any, epoch: int, reply: Reply) -> None:
+    def _handle(
+        self, client: str, route: str, detail: HttpDetail, epoch: int, reply: Reply
+    ) -> None:
         latency_s = self.world.topology.http_latency_s / 2
         if not self.up or epoch != self.epoch:
             self.world.after(latency_s, self._answer, client, route, "refused", None, reply)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any, Final
+from typing import Final
 
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Router
@@ -17,7 +17,7 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import share_of
-from kvpoll.statemachine.ranks.host import PeerInstance, Reply, Request, engine_of
+from kvpoll.statemachine.ranks.host import HttpDetail, PeerInstance, Reply, Request, engine_of
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -102,7 +102,7 @@ class Cluster:
             engine.workers[node].receive(message)
 
     def request(
-        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+        self, node: str, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
     ) -> None:
         self.server_of(engine).request(node, route, detail, repeat, reply)
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.direct import DirectDecode, DirectPrefill
-from kvpoll.sim.schedulers.lockstep import Group, separate_stages
+from kvpoll.sim.schedulers.lockstep import LockstepGroup, separate_stages
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.simulated import Simulated
@@ -47,7 +47,7 @@ def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
     return rank_name(engine, group_sizes, dp, pp, 0)
 
 
-class Tempo(NamedTuple):
+class RankTiming(NamedTuple):
     """The timing of one rank until it restarts.
 
     rng: its random generator.
@@ -82,7 +82,7 @@ class Engine(ABC):
         self.up = False
         self.epoch = -1
         self.workers: dict[str, Worker] = {}
-        self.tempos: dict[str, Tempo] = {}
+        self.tempos: dict[str, RankTiming] = {}
         self.slowdowns: list[tuple[str, float]] = []
         self.detectors: list[Detector] = []
         topology = host.topology
@@ -118,7 +118,7 @@ class Engine(ABC):
         self.workers = {}
         places = [self.part] if self.part else places_of(self.shape.sizes, self.name)
         for dp, pp in places:
-            group = Group(self, dp, pp)
+            group = LockstepGroup(self, dp, pp)
             self.groups[dp, pp] = group.own
             self.tempos |= {node: self._draw_tempo(node) for node in group.own}
             for index, node in enumerate(group.own):
@@ -156,16 +156,16 @@ class Engine(ABC):
         self.detectors = []
 
     @abstractmethod
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
         """Create the worker of one rank."""
 
     @abstractmethod
     def ready(self) -> None:
         """Start what runs beside the workers of a new instance."""
 
-    def _draw_tempo(self, node: str) -> Tempo:
+    def _draw_tempo(self, node: str) -> RankTiming:
         rng = self.host.random_of(node, self.epoch)
-        return Tempo(rng, 1.0 + rng.uniform(0.0, self.shape.skew))
+        return RankTiming(rng, 1.0 + rng.uniform(0.0, self.shape.skew))
 
     # -- serving
 
@@ -226,7 +226,7 @@ class PrefillEngine(Engine):
         super().__init__(host, number, host.topology.prefill, part)
         self.server = f"B{number}"
 
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
         if self.host.topology.scheduler == "direct":
             return DirectPrefill(self, node, group.dp)
         return PrefillScheduler(self, group, node, tp, cp)
@@ -258,7 +258,7 @@ class DecodeEngine(Engine):
     def __init__(self, host: Simulated, number: int, part: Place | None = None) -> None:
         super().__init__(host, number, host.topology.decode, part)
 
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
         if self.host.topology.scheduler == "direct":
             return DirectDecode(self, node, group.dp)
         return DecodeScheduler(self, group, node, group.own.index(node))

@@ -227,7 +227,8 @@ def _pause_activity(injector: Injector[Cluster], fault: Fault) -> Iterator[None]
     if fault.pauses_scheduler:
         yield from _pause_schedulers(injector, fault)
     else:
-        # The listener and the transfer thread defer their own work (``Stage.defer_if_paused``).
+        # The listener and the transfer thread defer their own work
+        # (``MechanismContext.defer_if_paused``).
         yield
     for call in injector.deferred.pop(fault.id, ()):
         call()

@@ -39,7 +39,7 @@ from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
-from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.host import HttpDetail, Request
 
 FIRST_ROOM: Final = 1001
 """The first room that is given to requests which name none. Rooms that other requests name are
@@ -106,7 +106,7 @@ def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("
     return asks
 
 
-def call_name(node: str, route: str, detail: Any) -> str:
+def call_name(node: str, route: str, detail: HttpDetail) -> str:
     """Return the name of an HTTP request in an order.
 
     It includes the caller if its engine has several ranks.
@@ -387,7 +387,7 @@ class Order:
             due_s = rank.timers.due_s(pair, name)
             if due_s is not None:
                 self.world.pass_time(max(self.world.now + STEP_S, due_s))
-                rank.timers.ring(pair, name)
+                rank.timers.fire_now(pair, name)
                 return
         raise Missing(
             f"the order names the deadline {name!r} of room {room}/{attempt}, which does not run"

@@ -10,8 +10,8 @@ was cut off settles only when its target has fenced it. Where the writer can des
 more, and may still land.
 
 Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Decode's
-``Reader`` takes and answers it. A read that lands after prefill has settled its offer, or has died,
-brings bytes of no request.
+``ReadRunner`` takes and answers it. A read that lands after prefill has settled its offer, or has
+died, brings bytes of no request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from kvpoll.sim.inputs.faults import Fault
-from kvpoll.sim.schedulers.reader import Answer, Read, Reader, offer_name
+from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner, offer_name
 from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.world import World
@@ -261,8 +261,8 @@ class Transport:
         """Return whether prefill no longer holds the source pages for this read."""
         return write.serial not in self._unsettled
 
-    def _reader(self, write: Write) -> Reader | None:
-        """Return the ``Reader`` that takes an offer, or None if it is unreachable."""
+    def _reader(self, write: Write) -> ReadRunner | None:
+        """Return the ``ReadRunner`` that takes an offer, or None if it is unreachable."""
         return None if self._is_cut(write) else self.world.reader_of(write.destination.node)
 
     def _deliver_offer(self, write: Write) -> None:

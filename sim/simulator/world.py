@@ -25,7 +25,14 @@ from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Marked, Stream
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Reply, Request, Writer
+from kvpoll.statemachine.ranks.host import (
+    Destination,
+    HttpDetail,
+    PeerInstance,
+    Reply,
+    Request,
+    Writer,
+)
 from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
@@ -42,7 +49,7 @@ class Nodes(Interface):
         """Deliver a control message."""
 
     def request(
-        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+        self, node: str, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
     ) -> None:
         """Deliver an HTTP request."""
 
@@ -215,7 +222,7 @@ class World(Simulated):
         )
 
     def request(
-        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+        self, node: str, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
     ) -> None:
         self.cluster.request(node, engine, route, detail, repeat, reply)
 

@@ -49,220 +49,233 @@ class Invariant:
     origin: str | None = None
 
 
-INVARIANTS: Final[dict[str, Invariant]] = {
-    invariant.id: invariant
-    for invariant in (
-        Invariant(
-            "S1",
-            "page-lifetime",
-            "safety",
-            PageLifetime,
-            "A page is never given to a new owner while a write to it may still be in flight.",
+_BUILT_IN: Final = (
+    Invariant(
+        id="S1",
+        name="page-lifetime",
+        klass="safety",
+        monitor=PageLifetime,
+        sentence="A page is never given to a new owner while a write to it may still be in flight.",
+    ),
+    Invariant(
+        id="S2",
+        name="generation",
+        klass="safety",
+        monitor=Generation,
+        sentence="Every message, timer and completion acts only on the incarnation that caused it.",
+    ),
+    Invariant(
+        id="S3",
+        name="sticky-terminal",
+        klass="safety",
+        monitor=StickyTerminal,
+        sentence=(
+            "After Success or Failed no event changes a room's state; states never move backwards."
         ),
-        Invariant(
-            "S2",
-            "generation",
-            "safety",
-            Generation,
-            "Every message, timer and completion acts only on the incarnation that caused it.",
+    ),
+    Invariant(
+        id="S4",
+        name="no-resurrection",
+        klass="safety",
+        monitor=NoResurrection,
+        sentence="After a room is cleared nothing re-creates its state unless a new incarnation is "
+        "opened.",
+    ),
+    Invariant(
+        id="S5",
+        name="complete-success",
+        klass="safety",
+        monitor=CompleteSuccess,
+        sentence="Decode commits a request only if all required ranks have "
+        "written and the right one "
+        "filled the aux row.",
+    ),
+    Invariant(
+        id="S6",
+        name="right-peer",
+        klass="safety",
+        monitor=RightPeer,
+        sentence="Decode does not keep waiting on a prefill rank, or an epoch of it, "
+        "that is not running its request.",
+    ),
+    Invariant(
+        id="S7",
+        name="rank-agreement",
+        klass="safety",
+        monitor=RankAgreement,
+        sentence=(
+            "Ranks of one group apply the same ordered decisions and enter the same collectives."
         ),
-        Invariant(
-            "S3",
-            "sticky-terminal",
-            "safety",
-            StickyTerminal,
-            "After Success or Failed no event changes a room's state; states never move backwards.",
+    ),
+    Invariant(
+        id="S8",
+        name="conservation",
+        klass="safety",
+        monitor=Conservation,
+        sentence="In every pool, free plus held pages equal the total; "
+        "every holder releases exactly once.",
+    ),
+    Invariant(
+        id="S9",
+        name="truthful-result",
+        klass="safety",
+        monitor=TruthfulResult,
+        sentence="A client gets success only if both sides succeeded; "
+        "otherwise it gets the first cause of the failure.",
+    ),
+    Invariant(
+        id="S10",
+        name="containment",
+        klass="safety",
+        monitor=Containment,
+        sentence=(
+            "One request's error or one bad message changes no other request and stops no loop."
         ),
-        Invariant(
-            "S4",
-            "no-resurrection",
-            "safety",
-            NoResurrection,
-            "After a room is cleared nothing re-creates its state unless a new incarnation is "
-            "opened.",
+    ),
+    Invariant(
+        id="S11",
+        name="producer-ready",
+        klass="safety",
+        monitor=ProducerReady,
+        sentence=(
+            "The transport reads a chunk only after the computation that writes it has finished."
         ),
-        Invariant(
-            "S5",
-            "complete-success",
-            "safety",
-            CompleteSuccess,
-            "Decode commits a request only if all required ranks have written and the right one "
-            "filled the aux row.",
+    ),
+    Invariant(
+        id="S12",
+        name="room-unique",
+        klass="safety",
+        monitor=RoomUnique,
+        sentence="At most one incarnation of a room is live on a node; a second one is rejected.",
+    ),
+    Invariant(
+        id="L1",
+        name="bounded-end",
+        klass="liveness",
+        monitor=BoundedEnd,
+        sentence=(
+            "Every admitted request ends on every rank, and for its client, within a stated bound."
         ),
-        Invariant(
-            "S6",
-            "right-peer",
-            "safety",
-            RightPeer,
-            "Decode does not keep waiting on a prefill rank, or an epoch of it, "
-            "that is not running its request.",
+    ),
+    Invariant(
+        id="L2",
+        name="propagate",
+        klass="liveness",
+        monitor=Propagate,
+        sentence="If one side fails and the link is up, the other side ends promptly, "
+        "not at its own timeout.",
+    ),
+    Invariant(
+        id="L3",
+        name="no-cycle",
+        klass="liveness",
+        monitor=NoCycle,
+        sentence="No cycle of waits for pages, slots, "
+        "credits or messages is broken only by a long timer.",
+        waits_for="optimistic prefill or another engine mechanism; the plain schedulers never hold "
+        "pages on one side while they wait for pages on the other, so they trace no waits",
+    ),
+    Invariant(
+        id="L4",
+        name="recover",
+        klass="liveness",
+        monitor=Recover,
+        sentence=(
+            "After faults have stopped and restarts are done, new requests succeed within a bound."
         ),
-        Invariant(
-            "S7",
-            "rank-agreement",
-            "safety",
-            RankAgreement,
-            "Ranks of one group apply the same ordered decisions and enter the same collectives.",
-        ),
-        Invariant(
-            "S8",
-            "conservation",
-            "safety",
-            Conservation,
-            "In every pool, free plus held pages equal the total; "
-            "every holder releases exactly once.",
-        ),
-        Invariant(
-            "S9",
-            "truthful-result",
-            "safety",
-            TruthfulResult,
-            "A client gets success only if both sides succeeded; "
-            "otherwise it gets the first cause of the failure.",
-        ),
-        Invariant(
-            "S10",
-            "containment",
-            "safety",
-            Containment,
-            "One request's error or one bad message changes no other request and stops no loop.",
-        ),
-        Invariant(
-            "S11",
-            "producer-ready",
-            "safety",
-            ProducerReady,
-            "The transport reads a chunk only after the computation that writes it has finished.",
-        ),
-        Invariant(
-            "S12",
-            "room-unique",
-            "safety",
-            RoomUnique,
-            "At most one incarnation of a room is live on a node; a second one is rejected.",
-        ),
-        Invariant(
-            "L1",
-            "bounded-end",
-            "liveness",
-            BoundedEnd,
-            "Every admitted request ends on every rank, and for its client, within a stated bound.",
-        ),
-        Invariant(
-            "L2",
-            "propagate",
-            "liveness",
-            Propagate,
-            "If one side fails and the link is up, the other side ends promptly, "
-            "not at its own timeout.",
-        ),
-        Invariant(
-            "L3",
-            "no-cycle",
-            "liveness",
-            NoCycle,
-            "No cycle of waits for pages, slots, "
-            "credits or messages is broken only by a long timer.",
-            "optimistic prefill or another engine mechanism; the plain schedulers never hold "
-            "pages on one side while they wait for pages on the other, so they trace no waits",
-        ),
-        Invariant(
-            "L4",
-            "recover",
-            "liveness",
-            Recover,
-            "After faults have stopped and restarts are done, new requests succeed within a bound.",
-        ),
-        Invariant(
-            "L5",
-            "reaper-free",
-            "liveness",
-            ReaperFree,
-            "Cleanup needs neither new traffic nor the resource it frees, "
-            "and unexpired entries do not block it.",
-        ),
-        Invariant(
-            "L6",
-            "non-blocking",
-            "liveness",
-            NonBlocking,
-            "One scheduler step has a bounded duration whatever a peer does.",
-        ),
-        Invariant(
-            "L7",
-            "honest-timer",
-            "liveness",
-            HonestTimer,
-            "A timeout starts only once the peer that it blames is able to act.",
-        ),
-        Invariant(
-            "L8",
-            "no-needless-failure",
-            "liveness",
-            Served,
-            "No request fails unless it was aborted, met a fault on its own ranks or links, "
-            "or waited out an overload.",
-        ),
-        Invariant(
-            "L9",
-            "no-stall",
-            "liveness",
-            NoStall,
-            "A request moves on within seconds unless it waits for memory, computation, "
-            "a write or an absent peer.",
-        ),
-        Invariant(
-            "L10",
-            "isolation",
-            "liveness",
-            Isolated,
-            "A request whose ranks and links are healthy neither fails nor stalls for an earlier "
-            "or distant fault.",
-        ),
-        Invariant(
-            "L11",
-            "room-recovers",
-            "liveness",
-            RoomRecovers,
-            "Once both sides have ended a room's earlier attempts and nothing is in flight, "
-            "a clean retry succeeds.",
-        ),
-        Invariant(
-            "R1",
-            "quiesce-zero",
-            "leak",
-            QuiesceZero,
-            "Pages come back soon after a request has ended; "
-            "without traffic every per-room table is empty.",
-        ),
-        Invariant(
-            "R2",
-            "bounded-maps",
-            "leak",
-            BoundedMaps,
-            "Orphan or hostile input cannot make per-room state grow without bound.",
-        ),
-        Invariant(
-            "R3",
-            "retry-budget",
-            "leak",
-            RetryBudget,
-            "Repeated control-plane requests stay under a stated rate in every fault.",
-        ),
-        Invariant(
-            "O1",
-            "metric-truth",
-            "observability",
-            MetricTruth,
-            "Gauges are zero on an idle node and match the actual counts.",
-        ),
-        Invariant(
-            "O2",
-            "health-truth",
-            "observability",
-            HealthTruth,
-            "The health check does not report OK while no request can finish.",
-        ),
-    )
-}
+    ),
+    Invariant(
+        id="L5",
+        name="reaper-free",
+        klass="liveness",
+        monitor=ReaperFree,
+        sentence="Cleanup needs neither new traffic nor the resource it frees, "
+        "and unexpired entries do not block it.",
+    ),
+    Invariant(
+        id="L6",
+        name="non-blocking",
+        klass="liveness",
+        monitor=NonBlocking,
+        sentence="One scheduler step has a bounded duration whatever a peer does.",
+    ),
+    Invariant(
+        id="L7",
+        name="honest-timer",
+        klass="liveness",
+        monitor=HonestTimer,
+        sentence="A timeout starts only once the peer that it blames is able to act.",
+    ),
+    Invariant(
+        id="L8",
+        name="no-needless-failure",
+        klass="liveness",
+        monitor=Served,
+        sentence="No request fails unless it was aborted, met a fault on its own ranks or links, "
+        "or waited out an overload.",
+    ),
+    Invariant(
+        id="L9",
+        name="no-stall",
+        klass="liveness",
+        monitor=NoStall,
+        sentence="A request moves on within seconds unless it waits for memory, computation, "
+        "a write or an absent peer.",
+    ),
+    Invariant(
+        id="L10",
+        name="isolation",
+        klass="liveness",
+        monitor=Isolated,
+        sentence="A request whose ranks and links are healthy neither fails nor "
+        "stalls for an earlier or "
+        "distant fault.",
+    ),
+    Invariant(
+        id="L11",
+        name="room-recovers",
+        klass="liveness",
+        monitor=RoomRecovers,
+        sentence="Once both sides have ended a room's earlier attempts and nothing is in flight, "
+        "a clean retry succeeds.",
+    ),
+    Invariant(
+        id="R1",
+        name="quiesce-zero",
+        klass="leak",
+        monitor=QuiesceZero,
+        sentence="Pages come back soon after a request has ended; "
+        "without traffic every per-room table is empty.",
+    ),
+    Invariant(
+        id="R2",
+        name="bounded-maps",
+        klass="leak",
+        monitor=BoundedMaps,
+        sentence="Orphan or hostile input cannot make per-room state grow without bound.",
+    ),
+    Invariant(
+        id="R3",
+        name="retry-budget",
+        klass="leak",
+        monitor=RetryBudget,
+        sentence="Repeated control-plane requests stay under a stated rate in every fault.",
+    ),
+    Invariant(
+        id="O1",
+        name="metric-truth",
+        klass="observability",
+        monitor=MetricTruth,
+        sentence="Gauges are zero on an idle node and match the actual counts.",
+    ),
+    Invariant(
+        id="O2",
+        name="health-truth",
+        klass="observability",
+        monitor=HealthTruth,
+        sentence="The health check does not report OK while no request can finish.",
+    ),
+)
+
+INVARIANTS: Final[dict[str, Invariant]] = {invariant.id: invariant for invariant in _BUILT_IN}
 """Every invariant by its id."""

@@ -1,5 +1,4 @@
-"""What a verdict rests on: how many requests each invariant checked, and which exemptions its
-monitor applied.
+"""Counts how many requests each invariant checked, and how many it exempted.
 
 ``spec/exemptions.toml`` declares every exemption with its bound. A monitor reports to a ``Tally``,
 which is not part of its state and never affects a verdict.
@@ -18,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 DISTINGUISHED: Final = 16_384
-"""A tally recognizes at least this many of the latest requests, and at most twice as many."""
+"""How many recent requests a tally remembers at least, so that it counts none of them twice."""
 
 CALLS: Final = "events"
 """The unit in which a user's invariant is counted: the events with which it was called."""
@@ -38,7 +37,8 @@ class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Scope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What the monitor of one invariant checks.
 
-    unit, subject: what is counted, such as "requests" and "that failed on a rank".
+    unit: what is counted, such as "requests".
+    subject: which of them are counted, such as "that failed on a rank".
     exempts: by name, the cases in which a request is not checked.
     relaxes: by name, the cases in which it is checked with a later deadline, or only in part.
     like: another invariant, whose exemptions apply too.
@@ -69,7 +69,7 @@ class Coverage:
         first that applied.
     relaxed: name of an exemption -> how many it gave more time, or excused in part.
 
-    In an exploration, each number counts those for which that was so in some interleaving.
+    In an exploration, a request counts under every heading that applied in some interleaving.
     """
 
     unit: str
@@ -80,12 +80,21 @@ class Coverage:
     def __add__(self, other: Coverage) -> Coverage:
         exempted = Counter(self.exempted) + Counter(other.exempted)
         relaxed = Counter(self.relaxed) + Counter(other.relaxed)
-        return Coverage(self.unit, self.checked + other.checked, dict(exempted), dict(relaxed))
+        return Coverage(
+            unit=self.unit,
+            checked=self.checked + other.checked,
+            exempted=dict(exempted),
+            relaxed=dict(relaxed),
+        )
 
 
 def unchecked(coverage: Mapping[str, Coverage]) -> dict[str, str]:
     """Return the reason, by invariant id, for each invariant that checked nothing."""
-    return {name: _why_unchecked(name, each) for name, each in coverage.items() if not each.checked}
+    return {
+        name: _why_unchecked(name, counts)
+        for name, counts in coverage.items()
+        if not counts.checked
+    }
 
 
 def _why_unchecked(name: str, coverage: Coverage) -> str:
@@ -98,7 +107,9 @@ def _why_unchecked(name: str, coverage: Coverage) -> str:
 
 def never_called(coverage: Mapping[str, Coverage]) -> list[str]:
     """Return the names of the user's invariants that were not called once."""
-    return [name for name, each in coverage.items() if each.unit == CALLS and not each.checked]
+    return [
+        name for name, counts in coverage.items() if counts.unit == CALLS and not counts.checked
+    ]
 
 
 def coverage_json(coverage: Mapping[str, Coverage]) -> dict[str, Any]:
@@ -113,9 +124,12 @@ def total_of(results: Iterable[Mapping[str, Any]]) -> dict[str, Coverage]:
     """
     total: dict[str, Coverage] = {}
     for result in results:
-        for name, each in msgspec.convert(result.get("coverage", {}), dict[str, Coverage]).items():
-            if name in scopes() or each.unit == CALLS:
-                total[name] = total[name] + each if name in total else each
+        coverage = msgspec.convert(result.get("coverage", {}), dict[str, Coverage])
+        for name, counts in coverage.items():
+            is_built_in = name in scopes()
+            is_user_defined = counts.unit == CALLS
+            if is_built_in or is_user_defined:
+                total[name] = total[name] + counts if name in total else counts
     return total
 
 
@@ -123,9 +137,7 @@ class Tally:
     """Receives a monitor's reports. This base class discards them, as a serving rank does."""
 
     def count(self, subject: Hashable) -> None:
-        """Report that the invariant applies to this request, node or engine. Repeated calls count
-        once.
-        """
+        """Report that the invariant applies to a request, node or engine. Repeats count once."""
 
     def exempt(self, name: str, subject: Hashable) -> None:
         """Report that the named exemption keeps a counted subject from being checked."""
@@ -135,7 +147,7 @@ class Tally:
 
 
 class _Distinct:
-    """Counts distinct keys in bounded memory, with two generations of them."""
+    """Counts distinct keys in bounded memory. When the newer set fills, the older is dropped."""
 
     __slots__ = ("_newer", "_older", "total")
 
@@ -151,7 +163,8 @@ class _Distinct:
         self._newer.add(key)
         self.total += 1
         if not self.total % DISTINGUISHED:
-            self._newer, self._older = set(), self._newer
+            self._older = self._newer
+            self._newer = set()
         return True
 
 
@@ -160,10 +173,13 @@ class RunTally(Tally):
 
     def __init__(self, invariant: str) -> None:
         self._unit = scopes()[invariant].unit
-        self._counted, self._exempt, self._relaxations = _Distinct(), _Distinct(), _Distinct()
+        self._counted = _Distinct()
+        self._exempt = _Distinct()
+        self._relaxations = _Distinct()
         self._exempted: Counter[str] = Counter()
         self._relaxed: Counter[str] = Counter()
-        self.count = self._counted.add  # type: ignore[assignment,method-assign]  # saves a call for most events
+        # Binding the method directly saves a call for most events.
+        self.count = self._counted.add  # type: ignore[assignment,method-assign]
 
     def exempt(self, name: str, subject: Hashable) -> None:
         if self._exempt.add(subject):
@@ -177,10 +193,17 @@ class RunTally(Tally):
     def coverage(self) -> Coverage:
         """Return the counts so far."""
         checked = self._counted.total - self._exempt.total
-        return Coverage(self._unit, checked, dict(self._exempted), dict(self._relaxed))
+        return Coverage(
+            unit=self._unit,
+            checked=checked,
+            exempted=dict(self._exempted),
+            relaxed=dict(self._relaxed),
+        )
 
 
 class _Applied(NamedTuple):
+    """An exemption's name, and the request, node or engine that it was applied to."""
+
     name: str
     subject: Hashable
 
@@ -213,7 +236,12 @@ class SearchTally(Tally):
     @property
     def coverage(self) -> Coverage:
         """Return the counts so far."""
-        exempted, relaxed = (
-            Counter(sorted(each.name for each in kind)) for kind in (self._exempted, self._relaxed)
+        # Sorting makes the order of the names independent of the sets' order.
+        exempted = Counter(sorted(exemption.name for exemption in self._exempted))
+        relaxed = Counter(sorted(exemption.name for exemption in self._relaxed))
+        return Coverage(
+            unit=self._unit,
+            checked=len(self._checked),
+            exempted=dict(exempted),
+            relaxed=dict(relaxed),
         )
-        return Coverage(self._unit, len(self._checked), dict(exempted), dict(relaxed))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import TimedMonitor, said
+from kvpoll.spec.invariants.monitor import TimedMonitor, format_pair
 from kvpoll.spec.trace import Pair
 
 
@@ -46,8 +46,8 @@ class NoCycle(TimedMonitor):
         if expected in stuck:
             other = next(wait for wait in stuck if wait.pair == expected.holders[0])
             text = (
-                f"{said(expected.pair)} waits for {expected.resource}, which depends on "
-                f"{said(other.pair)}; that waits on {other.node} for {other.resource}, "
+                f"{format_pair(expected.pair)} waits for {expected.resource}, which depends on "
+                f"{format_pair(other.pair)}; that waits on {other.node} for {other.resource}, "
                 f"and none of {len(pairs)} requests can go on"
             )
             self.violate(deadline, expected.node, expected.pair, text)

@@ -328,11 +328,16 @@ def _is_refused_retry(event: trace.Resulted) -> bool:
 
 
 class Served(HealthyRequests):
-    """L8. A healthy request (``HealthyRequests``) does not fail, at any time of a run.
+    """L8. A healthy request never fails. ``HealthyRequests`` defines which are healthy.
 
-    Load excuses only a prompt that can never fit, an explicit refusal by a rank that is over
-    capacity, and a request that has been queued until ``limit_s``. A retry is left to L11 if it
-    follows a failure in its room within ``end_s``, or is refused as ``room_in_use``.
+    Overload excuses a failure in three cases only:
+
+    * The prompt can never fit.
+    * A rank that is over capacity refuses the request explicitly.
+    * The request has waited in a queue until ``limit_s``.
+
+    L11 checks two kinds of retry instead: one that comes within ``end_s`` of a failure in the same
+    room, and one that is refused as ``room_in_use``.
     """
 
     invariant = "L8"

@@ -15,7 +15,7 @@ from kvpoll.spec.invariants.monitor import (
     SCHEDULER_PAUSE,
     Kind,
     Monitor,
-    MortalMonitor,
+    OutageMonitor,
     Recent,
     RequestMonitor,
     TimedMonitor,
@@ -51,7 +51,7 @@ class _Ending:
         self.renewed = False
 
 
-class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
+class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
     """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for
     the pair: Success, Failed, Retired, or from a numbered poll to Absent; and the client has its
     answer. The violation is at the deadline, on the rank, or on the router. A request whose timeout
@@ -318,7 +318,7 @@ class NonBlocking(Monitor):
             self.violate(event.t, event.node, None, text)
 
 
-class HonestTimer(RequestMonitor, MortalMonitor):
+class HonestTimer(RequestMonitor, OutageMonitor):
     """L7. A timeout blames only a peer that could have acted. It checks DeadlineReached steps that
     change the poll.
 
@@ -393,7 +393,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             waiting = [node for node, t in self._holding[pair].items() if event.t - t >= NOTICE_S]
             opened_t = {node: self._opened_t[node, pair] for node in waiting}
             held = {
-                node for node, t in opened_t.items() if t > cut_t and not self.stood_still(node, t)
+                node for node, t in opened_t.items() if t > cut_t and not self.was_paused(node, t)
             }
             if held:
                 text = (

@@ -6,7 +6,13 @@ from collections import defaultdict
 from typing import Any
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import STALE_RESUME, Monitor, Recent, RequestMonitor, said
+from kvpoll.spec.invariants.monitor import (
+    STALE_RESUME,
+    Monitor,
+    Recent,
+    RequestMonitor,
+    format_pair,
+)
 from kvpoll.spec.trace import Contents, Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -97,8 +103,8 @@ class PageLifetime(Monitor):
         oldest = min(number for number, pages in touched.items() if page in pages)
         write = self._writes[oldest]
         text = (
-            f"{event.pool} page {page} went to {said(pair)} while write {write.write} of "
-            f"{write.node} for {said(write.incarnation.pair)} was not settled"
+            f"{event.pool} page {page} went to {format_pair(pair)} while write {write.write} of "
+            f"{write.node} for {format_pair(write.incarnation.pair)} was not settled"
         )
         self.violate(event.t, event.node, pair, text)
 
@@ -138,8 +144,8 @@ class PageLifetime(Monitor):
         holders = [pair for pair, pages in owners.items() if page in pages]
         if holders and all(pair[0] != room for pair in holders):
             text = (
-                f"write {event.write} for {said(event.incarnation.pair)} reads page {page}, "
-                f"now of {said(holders[0])}"
+                f"write {event.write} for {format_pair(event.incarnation.pair)} reads page {page}, "
+                f"now of {format_pair(holders[0])}"
             )
             self.violate(event.t, event.node, event.incarnation.pair, text)
 
@@ -156,14 +162,14 @@ class PageLifetime(Monitor):
             if not pages.isdisjoint(theirs):
                 page = next(page for page in event.pages if page in theirs)
                 text = (
-                    f"write {event.write} of {said(pair)} landed on page {page}, "
-                    f"now of {said(owner)}"
+                    f"write {event.write} of {format_pair(pair)} landed on page {page}, "
+                    f"now of {format_pair(owner)}"
                 )
                 self.violate(event.t, event.node, pair, text)
                 return
 
     def on_overwritten(self, event: trace.Overwritten) -> None:
-        state = "which is free" if event.holder is None else f"now of {said(event.holder)}"
+        state = "which is free" if event.holder is None else f"now of {format_pair(event.holder)}"
         text = f"a write from {event.posted_by} landed on {event.pool} page {event.page}, {state}"
         self.violate(event.t, event.node, event.pair, text)
 
@@ -231,7 +237,7 @@ class CompleteSuccess(RequestMonitor):
             event.t,
             event.node,
             event.pair,
-            f"wrong {event.what} in {said(event.pair)}: {event.found}",
+            f"wrong {event.what} in {format_pair(event.pair)}: {event.found}",
         )
 
     def on_committed(self, event: trace.Committed) -> None:
@@ -251,7 +257,7 @@ class CompleteSuccess(RequestMonitor):
         elif event.row_pair != pair:
             found = "nobody" if event.row_pair is None else _writer(event.row_pair)
             self.violate(
-                event.t, event.node, pair, f"aux row: expected {said(pair)}, found {found}"
+                event.t, event.node, pair, f"aux row: expected {format_pair(pair)}, found {found}"
             )
         elif admitted is not None and event.row_source != components[0]:
             text = (
@@ -264,7 +270,7 @@ class CompleteSuccess(RequestMonitor):
 def _writer(pair: Pair) -> str:
     """Name the request whose data was found. A negative attempt stands for an unknown other one."""
     room, attempt = pair
-    return f"another request in room {room}" if attempt < 0 else said(pair)
+    return f"another request in room {room}" if attempt < 0 else format_pair(pair)
 
 
 def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> str | None:
@@ -278,7 +284,10 @@ def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> 
                     if tag is None
                     else f"page {tag.part} of {_writer(tag.pair)} from {tag.source}"
                 )
-                return f"page {part}, component {component}: expected {said(pair)}, found {found}"
+                return (
+                    f"page {part}, component {component}: expected {format_pair(pair)}, "
+                    f"found {found}"
+                )
             part += tag.length
     return None
 
@@ -320,7 +329,7 @@ class Conservation(Monitor):
             text = f"a {event.pool} page was handed out twice in one go"
         else:
             owner = _describe_owner(owners, page)
-            text = f"{event.pool} page {page} went to {said(pair)} while {owner} owned it"
+            text = f"{event.pool} page {page} went to {format_pair(pair)} while {owner} owned it"
             _take_back(owners, pair, event.pages)
         self.violate(event.t, event.node, pair, text)
 
@@ -335,12 +344,12 @@ class Conservation(Monitor):
             foreign = next((page for page in pages if page not in (own or ())), None)
             if foreign is not None:
                 text = (
-                    f"{said(pair)} released {event.pool} page {foreign}, "
+                    f"{format_pair(pair)} released {event.pool} page {foreign}, "
                     f"owned by {_describe_owner(owners, foreign)}"
                 )
                 self.violate(event.t, event.node, pair, text)
             elif own is None:
-                text = f"{said(pair)} released its {event.pool} pages, and holds none"
+                text = f"{format_pair(pair)} released its {event.pool} pages, and holds none"
                 self.violate(event.t, event.node, pair, text)
         _take_back(owners, pair, pages)
         owned.difference_update(pages)
@@ -358,7 +367,7 @@ class Conservation(Monitor):
 
 def _describe_owner(owners: Owners, page: int) -> str:
     """Name the owner of a page. This is slow, and only used to describe a violation."""
-    return next((said(pair) for pair, pages in owners.items() if page in pages), "nobody")
+    return next((format_pair(pair) for pair, pages in owners.items() if page in pages), "nobody")
 
 
 class ProducerReady(Monitor):

@@ -342,7 +342,7 @@ class RequestMonitor(Monitor):
         return self._requests.get((node, incarnation), incarnation.pair)
 
 
-class MortalMonitor(Monitor):
+class OutageMonitor(Monitor):
     """A monitor that tracks when nodes were down, paused or cut off, so that it can excuse them."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -401,7 +401,7 @@ class MortalMonitor(Monitor):
         """Return the time at which the node last stopped, or -inf."""
         return self._stopped_at.get(node, -math.inf)
 
-    def stood_still(self, node: str, since: float) -> bool:
+    def was_paused(self, node: str, since: float) -> bool:
         """Return whether ``node``, or a rank of it, has been paused at or after ``since``."""
         paused = [name for name, _ in self._pauses]
         paused += [name for name, t in self._resumed_t.items() if t >= since]
@@ -440,7 +440,7 @@ def ends(step: Stepped | Kind) -> bool:
 
 
 SAID: Final = re.compile(r"room (\d+) \(attempt (\d+)\)")
-"""Matches what ``said`` returns."""
+"""Matches what ``format_pair`` returns."""
 
 
 def pairs_in(text: str) -> list[Pair]:
@@ -448,6 +448,6 @@ def pairs_in(text: str) -> list[Pair]:
     return [(int(room), int(attempt)) for room, attempt in SAID.findall(text)]
 
 
-def said(pair: Pair) -> str:
+def format_pair(pair: Pair) -> str:
     """Format a pair for the text of a violation."""
     return f"room {pair[0]} (attempt {pair[1]})"

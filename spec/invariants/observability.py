@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import Monitor, MortalMonitor, TimedMonitor
+from kvpoll.spec.invariants.monitor import Monitor, OutageMonitor, TimedMonitor
 from kvpoll.spec.invariants.ranks import Meetings
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
@@ -56,7 +56,7 @@ class MetricTruth(Monitor):
         self._queues.pop(event.node, None)
 
 
-class HealthTruth(MortalMonitor, TimedMonitor):
+class HealthTruth(OutageMonitor, TimedMonitor):
     """O2. An engine stops reporting healthy within ``propagate_s`` of evidence that no request can
     finish on it.
 
@@ -103,7 +103,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
 
     def lapse(self, deadline: float, expected: tuple[str, float]) -> None:
         engine, since = expected
-        if self.stood_still(engine, deadline - self.bounds.propagate_s):
+        if self.was_paused(engine, deadline - self.bounds.propagate_s):
             self._tally.relax("paused", engine)
             self.expect(deadline + self.bounds.propagate_s, expected)
             return

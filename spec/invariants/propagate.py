@@ -20,26 +20,32 @@ from kvpoll.spec.vocabulary import DRAINING
 
 
 class Propagate(RequestMonitor, TimedMonitor):
-    """L2. Within ``propagate_s`` of the first Failed on one side, every rank of the other side that
-    holds the pair in a live poll has left it. The violation is at the deadline, on the rank that
-    still holds it.
+    """L2. When a request fails on one side, the other side ends it within ``propagate_s``.
 
-    A rank that opens the room after the failure has ``propagate_s`` from its opening. While a fault
-    severs any rank of the pair, nothing is due; when it ends the clock starts again, as it does
-    when such a rank stops or starts. (Ranks of a pair: those it was admitted to, that hold it or
-    that failed it; and the bootstrap server, while a decode rank has not found its prefill ranks
-    there, or has failed before it did.) Nothing is expected of a stopped node, nor after a failure
-    that only stopped nodes knew of (L1 still applies). When a message about the room is Lost, the
-    clock starts again ``heartbeat_s`` later, when the next heartbeat reveals the loss; and again if
-    that is Lost.
+    A violation is reported at the deadline, on the rank where the request is still live.
 
-    With prefill first no router relays a failure, so the clock starts only when decode has found
-    prefill. Without a clock there are no keep-alives, and decode's starts only when it has
-    published.
+    The countdown starts at the first Failed, except in these cases:
 
-    After a draining decode has rejected a request, prefill has ``failover_s`` longer. If the router
-    admits the request again with another decode replica, the failure of the first one need not
-    reach prefill.
+    * On a rank that opens the room after the failure, it starts at the opening.
+    * With prefill-first dispatch no router relays a failure, so it starts only when decode has
+      found prefill. A run without a clock has no keep-alives, so there decode's countdown starts
+      only when it has published its pages.
+
+    The countdown starts again:
+
+    * when a fault that cut off one of the request's ranks ends. No deadline applies during it.
+    * when one of the request's ranks stops or starts.
+    * ``heartbeat_s`` after a message about the room is lost, because the next heartbeat reveals the
+      loss. A further loss restarts it again.
+
+    The request's ranks are those that it was admitted to, is live on, or has failed on. The
+    bootstrap server counts too while a decode rank has not found its prefill ranks, even if that
+    rank has already failed.
+
+    Stopped nodes are not checked, nor is a failure that only they knew of. L1 still applies.
+
+    If a draining decode rejects the request, prefill gets ``failover_s`` longer. If the router then
+    moves the request to another decode replica, the rejection need not reach prefill at all.
     """
 
     invariant = "L2"

@@ -11,7 +11,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
     Kind,
     Monitor,
-    MortalMonitor,
+    OutageMonitor,
     Recent,
     RequestMonitor,
     TimedMonitor,
@@ -44,7 +44,7 @@ class _Waiting:
         self.wrong_peers: set[str] = set()
 
 
-class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
+class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
     """S6. Decode's pages (DestinationRegistered) are *accepted by the wrong peer* when a sender
     takes them that is no prefill rank of the pair's admission, or is in another process epoch than
     they were meant for. Then every decode rank of the pair has ended within ``propagate_s``: decode

@@ -11,7 +11,7 @@ from kvpoll.spec.invariants.monitor import (
     REJECTION,
     Kind,
     Monitor,
-    MortalMonitor,
+    OutageMonitor,
     Recent,
     RequestMonitor,
     shows_prefill_first,
@@ -55,24 +55,29 @@ class _Running:
         self.is_shared = False
 
 
-class TruthfulResult(RequestMonitor, MortalMonitor):
-    """S9. A client's result is true.
+class TruthfulResult(RequestMonitor, OutageMonitor):
+    """S9. The result that a client gets matches what happened on the ranks.
 
-    Success: every decode rank of the admission has Committed, and no rank of the pair has Failed.
+    A success requires that all of the request's decode ranks have committed it, and that no rank
+    has failed it.
 
-    Failure: the reported cause is the first one, or arose within ``propagate_s`` of it, while the
-    first could still be in transit. Nothing is in transit while a fault cuts off one of the
-    request's own ranks. A cause is an abort from outside, a rank refusing the room, a rank that
-    stopped or was down, or the cause of a rank that failed before learning of a failure on the
-    other side. With prefill first any of these may be reported, because no router relays the first
-    one and so its delivery has no time limit.
+    A failure must report the first cause. Causes are compared up to the first colon, and are:
 
-    Ranks without attempt numbers cannot distinguish two requests with the same room, so a cause of
-    the other request counts too, from when a rank receives it.
+    * an abort from outside;
+    * a rank's refusal of the room;
+    * a rank that stopped or was down;
+    * a rank's own failure, before it learned of one on the other side.
+
+    Another cause is accepted in three cases:
+
+    * It arose within ``propagate_s`` of the first, whose report could still be in transit. Reports
+      make no progress while a fault cuts off one of the request's ranks.
+    * Dispatch is prefill-first. No router relays the first cause, so it may take any time.
+    * It belongs to another request with the same room, and a rank has received it. Ranks without
+      attempt numbers cannot tell the two requests apart.
 
     Ranks that have stopped since the admission are not checked, but their earlier causes still
-    count. Events after the response, such as a late abort, do not make it false. Causes are
-    compared up to the first colon.
+    count. Events after the response, such as a late abort, are ignored.
     """
 
     invariant = "S9"

@@ -13,7 +13,7 @@ from kvpoll.spec.invariants.monitor import (
     Kind,
     Monitor,
     Recent,
-    said,
+    format_pair,
 )
 from kvpoll.spec.trace import Assigned, Healed, NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
@@ -199,7 +199,7 @@ class RoomUnique(Monitor):
             self._report_two(event, second=opened, first=previous)
 
     def _report_two(self, event: Stepped, second: Pair, first: Pair) -> None:
-        text = f"{said(second)} was opened while attempt {first[1]} of the room was live"
+        text = f"{format_pair(second)} was opened while attempt {first[1]} of the room was live"
         self.violate(event.t, event.node, second, text)
 
     def on_node_stopped(self, event: NodeStopped) -> None:

@@ -97,7 +97,7 @@ class DecodeEndings(Endings):
             self.ends[own] = end._replace(answered=end.answered | 1 << index)
             self.step("PrefillAnswered", own)
 
-    def keeps_room(self, own: Incarnation) -> bool:
+    def expire_tombstone(self, own: Incarnation) -> bool:
         """Record that a tombstone has expired, and return whether its room must stay."""
         end = self.ends.get(own)
         if end is None:
@@ -107,14 +107,14 @@ class DecodeEndings(Endings):
         self.ends[own] = end._replace(age_s=max(least_s, self.rank.timers.clock_s() - end.ended_s))
         return self.step_requests("KeepRoom", "TombstoneExpired", own)
 
-    def is_sought(self, own: Incarnation) -> bool:
+    def step_lookup(self, own: Incarnation) -> bool:
         """Step an ended request's machine, and return whether its lookup should go on."""
-        is_sought = self.step_requests("LookUp", "LookupDue", own)
+        should_continue = self.step_requests("LookUp", "LookupDue", own)
         self._drop_if_done(own)
-        return is_sought
+        return should_continue
 
-    def holds_drain(self) -> bool:
-        """Return whether a drain must wait until prefill is notified of an ended request."""
+    def step_drain_check(self) -> bool:
+        """Step the ended requests, and return whether a drain must wait to notify prefill."""
         return any(
             self.step_requests("HoldDrain", "DrainChecked", own) for own in list(self.states)
         )

@@ -31,23 +31,34 @@ from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Protection, protection
-from kvpoll.statemachine.ranks.host import Listing, Plan, Problem, Reply, contacts, is_of
+from kvpoll.statemachine.ranks.host import (
+    HttpDetail,
+    Listing,
+    Plan,
+    Problem,
+    Reply,
+    contacts,
+    is_of,
+)
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Resolution
 
 REPEATS_MAX: Final = 3
-"""The count of repeated queries stops here. It only distinguishes them from first queries; a
-timeout ends them.
+"""The cap of a query's repeat counter.
+
+The counter only distinguishes retries from first queries. Retries continue until a timeout.
 """
 
 QUICK_PER_S: Final = 8
-"""How many DP rank queries per second are repeated after ``dp_query_quick_s``, at all servers
-together.
+"""How many DP rank retries per second may use the short delay, ``dp_query_quick_s``.
+
+The limit is shared by all servers.
 """
 
 PATIENT_ROOMS: Final = 512
-"""While a query has more rooms than this, those that have failed are not asked for beyond their
-tombstones.
+"""The largest DP rank query that keeps asking for failed rooms.
+
+In a larger query, a failed room is dropped when its tombstone expires.
 """
 
 EndpointQuery = tuple[str, Entry | None]
@@ -80,8 +91,8 @@ class PeerRank(NamedTuple):
 class Owner(Protocol):
     """Decides whether to continue the lookups of ended requests (``endings.py``)."""
 
-    def is_sought(self, own: Incarnation) -> bool:
-        """Return whether the lookup for an ended request should continue."""
+    def step_lookup(self, own: Incarnation) -> bool:
+        """Step an ended request's machine, and return whether its lookup should continue."""
 
     def looked_up(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
         """Record a rejected request's lookup result. No routes means that it failed."""
@@ -90,7 +101,7 @@ class Owner(Protocol):
 class Finder:
     """The lookups of one decode rank. They are asynchronous, unless ``http_calls`` blocks.
 
-    first_calls: the engine of each HTTP request under way that is no retry.
+    first_calls: the target engine of each pending HTTP request, not counting retries.
     """
 
     FORGETTABLE: ClassVar = {"_found", "_mappings", "_quick_s"}
@@ -182,27 +193,29 @@ class Finder:
         self._request(engine, "GET /route", detail=None, repeat=attempt - 1, reply=answered)
 
     def _topology_answered(self, engine: str, attempt: int, status: int | str, body: Any) -> None:
+        """Continue the requests that waited for a topology, or else retry or fail them."""
         if self.rank.stopped:
             return
         profile = self.host.profile
         asked = self._asking.pop(engine)
-        asking = {entry: since for entry, since in asked.items() if self._is_wanted(entry)}
+        asking = {entry: since for entry, since in asked.items() if self._renew_lookup(entry)}
         if status == 200:
             self._topology.add(engine)
             del self._attempts[engine]
             unresolved: dict[Entry, Resolution] = {}
             self.rank.timers.spread(partial(self._resolve, unresolved), list(asking))
-            # One first query (repeat 0) follows the last slice, when ``unresolved`` is complete.
+            # Queue the query behind those slices, so that ``unresolved`` is complete when it runs.
+            # The single item, 0, is its ``repeat`` argument.
             self.rank.timers.spread(partial(self._query, engine, unresolved), [0])
             return
         for entry, since in asking.items():
             is_exhausted = gives_up(profile, attempt - since, attempt, status)
             if status == MISMATCH or (is_exhausted and self._is_open(entry)):
                 self._fail(entry, f"topology_{status}")
-        waiting = {entry: since for entry, since in asking.items() if self._is_wanted(entry)}
+        waiting = {entry: since for entry, since in asking.items() if self._renew_lookup(entry)}
         if waiting and status != MISMATCH:
             self._asking[engine] = waiting
-            # Only an open request counts answers, so without one the count starts again.
+            # The attempt limit applies only to live requests. If none is left, reset the count.
             if not any(map(self._is_open, waiting)):
                 attempt = 1
                 self._attempts[engine] = 1
@@ -221,9 +234,12 @@ class Finder:
         room = self._room(entry)
         return room is not None and room.poll == "Bootstrapping"
 
-    def _is_wanted(self, entry: Entry) -> bool:
-        """Return whether a lookup goes on. For an ended request, this steps its ending machine."""
-        return self._is_open(entry) or self._owner.is_sought(entry.incarnation)
+    def _renew_lookup(self, entry: Entry) -> bool:
+        """Decide whether a lookup continues, and return True if so.
+
+        A live request always continues. For an ended one, this steps its ending machine.
+        """
+        return self._is_open(entry) or self._owner.step_lookup(entry.incarnation)
 
     # -- DP rank
 
@@ -252,7 +268,7 @@ class Finder:
 
     def _query(self, engine: str, asking: dict[Entry, Resolution], repeat: int) -> None:
         """Ask a server for the DP ranks of all these requests in one batch."""
-        asking = {entry: state for entry, state in asking.items() if self._is_wanted(entry)}
+        asking = {entry: state for entry, state in asking.items() if self._renew_lookup(entry)}
         if repeat and asking:
             self._queried[engine] = len(asking)
         elif repeat:
@@ -273,9 +289,9 @@ class Finder:
         self._request(engine, "POST /query_dp_ranks", (keys, asker), repeat, answered)
 
     def _waits_for_holder(self, entry: Entry) -> bool:
-        """Return whether a rejected request must let its room's holder ask first.
+        """Return whether a rejected request must wait for the request that holds its room.
 
-        Otherwise it could be given the holder's entry.
+        If it asked first, the server could give it the other request's DP rank.
         """
         holder = None if entry.rejected is None else self.rank.rooms.get(entry.incarnation.room)
         return holder is not None and holder.local.poll == "Bootstrapping"
@@ -288,6 +304,7 @@ class Finder:
         status: int | str,
         body: Any,
     ) -> None:
+        """Continue the requests whose DP rank the server knew, and schedule a retry of the rest."""
         known = body if status == 200 else {}
         found = dict[Entry, int]()
         for entry, state in asking.items():
@@ -310,9 +327,7 @@ class Finder:
         self.host.later(self._retry_s(is_first), self._ask_again, engine)
 
     def _retry_s(self, is_first: bool) -> float:
-        """Choose the delay of the next query. A first repeat uses up a quick one, if any
-        is left.
-        """
+        """Choose the delay of the next query. A first retry is quick, within ``QUICK_PER_S``."""
         profile = self.host.profile
         timers = self.rank.timers
         quick_s = profile.number("dp_query_quick_s")
@@ -337,7 +352,7 @@ class Finder:
 
     def _fetch(self, entry: Entry, dp: int | None, failures: int = 0) -> None:
         """Ask for the first endpoint that is missing, or finish the lookup if none is."""
-        if not self._is_wanted(entry) or self.rank.stopped or dp is None:
+        if not self._renew_lookup(entry) or self.rank.stopped or dp is None:
             return
         engine = entry.engine
         if dp not in self._found.get(engine, ()):
@@ -393,6 +408,7 @@ class Finder:
     def _endpoint_answered(
         self, engine: str, query: EndpointQuery, status: int | str, body: Any
     ) -> None:
+        """Cache a usable endpoint and continue its lookups, or else retry or fail them."""
         if self.rank.stopped:
             return
         node, _ = query
@@ -434,7 +450,7 @@ class Finder:
         for entry, (dp, failures) in list(asking.items()):
             asking[entry] = (dp, failures + 1 if self._is_open(entry) else 1)
             is_exhausted = not is_listed and gives_up_endpoint(profile, failures + 1, status)
-            if not self._is_wanted(entry):
+            if not self._renew_lookup(entry):
                 del asking[entry]
             elif problem is not None:
                 self.host.explain(entry.incarnation, problem.reason)
@@ -443,7 +459,7 @@ class Finder:
             elif is_exhausted and self._is_open(entry):
                 self._fail(entry, f"route_{status}")
                 # The lookup may go on, to notify prefill of this failure.
-                if not self._is_wanted(entry):
+                if not self._renew_lookup(entry):
                     del asking[entry]
         if asking:
             self.host.later(profile.number("topology_retry_s"), self._go_on, query)
@@ -456,6 +472,7 @@ class Finder:
         self.rank.timers.spread(lambda entry: self._fetch(entry, *waiting[entry]), list(waiting))
 
     def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], layer_error: str | None) -> None:
+        """Deliver the routes to the request's room, or to the owner if it was rejected."""
         rank = self.rank
         own = entry.incarnation
         if entry.rejected is not None:
@@ -485,7 +502,9 @@ class Finder:
 
     # -- HTTP
 
-    def _request(self, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+    def _request(
+        self, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
+    ) -> None:
         """Send one HTTP request. With http_calls = "blocking", the scheduler waits for it."""
         host = self.host
         if waits_for_http(host.profile, route):
@@ -500,8 +519,8 @@ class Finder:
         self.first_calls.remove(engine)
         reply(status, body)
 
-    def blocks(self, resume: Callable[[], None]) -> bool:
-        """Return whether the scheduler is blocked. If so, call ``resume`` once it is not."""
+    def defer_if_blocked(self, resume: Callable[[], None]) -> bool:
+        """Defer ``resume`` until a blocking HTTP call ends. Returns False if there is none."""
         if self._blocked_by is not None:
             self._resume = resume
         return self._blocked_by is not None
@@ -515,6 +534,7 @@ class Finder:
         status: int | str,
         body: Any,
     ) -> None:
+        """Record how long the scheduler was blocked, resume it, and pass on the reply."""
         host = self.host
         if not self.rank.stopped:
             host.emit(Stalled(host.now, self.rank.node, host.now - began_s, route))

@@ -128,7 +128,7 @@ class Receiver(Rank):
 
     @property
     def is_drained(self) -> bool:
-        return super().is_drained and not self.endings.holds_drain()
+        return super().is_drained and not self.endings.step_drain_check()
 
     # -- calls of the engine
 
@@ -331,7 +331,7 @@ class Receiver(Rank):
         for route in routes:
             # A successor's answer does not prove that the old process has stopped writing.
             is_from_writer = route.epoch == message.sender_epoch
-            if not is_from_writer and not self.peers.is_quiet(route.node, route.epoch):
+            if not is_from_writer and not self.peers.confirm_quiet(route.node, route.epoch):
                 return
         self.deliver("AbortAcknowledged", own, message.bit)
 
@@ -458,7 +458,7 @@ class Receiver(Rank):
         the KV.
         """
         for route in self._routes_of(own):
-            if route.dummy and not self.peers.is_quiet(route.node, route.epoch):
+            if route.dummy and not self.peers.confirm_quiet(route.node, route.epoch):
                 siblings = self.finder.mapping(engine_of(route.node)).destinations_required
                 destination = Destination(
                     node=self.node,
@@ -544,7 +544,7 @@ class Receiver(Rank):
         ended = [
             route
             for route in self.others(room)
-            if route.dummy and self.peers.is_quiet(route.node, route.epoch)
+            if route.dummy and self.peers.confirm_quiet(route.node, route.epoch)
         ]
         was_never_granted = own in (self.ungranted or ())
         if was_never_granted or self.host.refuse(self.node, own):
@@ -583,7 +583,7 @@ class Receiver(Rank):
         )
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
-        if name == "tombstone" and self.endings.keeps_room(incarnation):
+        if name == "tombstone" and self.endings.expire_tombstone(incarnation):
             self.host.mark(self.node, "tombstone_extended")
             self.timers.arm(incarnation, name)
             return
@@ -622,7 +622,7 @@ class Receiver(Rank):
     def declare_dead(self, name: str, epoch: int) -> None:
         """Fail the requests of a prefill instance. Only its proven end frees their pages (S1)."""
         self.rerouted(name)
-        is_quiet = self.peers.is_quiet(name, epoch)
+        is_quiet = self.peers.confirm_quiet(name, epoch)
         self.for_rooms(name, epoch, partial(self._lose_prefill, name, epoch, is_quiet))
         # This goes through the same queue, so that the search starts after the last room.
         self.timers.spread(partial(self.successors.look_for, name), [epoch])

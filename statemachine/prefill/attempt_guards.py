@@ -1,8 +1,14 @@
 """The guards of ``spec/attempts.toml``: what prefill observes of a room and of a message for it.
 
-A *use* is one attempt of one decode replica at a room (``room_uses.py``). A *guess* fails an
-attempt whose other leg has not arrived in time. Each guard's docstring states when it is true, and
-no guard changes anything.
+A router may retry a request with the same room number. Prefill must then work out which of its own
+attempts a message from decode belongs to. The guards use these terms:
+
+* A *leg* is the half of a request that the router sends to one side.
+* A *use* is one attempt of one decode replica at a room (``room_uses.py``).
+* A use is *paired* with the prefill attempt that is taken to be the same request.
+* A *guess* is prefill's decision to fail an attempt whose other leg has not arrived in time.
+
+Each guard's docstring states when it is true. No guard changes anything.
 """
 
 from __future__ import annotations
@@ -23,12 +29,12 @@ from kvpoll.statemachine.roles import Attempt
 UNUSED: Final = Attempt()
 
 LATE_LEG_WAITS: Final = 4
-"""For how many ``reuse_wait_s`` after a guess an arrival suggests that the guess was wrong."""
+"""A leg that arrives within this many ``reuse_wait_s`` of a guess suggests that it was wrong."""
 
 _NOBODY: Final = Incarnation(room=0, attempt=REFUSED, epoch=-1)
 NO_MESSAGE: Final = KeepAlive(addressed=_NOBODY, node="", sender=_NOBODY, has_published=False)
 NO_ROOM: Final = Room(Incarnation(room=0, attempt=REFUSED - 1, epoch=-1), ABSENT)
-"""What the guards see of a fact without a message, and of a number without a room."""
+"""Placeholders for a missing message and a missing room, so that guards need no None checks."""
 
 
 class AttemptRecords(Protocol):
@@ -49,7 +55,7 @@ class AttemptGuards:
     """The table's guards, as properties of one room and of the message that has arrived for it.
 
     number: the room number.
-    current: the attempt that has the room. Without a room, it equals the attempt of no use.
+    current: the attempt that holds the room. If there is no room, a value that matches no use.
     """
 
     __slots__ = ("attempts", "current", "message", "number", "rank", "room")
@@ -151,7 +157,10 @@ class AttemptGuards:
 
     @property
     def announcer_waits(self) -> bool:
-        """The room is announced and not aborted, and no rank that published pages is gone."""
+        """Decode's message arrived before the request, and that decode is still waiting.
+
+        It has not aborted, and none of its ranks that published pages is lost or replaced.
+        """
         if self.room.local.poll != "Announced" or self.room.local.cause is not None:
             return False
         for destination in self.attempts.decodes.of(self.room.incarnation):
@@ -217,7 +226,10 @@ class AttemptGuards:
 
     @property
     def is_later_use(self) -> bool:
-        """All requests of the deleted room were paired, and none with the message's use."""
+        """The message belongs to a new request for a room that has been deleted.
+
+        Every earlier request of the room was paired, and none with the message's use.
+        """
         uses = self.attempts.deleted.get(self.number)
         if not self.may_be_new or not uses:
             return False
@@ -235,7 +247,10 @@ class AttemptGuards:
 
     @property
     def is_superseded(self) -> bool:
-        """A later attempt is known from this replica, or any if the engine may number them."""
+        """Decode has already made a later attempt than the one in this message.
+
+        Attempts of other replicas count only if the engine may supply the attempt numbers.
+        """
         attempt = self.message.sender.attempt
         return any(use.theirs.attempt > attempt and self._is_comparable(use) for use in self._uses)
 
@@ -252,7 +267,10 @@ class AttemptGuards:
 
     @property
     def is_duplicate(self) -> bool:
-        """A second replica sent the message, and a retry would have reached prefill first."""
+        """The message comes from a second decode replica, and cannot be a retry.
+
+        A retry would have reached prefill first, and no request is parked for this room.
+        """
         is_other_replica = not any(
             self._is_from(use.nodes, use.theirs)
             for use in self._uses
@@ -264,12 +282,19 @@ class AttemptGuards:
 
     @property
     def cannot_be_earlier(self) -> bool:
-        """This use has sent a keep-alive while the current request was live."""
+        """The message cannot be left over from an earlier request.
+
+        Its use has sent a keep-alive while the current request was live.
+        """
         return self._waiters.get(self.message.node) == self.message.sender
 
     @property
     def cannot_be_retry(self) -> bool:
-        """The room is still busy, a retry would reach prefill first, or this use has waited."""
+        """The message cannot belong to a retry that has yet to reach prefill.
+
+        Either the room is still busy, or retries reach prefill before decode, or the message's
+        use was already waiting while the current request was live.
+        """
         return self.room_is_busy or self.attempts.admits_first or self.cannot_be_earlier
 
     @property

@@ -66,7 +66,7 @@ class Backlog:
         self.early_count -= len(messages)
         return messages
 
-    def has_room(self, number: int, peer: str, nbytes: int) -> bool:
+    def fits_quota(self, number: int, peer: str, nbytes: int) -> bool:
         """Return whether a message fits in its peer's quota. A repeat takes nothing more."""
         paid = self.announced.get(number, {}).get(peer, 0)
         return self._used.get(peer, 0) - paid + _units(nbytes) <= UNOPENED_MAX

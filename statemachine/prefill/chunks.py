@@ -206,7 +206,7 @@ class Chunks:
 
     def _by_group(
         self, entry: Entry, destination: Destination, pages: Pages
-    ) -> Iterable[tuple[groups.Group, int, Pages, groups.Span | None]]:
+    ) -> Iterable[tuple[groups.PageGroup, int, Pages, groups.Span | None]]:
         """Split a chunk by group, into (group, pages sent before, its pages, its targets)."""
         own_groups = self.rank.config.all_groups
         return zip(

@@ -185,7 +185,7 @@ class Inbox:
 
     def _evict_until_fits(self, number: int, node: str, nbytes: int) -> bool:
         """Evict a peer's ended announcements until this one fits. Returns whether it does."""
-        while not self.backlog.has_room(number, node, nbytes):
+        while not self.backlog.fits_quota(number, node, nbytes):
             oldest = self.backlog.pop_oldest_over(node)
             if oldest is None:
                 return False

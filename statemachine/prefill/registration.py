@@ -120,7 +120,7 @@ class Registrar:
         """Retry failed calls one at a time, however many there are (R3)."""
         host = self.rank.host
         if status == 200:
-            if self.is_sought(own):
+            if self.renew_listing(own):
                 self.accepted[own] = placement
                 if decisions.registers_until_heard(host.profile):
                     self.rank.timers.repeat(REFRESH_S, self._refresh)
@@ -156,7 +156,7 @@ class Registrar:
         """Queue a DP rank for another registration, drop it, or move it to the end of the turn."""
         entry = self.rank.entries.get(own.pair)
         placement = self.accepted.pop(own)
-        if not self.is_sought(own):
+        if not self.renew_listing(own):
             return
         has_waited = entry is not None and entry.admitted_s <= admitted_by_s
         if has_waited and not self._decodes.have_found(own):
@@ -164,8 +164,8 @@ class Registrar:
         else:
             self.accepted[own] = placement
 
-    def is_sought(self, own: Incarnation) -> bool:
-        """Return whether decode may still ask where this request runs.
+    def renew_listing(self, own: Incarnation) -> bool:
+        """Decide whether a request's DP rank stays listed for decode. Returns True if so.
 
         Decode must also find a request that has failed, so this steps the request's ending machine.
         """
@@ -188,6 +188,6 @@ class Registrar:
         while self.unsent and not self.rank.stopped:
             own = next(iter(self.unsent))
             placement = self.unsent.pop(own)
-            if self.is_sought(own):
+            if self.renew_listing(own):
                 self.register_dp_rank(own, placement, repeat)
                 return

@@ -310,7 +310,7 @@ class Sender(Rank):
             self.endings.step("PrefillFailed", own)
         if poll == "Failed" or poll == "Retired":
             self.attempts.step("AttemptEnded", own.room)
-        if self.registrar.accepted and not self.registrar.is_sought(own):
+        if self.registrar.accepted and not self.registrar.renew_listing(own):
             self.registrar.accepted.pop(own, None)
         if poll == "Failed" and entry is not None and entry.asked:
             # No grant is needed any more, and the queued chunks must return their pages.

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
-from kvpoll.statemachine.groups import Group, Pages
+from kvpoll.statemachine.groups import PageGroup, Pages
 from kvpoll.statemachine.mapping import Sizes
 
 
@@ -37,13 +37,13 @@ class RankConfig(NamedTuple):
     layers: tuple[int, ...] = ()
     follows_room: bool = True
     dp_attention: bool = False
-    groups: tuple[Group, ...] = ()
+    groups: tuple[PageGroup, ...] = ()
 
     @property
-    def all_groups(self) -> tuple[Group, ...]:
+    def all_groups(self) -> tuple[PageGroup, ...]:
         """Return the groups of the cache, even if there is only one."""
         return self.groups or (
-            Group(name="", first=0, pages=self.pages, optional=False, layers=self.layers),
+            PageGroup(name="", first=0, pages=self.pages, optional=False, layers=self.layers),
         )
 
 

@@ -11,7 +11,7 @@ the explorer can store and restore.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvpoll.spec.protocol import Profile
@@ -24,8 +24,22 @@ from kvpoll.statemachine.mapping import Mapping, Sizes
 from kvpoll.statemachine.ranks.messages import Destination as Destination
 from kvpoll.statemachine.ranks.messages import Message
 from kvpoll.statemachine.roles import Machines, Peer
+from kvpoll.statemachine.words import RankInstance
 
 Item = TypeVar("Item")
+
+DpRegistration = tuple[Hashable, int]
+"""A request's key (``entry_key``), and its DP rank."""
+
+DpQuery = tuple[tuple[Hashable, ...], tuple[str, int, int]]
+"""The keys of the requests, and the asking replica as (engine, DP rank, epoch)."""
+
+HttpDetail = RankInstance | DpRegistration | DpQuery | str | None
+"""The arguments of a request to the bootstrap server.
+
+PUT and DELETE /route take a ``RankInstance``. GET /route takes a rank's name, or None for the
+topology. POST /register_dp_rank takes a ``DpRegistration``, and POST /query_dp_ranks a ``DpQuery``.
+"""
 
 Reply = Callable[[int | str, Any], None]
 """How an HTTP request ended: status code with the answer, or "refused" or "timeout" with None."""
@@ -273,7 +287,7 @@ class Network(Protocol):
         """Send a control message to another rank: its ``receive`` is called, if it arrives."""
 
     def request(
-        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+        self, node: str, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
     ) -> None:
         """Send an HTTP request to the bootstrap server of a prefill engine."""
 
@@ -293,7 +307,7 @@ class Prober(Protocol):
     def probe_peer(self, node: str, peer: PeerInstance) -> None:
         """Send a single heartbeat to a peer that is not watched."""
 
-    def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
+    def confirm_exit(self, peer: PeerInstance, fence: bool) -> bool:
         """Return whether the peer's process and its last write are known to have ended.
 
         fence: also deny the peer access to this rank's memory from now on; that it has none is as

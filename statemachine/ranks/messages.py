@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.vocabulary import Incarnation, Outcome
-from kvpoll.statemachine.groups import Group, Pages, Span
+from kvpoll.statemachine.groups import PageGroup, Pages, Span
 
 
 class Destination(NamedTuple):
@@ -44,7 +44,7 @@ class Destination(NamedTuple):
     nbytes: int = 0
     generation: int = 0
     asks_first: bool = False
-    groups: tuple[Group, ...] = ()
+    groups: tuple[PageGroup, ...] = ()
     spans: tuple[Span | None, ...] = ()
     is_read: bool = False
 
@@ -54,12 +54,12 @@ class Destination(NamedTuple):
         return self.incarnation.epoch
 
     @property
-    def all_groups(self) -> tuple[Group, ...]:
+    def all_groups(self) -> tuple[PageGroup, ...]:
         """Return the groups of decode's cache, even if there is only one.
 
         Its size is then not known.
         """
-        return self.groups or (Group(name="", first=0, pages=0),)
+        return self.groups or (PageGroup(name="", first=0, pages=0),)
 
 
 class Metadata(NamedTuple):

@@ -75,7 +75,7 @@ class PeerTable:
         instances = self.watched.get(name)
         if instances is not None and epoch in instances:
             return instances[epoch]
-        return self._former.get((name, epoch)) or self._former.get((name, epoch))
+        return self._former.get((name, epoch))
 
     def instances(self, name: str = "") -> tuple[PeerInstance, ...]:
         """Return the watched instances: all, or those of the engine or rank of that name."""
@@ -94,15 +94,15 @@ class PeerTable:
         """Return this rank's names for a peer that calls itself ``own_name``."""
         return self._aliases.get(own_name) or (own_name,)
 
-    def is_quiet(self, name: str, epoch: int) -> bool:
-        """Return whether an instance is proven to write no more.
+    def confirm_quiet(self, name: str, epoch: int) -> bool:
+        """Try to prove that an instance writes no more, and return whether that succeeded.
 
-        Neither silence nor a successor is proof. The host also fences an instance that has been
-        replaced, if it can.
+        Neither silence nor a successor is proof. The host checks for the process's exit, and
+        fences an instance that has been replaced, if it can.
         """
         peer = self.find(name, epoch)
         return peer is not None and (
-            peer.has_ended or self.rank.host.has_exited(peer, peer.is_replaced)
+            peer.has_ended or self.rank.host.confirm_exit(peer, peer.is_replaced)
         )
 
     def recipients(self, name: str, epoch: int, with_successor: bool) -> list[int]:
@@ -231,7 +231,7 @@ class PeerTable:
             self._replace(peer)
         if peer.has_ended:
             return
-        if host.has_exited(peer, peer.is_replaced):
+        if host.confirm_exit(peer, peer.is_replaced):
             self.ended(peer.name, peer.epoch)
         elif peer.state.state == "Lost" and not self.rank.concerns(peer.name, peer.epoch):
             self._forget(peer)
@@ -287,7 +287,7 @@ class PeerTable:
             return
         had_missed = peer.state.misses > 0
         peer.is_replaced = True
-        peer.has_ended = self.rank.host.has_exited(peer, True)
+        peer.has_ended = self.rank.host.confirm_exit(peer, True)
         self._declare_dead(peer)
         if peer.has_ended:
             self._forget(peer)

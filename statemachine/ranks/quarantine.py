@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from kvpoll.spec.vocabulary import Lease
-from kvpoll.statemachine.groups import Group, Pages, split
+from kvpoll.statemachine.groups import PageGroup, Pages, split
 
 UNPROVEN: Final[tuple[Lease, ...]] = ("Draining", "Quarantined")
 """The leases of failed rooms whose pages are still exposed."""
@@ -24,7 +24,7 @@ class Quarantine:
 
     FORGETTABLE: ClassVar = {"by_peer", "_peers"}
 
-    def __init__(self, groups: tuple[Group, ...]) -> None:
+    def __init__(self, groups: tuple[PageGroup, ...]) -> None:
         self.rooms: dict[int, int] = {}
         self.pages = 0
         self.by_peer: dict[Instance, int] = {}

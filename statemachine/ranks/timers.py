@@ -24,8 +24,9 @@ class Timers:
     """Implements ``host.Timers``.
 
     All timers of one name have the same duration, so they expire in the order in which they were
-    armed. Each name therefore needs only one pending call of the host, whose time is in ``_rings``.
-    To *ring* here means to fire, and has nothing to do with a pipeline's ring.
+    armed. Each name therefore needs only one pending call of the host, whose time is in
+    ``_wakeups_s``.
+    That call is ``_ring``, whose name appears in stored counterexamples.
     """
 
     def __init__(
@@ -37,7 +38,7 @@ class Timers:
         self._due: dict[str, OrderedDict[Incarnation, float]] = {
             name: OrderedDict() for name in durations_s
         }
-        self._rings: dict[str, float] = {}
+        self._wakeups_s: dict[str, float] = {}
         self._jumped = False
         self._repeats: set[Callable[[], bool]] = set()
         self._unfinished: deque[tuple[Callable[[Any], object], Sequence[Any], int]] = deque()
@@ -55,8 +56,8 @@ class Timers:
         if is_out_of_order:
             # The timers that were armed before the wall clock was set back run longer.
             self._due[name] = OrderedDict(sorted(due.items(), key=lambda timer: timer[1]))
-        if name not in self._rings or due_s < self._rings[name]:
-            self._ring_at(due_s, name)
+        if name not in self._wakeups_s or due_s < self._wakeups_s[name]:
+            self._wake_at(due_s, name)
 
     def renew(self, incarnation: Incarnation, name: str) -> bool:
         is_running = incarnation in self._due[name]
@@ -118,7 +119,7 @@ class Timers:
                 return due_s
         return None
 
-    def ring(self, pair: tuple[int, int], name: str) -> None:
+    def fire_now(self, pair: tuple[int, int], name: str) -> None:
         """Fire the named timer of a room now, ahead of any others."""
         incarnation = next(own for own in self._due[name] if own.pair == pair)
         del self._due[name][incarnation]
@@ -143,21 +144,21 @@ class Timers:
                 self._due[name] = OrderedDict(
                     (incarnation, due_s - offset_s) for incarnation, due_s in due.items()
                 )
-                self._ring_at(max(self.host.now, next(iter(self._due[name].values()))), name)
+                self._wake_at(max(self.host.now, next(iter(self._due[name].values()))), name)
 
-    def _ring_at(self, due_s: float, name: str) -> None:
+    def _wake_at(self, due_s: float, name: str) -> None:
         """Schedule the one pending call of the host for this timer name."""
-        self._rings[name] = due_s
+        self._wakeups_s[name] = due_s
         self.host.after(max(0.0, due_s - self.host.now), self._ring, name, due_s)
 
     def _ring(self, name: str, due_s: float) -> None:
         """Fire the timers of this name that are due, at most one slice of them."""
         # A call of the host cannot be cancelled, so one that was superseded does nothing.
-        if self.stopped or self._rings.get(name) != due_s:
+        if self.stopped or self._wakeups_s.get(name) != due_s:
             return
         now = self.host.now
         # This keeps ``arm`` from scheduling a call meanwhile. The next one is scheduled below.
-        self._rings[name] = now
+        self._wakeups_s[name] = now
         try:
             for _ in range(SLICE):
                 due = self._due[name]
@@ -167,8 +168,8 @@ class Timers:
                 del due[incarnation]
                 self._fire(incarnation, name)
         finally:
-            self._rings.pop(name, None)
+            self._wakeups_s.pop(name, None)
             due = self._due[name]
             if due:
                 next_due_s = next(iter(due.values()))
-                self._ring_at(max(now, next_due_s), name)
+                self._wake_at(max(now, next_due_s), name)

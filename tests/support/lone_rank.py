@@ -143,7 +143,7 @@ class LoneRank(Clock):
     def request(self, node, engine, *call):
         self.http.append(HttpCall(*call))
 
-    def has_exited(self, peer, fence):
+    def confirm_exit(self, peer, fence):
         return (peer.name, peer.epoch) in self.exited
 
     def unwatch_peer(self, node, peer):

@@ -202,7 +202,7 @@ def _deadlines_in(sequence):
     timers = Timers(clock, {"waiting": 5.0}, lambda own, name: fired.append((clock.now, own)))
     for call, own in sequence:
         if call == "ring" and due.pop(own, None):
-            timers.ring(own.pair, "waiting")
+            timers.fire_now(own.pair, "waiting")
             rung.append((clock.now, own))
         elif call != "ring":
             if bool(getattr(timers, call)(own, "waiting")) != (call == "renew" and own in due):

@@ -63,7 +63,7 @@ class Observer:
     def unwatch_peer(self, node, peer):
         self.beats.unwatch(peer)
 
-    def has_exited(self, peer, fence):
+    def confirm_exit(self, peer, fence):
         return False
 
     def probe_peer(self, node, peer): ...

@@ -6,7 +6,7 @@ from kvpoll.sim.hooks import SchedulerHooks, TransportHooks
 from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.model import Model
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.cluster import Cluster, Fleet
 from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
@@ -16,7 +16,7 @@ from kvpoll.sim.simulator.mechanisms.network import FallibleNetwork
 from kvpoll.sim.simulator.mechanisms.prefill import DetailedPrefill
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
 from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
-from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD, Stage
+from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD, MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
 from kvpoll.sim.simulator.world import World
 
@@ -29,7 +29,7 @@ class DetailedCluster(Cluster):
 
     def __init__(self, world: World, model: Model, chains: Chains, faults: list[Fault]) -> None:
         """Build the cluster. Raises HookError for hooks that it cannot apply."""
-        stage = Stage(world, model)
+        stage = MechanismContext(world, model)
         self.stage = stage
         self.pulls = stage.chooses("transfer", "pull")
         if self.pulls:
@@ -68,7 +68,7 @@ class _Prefill(PrefillEngine):
         # An optimistic prefill computes ahead of decode, whatever the router does
         self.prefill_first |= cluster.stage.model.optimistic_prefill
 
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
         return DetailedPrefill(self.cluster.stage, self, group, node, tp, cp)
 
 
@@ -77,6 +77,6 @@ class _Decode(DecodeEngine):
         super().__init__(cluster.world, number)
         self.cluster = cluster
 
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
         cluster = self.cluster
         return DetailedDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)

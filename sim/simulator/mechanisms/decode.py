@@ -8,18 +8,18 @@ from typing import Final
 
 from kvpoll.sim.hooks import AuxRow, DecodeHooks, Pages
 from kvpoll.sim.schedulers.decode import DecodeScheduler
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.messages import Commands
-from kvpoll.sim.schedulers.worker import Home, Job
+from kvpoll.sim.schedulers.worker import Job, WorkerEngine
 from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
 from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Committed, GivenUp, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
-from kvpoll.statemachine.agreement import FAILED, Memory, Report
+from kvpoll.statemachine.agreement import FAILED, FreeMemory, Report
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 
@@ -37,11 +37,11 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     def __init__(
         self,
-        stage: Stage,
+        stage: MechanismContext,
         router: RetryingRouter,
         transport: DetailedTransport,
-        engine: Home,
-        group: Group,
+        engine: WorkerEngine,
+        group: LockstepGroup,
         node: str,
     ) -> None:
         super().__init__(engine, group, node, group.own.index(node))
@@ -83,7 +83,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     # -- turns
 
-    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: FreeMemory) -> None:
         super().turn(commands, reports, memory)
         queued = [self.jobs[rid] for rid in self.queue("Preallocation")]
         if self._free_slots() == 0:
@@ -123,7 +123,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         slots = self.stage.model.staging_slots
         return slots - len(self.ring) if slots else None
 
-    def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
+    def _admit(self, reports: dict[str, Report], memory: FreeMemory) -> None:
         if 0 < len(self.jobs) < self.stage.model.min_batch:
             self.host.mark(self.node, "below_min_batch")
         slots = self._free_slots()

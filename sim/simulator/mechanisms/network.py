@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvpoll.sim.hooks import Message
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.network import Network, Parcel, crosses_sides
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
@@ -20,7 +20,7 @@ class FallibleNetwork(Network):
     is_hooked: hooks or faults inspect messages, so each is wrapped in a ``Message``.
     """
 
-    def __init__(self, stage: Stage, hooks_of: Callable[[str], Any]) -> None:
+    def __init__(self, stage: MechanismContext, hooks_of: Callable[[str], Any]) -> None:
         super().__init__(stage.world)
         self.stage = stage
         self.hooks_of = hooks_of

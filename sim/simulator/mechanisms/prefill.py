@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from kvpoll.sim.hooks import Chunk, Pages, PrefillHooks
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.messages import Commands, Work
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
-from kvpoll.sim.schedulers.worker import Home, Job
+from kvpoll.sim.schedulers.worker import Job, WorkerEngine
 from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.spec.trace import Queued
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.agreement import Memory, Report
+from kvpoll.statemachine.agreement import FreeMemory, Report
 from kvpoll.statemachine.ranks.rank import LIVE
 
 
@@ -23,7 +23,13 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
     """
 
     def __init__(
-        self, stage: Stage, engine: Home, group: Group, node: str, tp: int, cp: int
+        self,
+        stage: MechanismContext,
+        engine: WorkerEngine,
+        group: LockstepGroup,
+        node: str,
+        tp: int,
+        cp: int,
     ) -> None:
         super().__init__(engine, group, node, tp, cp)
         self.yielded: set[str] = set()
@@ -63,7 +69,7 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
 
     # -- memory
 
-    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: FreeMemory) -> None:
         super().turn(commands, reports, memory)
         self.yielded &= self.jobs.keys()
         queued = [

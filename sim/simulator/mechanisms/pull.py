@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Protocol
 
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.messages import Command, Heartbeat, HeartbeatAck, Release
-from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.schedulers.worker import Job, Worker, WorkerEngine, rank_config
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
 from kvpoll.spec.trace import Committed, GivenUp, Pair, Surveyed, engine_of
 from kvpoll.spec.vocabulary import Incarnation, Poll
@@ -87,7 +87,7 @@ class Lease:
 class PullWorker(Worker):
     """What the holder and the readers share."""
 
-    def __init__(self, stage: Stage, engine: Home, node: str) -> None:
+    def __init__(self, stage: MechanismContext, engine: WorkerEngine, node: str) -> None:
         super().__init__(engine, node)
         self.stage = stage
         self.lease_s = self.host.profile.number("kv_lease_s")
@@ -112,10 +112,12 @@ class PullWorker(Worker):
         self.host.leg_answered(self.node, request, side, cause)
 
 
-class Holder(PullWorker):
+class PullPrefill(PullWorker):
     """A prefill rank that computes one prompt at a time, and holds each under a lease."""
 
-    def __init__(self, stage: Stage, engine: Home, group: Group, node: str) -> None:
+    def __init__(
+        self, stage: MechanismContext, engine: WorkerEngine, group: LockstepGroup, node: str
+    ) -> None:
         super().__init__(stage, engine, node)
         self.rank = Sender(self.host, self, rank_config(engine, node, group.dp, 0, 0))
         self.kv = SourceMemory(self.host, node, self.kv.size)
@@ -252,7 +254,7 @@ class Read:
 
     unique_index = 0
 
-    def __init__(self, leader: Reader, reader: Reader, reading: Reading) -> None:
+    def __init__(self, leader: PullDecode, reader: PullDecode, reading: Reading) -> None:
         self.node = reading.offer.holder
         self.epoch = reading.offer.own.epoch
         self._leader = leader
@@ -263,21 +265,26 @@ class Read:
         self._leader.read_ended(self._reader, self._reading, outcome)
 
 
-class Reader(PullWorker):
+class PullDecode(PullWorker):
     """A decode rank.
 
     The first of a replica schedules for all of ``replica``; each reads and releases for itself.
     """
 
     def __init__(
-        self, stage: Stage, transport: Reads, engine: Home, group: Group, node: str
+        self,
+        stage: MechanismContext,
+        transport: Reads,
+        engine: WorkerEngine,
+        group: LockstepGroup,
+        node: str,
     ) -> None:
         super().__init__(stage, engine, node)
         self.rank = Receiver(
             self.host, self, rank_config(engine, node, group.dp, 0, group.own.index(node))
         )
         self.transport = transport
-        self.replica: list[Reader] = [self]
+        self.replica: list[PullDecode] = [self]
         self.readings: dict[str, Reading] = {}
 
     def accept(self, command: Command) -> None:
@@ -352,7 +359,7 @@ class Reader(PullWorker):
             or self.host.now + margin * self.lease_s < reading.valid_s
         )
 
-    def _release(self, reader: Reader, reading: Reading) -> None:
+    def _release(self, reader: PullDecode, reading: Reading) -> None:
         self.host.send(
             reader.node,
             reading.offer.holder,
@@ -399,7 +406,7 @@ class Reader(PullWorker):
                     last=True,
                 )
 
-    def read_ended(self, reader: Reader, reading: Reading, outcome: str) -> None:
+    def read_ended(self, reader: PullDecode, reading: Reading, outcome: str) -> None:
         """Handle a read's outcome: "completed", or else "failed" and later "settled"."""
         if self.rank.stopped or reading.state != "Reading":
             return

@@ -2,38 +2,38 @@
 
 from __future__ import annotations
 
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.engines import DecodeEngine, Place, PrefillEngine
-from kvpoll.sim.simulator.mechanisms.pull import Holder, Reader, Reads
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.pull import PullDecode, PullPrefill, Reads
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 
 
 class HolderEngine(PrefillEngine):
     """A prefill server whose KV is read."""
 
-    def __init__(self, stage: Stage, number: int, part: Place | None = None) -> None:
+    def __init__(self, stage: MechanismContext, number: int, part: Place | None = None) -> None:
         super().__init__(stage.world, number, part)
         self.stage = stage
 
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
-        return Holder(self.stage, self, group, node)
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
+        return PullPrefill(self.stage, self, group, node)
 
 
 class ReaderEngine(DecodeEngine):
     """A decode server that reads."""
 
     def __init__(
-        self, stage: Stage, transport: Reads, number: int, part: Place | None = None
+        self, stage: MechanismContext, transport: Reads, number: int, part: Place | None = None
     ) -> None:
         super().__init__(stage.world, number, part)
         self.stage = stage
         self.transport = transport
 
-    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
-        reader = Reader(self.stage, self.transport, self, group, node)
+    def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
+        reader = PullDecode(self.stage, self.transport, self, group, node)
         # The first rank of a replica schedules for the others.
         leader = self.workers.get(group.own[0])
-        if isinstance(leader, Reader):
+        if isinstance(leader, PullDecode):
             leader.replica.append(reader)
         return reader

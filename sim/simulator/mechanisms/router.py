@@ -7,7 +7,7 @@ from typing import Final
 from kvpoll.sim.hooks import RouterHooks
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Fleet, Router
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.spec.trace import GivenUp
 from kvpoll.statemachine.ranks.host import Request
 
@@ -17,7 +17,7 @@ RESET: Final = "connection_reset"
 class RetryingRouter(Router):
     """The router of a run with mechanisms. A retry is a new request, such as ``r0-retry``."""
 
-    def __init__(self, stage: Stage, fleet: Fleet) -> None:
+    def __init__(self, stage: MechanismContext, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)
         self.stage = stage
         self.hooks = stage.chains.build(
@@ -37,6 +37,7 @@ class RetryingRouter(Router):
         if message == "Request":
             self.hooks.dispatch(request, side)
         elif message == "Cancel":
+            assert command[0] == "abort"
             _, _, cause = command
             self.hooks.cancel(request, side, cause)
         else:

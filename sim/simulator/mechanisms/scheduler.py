@@ -11,7 +11,7 @@ from kvpoll.sim.hooks import Hooks, Pages
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Job
-from kvpoll.sim.simulator.mechanisms.stage import Stage, Waits
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext, Waits
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
 from kvpoll.spec.trace import GivenUp, Pair, Released
 from kvpoll.spec.vocabulary import POLL_NUMBERS, Incarnation
@@ -70,13 +70,13 @@ class HookedScheduler(Scheduler):
     waits: what hooks have recorded for L3 in this turn.
     """
 
-    stage: Stage
+    stage: MechanismContext
     hooks: Any
     waits: Waits
     may_index = False
 
     def install(
-        self, stage: Stage, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]
+        self, stage: MechanismContext, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]
     ) -> None:
         """Build the hooks, from the ``usual`` steps of this side and those that both sides have."""
         rank = self.rank

@@ -25,8 +25,8 @@ Waits = dict[Pair, tuple[str, tuple[Pair, ...]]]
 """For each waiting request, the resource that it needs and the requests that hold it."""
 
 
-class Stage:
-    """The context of the mechanisms. It is not a pipeline stage.
+class MechanismContext:
+    """The state that all mechanisms of a run share.
 
     model: the scenario's switches.
     chains, injector: the run's hooks and faults, which the cluster sets before the run starts.

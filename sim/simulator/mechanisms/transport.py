@@ -12,7 +12,7 @@ from kvpoll.sim import hooks
 from kvpoll.sim.inputs.message_fields import AUX_ROW
 from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.sim.schedulers.worker import Worker
-from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.transport import Transport, Write
 from kvpoll.spec.trace import LoopStopped, Pair, WriteLanded, WritePosted, WriteSettled, engine_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
@@ -122,7 +122,7 @@ class DetailedTransport(Transport):
 
     def __init__(
         self,
-        stage: Stage,
+        stage: MechanismContext,
         worker: Callable[[str], Worker | None],
         transmit: Callable[[hooks.Message], None],
     ) -> None:

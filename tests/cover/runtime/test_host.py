@@ -20,7 +20,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.memory import Memory
+from kvpoll.runtime.hosting.memory import RankMemory
 from kvpoll.runtime.hosting.writes import Reach
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.transports.interface import Progress
@@ -36,7 +36,7 @@ from kvpoll.statemachine.ranks.peers import PeerTable
 PROTOCOL = load()
 PROFILE = PROTOCOL.profile("reference").with_values({"heartbeat_interval_s": 0.2})
 
-MEMORY = Memory(LAYOUT, MemoryTransport, {"fabric": Fabric()})
+MEMORY = RankMemory(LAYOUT, MemoryTransport, {"fabric": Fabric()})
 
 
 class Wire:
@@ -268,7 +268,7 @@ def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_
     host.plane.hear("D", wire.Abort(own, 0, own), epoch=2)
     turn(host, 0.15)
     assert host.rank.told == ["failed"]
-    host.has_exited = lambda peer, fence: peer.epoch == 1
+    host.confirm_exit = lambda peer, fence: peer.epoch == 1
     for _ in range(4):
         turn(host, 0.15)
     assert host.rank.told[:2] == ["failed", "settled"]

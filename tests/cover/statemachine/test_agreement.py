@@ -20,7 +20,7 @@ from kvpoll.statemachine.agreement import (
     TRANSFERRING,
     WAITING,
     Decision,
-    Memory,
+    FreeMemory,
     Report,
     Ring,
     decide_bootstrap,
@@ -217,26 +217,30 @@ def test_what_a_pipeline_looks_at_and_computes() -> None:
 
 
 def test_memory_is_granted_by_the_tightest_rank() -> None:
-    assert tightest([Memory(9, 2, 7), Memory(4, 8, 7), Memory(5, 5, 1)]) == Memory(4, 2, 1)
-    assert tightest(iter([Memory(9, 2, 7)])) == Memory(9, 2, 7)
+    assert tightest([FreeMemory(9, 2, 7), FreeMemory(4, 8, 7), FreeMemory(5, 5, 1)]) == FreeMemory(
+        4, 2, 1
+    )
+    assert tightest(iter([FreeMemory(9, 2, 7)])) == FreeMemory(9, 2, 7)
 
 
 @pytest.mark.parametrize(
     "needed, memory, answer",
     [
-        (4, Memory(4, 1, 1), True),
-        (5, Memory(4, 1, 1), False),
-        (4, Memory(4, 0, 1), False),
-        (4, Memory(4, 1, 0), False),
-        (0, Memory(0, 1, 1), True),
+        (4, FreeMemory(4, 1, 1), True),
+        (5, FreeMemory(4, 1, 1), False),
+        (4, FreeMemory(4, 0, 1), False),
+        (4, FreeMemory(4, 1, 0), False),
+        (0, FreeMemory(0, 1, 1), True),
     ],
 )
-def test_a_request_needs_pages_a_row_and_a_slot(needed: int, memory: Memory, answer: bool) -> None:
+def test_a_request_needs_pages_a_row_and_a_slot(
+    needed: int, memory: FreeMemory, answer: bool
+) -> None:
     assert fits(needed, memory) is answer
 
 
 def test_a_grant_leaves_less() -> None:
-    assert Memory(9, 3, 2).less(4) == Memory(5, 2, 1)
+    assert FreeMemory(9, 3, 2).less(4) == FreeMemory(5, 2, 1)
 
 
 # ------------------------------------------------------------------------------------ who with whom

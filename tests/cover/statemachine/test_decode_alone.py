@@ -8,7 +8,7 @@ from support.lone_rank import OWN, PAGES, Decode, profile_with
 from kvpoll.spec.trace import Fenced
 from kvpoll.statemachine.decode.backoff import Backoff
 from kvpoll.statemachine.decode.receiver import OTHER_PROMPT, Receiver
-from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks import timers
 from kvpoll.statemachine.ranks.host import Listing, Path
@@ -298,7 +298,7 @@ def test_a_generation_that_could_not_be_opened_is_tried_again_only_at_a_drain_ti
 
 
 def test_a_rank_with_one_cache_group_in_quarantine_keeps_only_published_requests_alive():
-    decode = Decode(groups=(Group("full", 0, 10), Group("state", 10, 1)))
+    decode = Decode(groups=(PageGroup("full", 0, 10), PageGroup("state", 10, 1)))
     decode.expose(pages=(1, 10))
     decode.expose(room=8, pages=(2,))
     decode.give_up()

@@ -143,15 +143,15 @@ def test_a_stopped_rank_ignores_an_answer():
 
 def test_a_blocking_scheduler_waits_for_its_last_call_and_never_for_a_query():
     decode, resume = Decode(profile_with(http_calls="blocking"), **LOOKUP), mock.Mock()
-    assert not decode.rank.finder.blocks(resume)
+    assert not decode.rank.finder.defer_if_blocked(resume)
     decode.admit()
     decode.admit(room=8, engine="P1")
     decode.answer()
     decode.wait(0)
-    assert not resume.called and decode.rank.finder.blocks(resume)
+    assert not resume.called and decode.rank.finder.defer_if_blocked(resume)
     decode.answer()
     decode.wait(0)
-    assert resume.call_count == 1 and not decode.rank.finder.blocks(resume)
+    assert resume.call_count == 1 and not decode.rank.finder.defer_if_blocked(resume)
 
 
 def test_the_lookup_of_an_attempt_ends_when_a_retry_takes_its_room():

@@ -43,7 +43,7 @@ def test_a_successor_has_the_full_time_to_answer_and_no_more(silent_for, old, ne
     decode.advance(1.75)
     assert ("suspected", "P0", new) not in decode.said
     assert ("replaced", "P0", old) in decode.said
-    assert not decode.peers.is_quiet("P0", old), (
+    assert not decode.peers.confirm_quiet("P0", old), (
         "a successor is no proof: the old process may only be paused"
     )
     decode.advance(1.5)
@@ -89,7 +89,7 @@ def test_a_predecessor_that_drains_and_its_successor_are_both_usable():
     assert decode.said == []
     decode.peers.ended("P0", 1)
     assert decode.said == [("replaced", "P0", 1)]
-    assert decode.peers.is_quiet("P0", 1) and not decode.peers.is_quiet("P0", 2)
+    assert decode.peers.confirm_quiet("P0", 1) and not decode.peers.confirm_quiet("P0", 2)
 
 
 def test_an_instance_whose_exit_was_seen_gets_no_new_request_while_its_last_messages_arrive():

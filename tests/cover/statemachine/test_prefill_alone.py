@@ -5,14 +5,14 @@ from unittest import mock
 import pytest
 from support.lone_rank import OWN, PAGES, Prefill, profile_with
 
-from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill import backlog
 from kvpoll.statemachine.ranks.messages import WriteGrant
 
 GROUP = ("D0/tp0", "D0/tp1")
-CACHE = (Group("full", 0, 10), Group("window", 10, 10))
+CACHE = (PageGroup("full", 0, 10), PageGroup("window", 10, 10))
 LOOKUP = {"sizes": Sizes(dp=2), "follows_room": False}
 
 

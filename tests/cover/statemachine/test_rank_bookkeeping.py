@@ -241,9 +241,9 @@ def with_peer():
 
 def test_an_observed_exit_is_proof_before_any_heartbeat_is_missed():
     decode, table, _ = with_peer()
-    assert not table.is_quiet("P0", 0)
+    assert not table.confirm_quiet("P0", 0)
     decode.exited.add(("P0", 0))
-    assert table.is_quiet("P0", 0)
+    assert table.confirm_quiet("P0", 0)
 
 
 @pytest.mark.parametrize("misses", [0, 1])
@@ -304,7 +304,7 @@ def test_the_end_of_an_engine_covers_its_ranks_that_are_no_longer_watched():
         decode.miss(name)
     decode.rank.peers.ended("P0", 0)
     assert decode.unwatched[:2] == [*names]
-    assert [decode.rank.peers.is_quiet(name, 0) for name in names] == [True, False]
+    assert [decode.rank.peers.confirm_quiet(name, 0) for name in names] == [True, False]
 
 
 @pytest.mark.parametrize(("limit", "name"), [(2, "P0"), (1, "own P0")])

@@ -226,7 +226,7 @@ def test_only_mla_has_ranks_that_write_nothing(mla, writers):
 def test_a_compact_page_list_joins_and_splits_itself():
     compact, cache = (
         mock.Mock(groups.CompactPages),
-        [groups.Group("a", 0, 5), groups.Group("b", 5, 5)],
+        [groups.PageGroup("a", 0, 5), groups.PageGroup("b", 5, 5)],
     )
     assert groups.joined((1,), [2]) == (1, 2)
     assert groups.joined((1,), compact) is compact.join.return_value

@@ -59,7 +59,7 @@ def test_the_end_of_an_engine_covers_only_its_ranks_of_that_epoch():
         peers.meet(name, Listing(epoch))
     peers.ended("P0", 1)
     peers.closing("P9", 1)
-    assert [peers.is_quiet(*each) for each in (*instances, ("P9", 1))] == [
+    assert [peers.confirm_quiet(*each) for each in (*instances, ("P9", 1))] == [
         True,
         True,
         False,

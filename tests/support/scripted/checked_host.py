@@ -190,7 +190,7 @@ class CheckedHost:
             return (
                 is_dummy
                 and not destination.pages
-                and not self.rank.peers.is_quiet(to, addressed.epoch)
+                and not self.rank.peers.confirm_quiet(to, addressed.epoch)
             )
         part = self.worker.by_pair[own.pair]
         return (

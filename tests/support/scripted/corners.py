@@ -4,7 +4,7 @@ that are off.
 
 from itertools import product
 
-from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.ranks.host import Listing
 from support.scripted.cases import COUNTING, NEVER, SHAPES, Case, D, P, fault
 from support.scripted.engines import FIRST_ROOM, START_S, Leg
@@ -38,7 +38,7 @@ def _caches(**groups):
     def configured(config):
         own = enumerate(groups[config.engine])
         return config._replace(
-            groups=tuple(Group(name, 1000 * at, 1000, *more) for at, (name, *more) in own)
+            groups=tuple(PageGroup(name, 1000 * at, 1000, *more) for at, (name, *more) in own)
         )
 
     return {"configured": configured}
@@ -231,7 +231,7 @@ def lost_for_good():
     legs += [P(at=27, by=27.2, room=4), Leg("D1", at=27, by=27.2, room=4)]
     faults = [fault("write_unsettled", "P0", 0, 1, share=1.0), fault("drain", "P0", 30, 5)]
     knows = [
-        on(node, 32, lambda rank: rank.peers.is_quiet("P0", 0) == (rank.node == "D1"))
+        on(node, 32, lambda rank: rank.peers.confirm_quiet("P0", 0) == (rank.node == "D1"))
         for node in ("D0", "D1")
     ]
     yield Case(

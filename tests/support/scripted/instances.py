@@ -6,7 +6,7 @@ from itertools import product
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import MISMATCH
-from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.ranks.host import Listing
 from support.scripted.cases import COUNTING, NEVER, SHAPES, Case, D, P, fault
 from support.scripted.engines import FIRST_ROOM, Leg
@@ -97,7 +97,9 @@ def successors():
             )
     for transport, engine in product(("tcp", "nixl"), ("P0", "D0")):
         other = "D0" if engine == "P0" else "P0"
-        knows = [(1.5, lambda cluster, a=other, b=engine: cluster.rank(a).peers.is_quiet(b, 0))]
+        knows = [
+            (1.5, lambda cluster, a=other, b=engine: cluster.rank(a).peers.confirm_quiet(b, 0))
+        ]
         yield Case(
             f"the peer of a drained {engine} knows its end, {transport}",
             served(0),
@@ -199,7 +201,7 @@ def listings():
                 ),
             )
         ]
-        group = Group("", 0, 32, layers=(0, 1, 2, 3), optional_layers=optional)
+        group = PageGroup("", 0, 32, layers=(0, 1, 2, 3), optional_layers=optional)
         host = {
             "configured": lambda config, group=group: (
                 config._replace(groups=(group,)) if config.engine == "D0" else config

@@ -194,12 +194,14 @@ class EndpointRank:
         self.endpoint.do(setattr, self.endpoint.rank, "stopped", has_stopped)
 
     def blocks(self, resume: Callable[[], None]) -> bool:
-        """Under a defect, the scheduler waits for the rank's HTTP calls. See ``Finder.blocks``."""
+        """Under a defect, the scheduler waits for the rank's HTTP calls. See
+        ``Finder.defer_if_blocked``.
+        """
         rank: Any = self.endpoint.rank
         if not waits_for_http(self.endpoint.profile, "GET /route"):
             return False
         go_on = partial(self.loop.post, resume)
-        return self.endpoint.read(lambda: rank.finder.blocks(go_on)) is True
+        return self.endpoint.read(lambda: rank.finder.defer_if_blocked(go_on)) is True
 
     def can_serve(self) -> bool:
         return self.is_able and not self.has_stopped

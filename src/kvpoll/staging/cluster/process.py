@@ -30,7 +30,7 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system.own_host import own_secret, own_token
 from kvpoll.sim.schedulers.decode import DecodeScheduler
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
@@ -259,8 +259,8 @@ class _Decode(_OnEndpoint, DecodeScheduler):
 
 class Member:
     """One rank: its endpoint, its scheduler, its memory, and the launcher's commands. To the
-    scheduler it is the engine (``Home`` of ``sim.schedulers.worker``); the launcher puts together
-    what is true of the engine as a whole.
+    scheduler it is the engine (``WorkerEngine`` of ``sim.schedulers.worker``); the launcher puts
+    together what is true of the engine as a whole.
 
     loop: the engine's. siblings, groups: the schedulers of this process, and their groups by
     replica and stage.
@@ -271,7 +271,7 @@ class Member:
         config: RankConfig,
         loop: Loop,
         siblings: dict[str, Scheduler],
-        groups: dict[Any, Group],
+        groups: dict[Any, LockstepGroup],
         *keys: Any,
     ) -> None:
         self.config, self.loop = config, loop
@@ -288,7 +288,7 @@ class Member:
         self.cache_groups = plan.groups
         self.endpoint = endpoint = open_endpoint(config, self, *keys)
         self.host: Any = SiblingHost(self, loop, siblings)
-        group = groups.setdefault((config.dp, config.pp), Group(self, config.dp, config.pp))
+        group = groups.setdefault((config.dp, config.pp), LockstepGroup(self, config.dp, config.pp))
         place = (group, config.node, config.tp)
         self.worker = siblings[config.node] = (
             _Prefill(self, *place, 0) if is_prefill else _Decode(self, *place)
@@ -419,7 +419,7 @@ def run_engine(configs: tuple[RankConfig, ...]) -> None:
     os.environ["XDG_STATE_HOME"] = str(first.plan.folder)
     loop = Loop(cast(ControlPlane, _Alarm(first.engine)), first.origin, first.speed)
     siblings: dict[str, Scheduler] = {}
-    groups: dict[Any, Group] = {}
+    groups: dict[Any, LockstepGroup] = {}
     members = [Member(config, loop, siblings, groups, *keys) for config in configs]
     for member in members:
         member.endpoint.has_begun.wait()

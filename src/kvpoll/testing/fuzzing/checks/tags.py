@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvpoll.spec.invariants.monitor import said
+from kvpoll.spec.invariants.monitor import format_pair
 from kvpoll.spec.trace import Pair
 from kvpoll.testing.fuzzing.case import ANSWER_MAX, PROMPT_MAX
 from kvpoll.testing.fuzzing.playing.cluster import Job
@@ -81,7 +81,7 @@ def difference(found: int, expected: int, pairs: dict[int, Pair]) -> str:
         return "it holds no tag" if found else "nothing was written there"
     if token != expected >> 32:
         owner = pairs.get(token % ANSWER - OWN)
-        return f"it holds data of {said(owner) if owner else 'another prompt'}"
+        return f"it holds data of {format_pair(owner) if owner else 'another prompt'}"
     if (found ^ expected) & SALTED:
         return "it holds data of a request with another cache salt"
     if position != expected >> 16 & POSITION:
