@@ -18,8 +18,11 @@ async def engine(settings: Settings, any_transfer: Transfer) -> None:
         prefill.health()["okay"]  # typeddict-item
     with DecodeEndpoint(settings) as decode:
         decode.admit(1)  # call-arg
-        # attr-defined
-        async with decode.admit(1, "host:1", on_poll=lambda own, poll: own.send([1])) as target:
+        async with decode.admit(
+            1,
+            "host:1",
+            on_poll=lambda own, poll: own.send([1]),  # attr-defined
+        ) as target:
             print(target.aux().first_token)  # union-attr
         for event in RankGroup(decode, lambda mine: [mine]).step():
             event.transfer.publish([1])

@@ -7,6 +7,7 @@ is slowed down, so that a write is long enough to be struck in its middle.
 
 from __future__ import annotations
 
+import ast
 import signal
 import time
 from collections.abc import Iterator
@@ -296,7 +297,8 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(
 @pytest.mark.slow
 def test_the_toy_engine_runs_as_its_page_says() -> None:
     example = HERE.parents[1] / "examples" / "toy_engine.py"
-    assert len(example.read_text(encoding="utf-8").splitlines()) < 80
+    nodes = ast.walk(ast.parse(example.read_text(encoding="utf-8")))
+    assert sum(isinstance(node, ast.stmt) for node in nodes) < 65, "the example must stay short"
     ran = processes.run(processes.python(example), forked=True)
     assert ran.stderr == ""
     assert ran.stdout.splitlines() == [
