@@ -139,13 +139,16 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     } == metrics | keys | alerts
 
 
-SERVING = [
-    f"{each} time {what}"
-    for what in ("to first token", "between tokens")
-    for each in ("median", "p99")
-]
+SERVING = (
+    "median time to first token",
+    "p90 time to first token",
+    "median time between tokens",
+    "p99 time between tokens",
+    "throughput",
+)
 HEADLINES = (
-    *(f"SGLang over Mooncake: {each}" for each in (*SERVING, "throughput")),
+    *(f"vLLM over NIXL: {each}" for each in SERVING),
+    *(f"SGLang over Mooncake: {each}" for each in SERVING),
     "1P1D, 3,600 s, every invariant judged",
     "every order of a pair of ranks, 4 profiles, 4 invariants",
     "kvpoll beside SGLang, 32 at once",
