@@ -293,7 +293,11 @@ def test_the_rules_hold_in_a_longer_search() -> None:
     ("name", "mistake", "symptom"),
     [
         ("_engine_has_released", property(lambda _: False, lambda *_: None), "never called"),
-        ("_engine_has_released", property(lambda _: True, lambda *_: None), "while the engine may allocate"),
+        (
+            "_engine_has_released",
+            property(lambda _: True, lambda *_: None),
+            "while the engine may allocate",
+        ),
     ],
 )
 def test_the_search_finds_a_planted_mistake(
