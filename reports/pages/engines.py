@@ -118,6 +118,30 @@ def memory(held: Sequence[int]) -> str:
     return "memory free" if last is None else f"{held[last]:,} tokens held after {LOOKS_S[last]} s"
 
 
+def _releases(
+    cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any], engine: str
+) -> str:
+    """Name the kvpoll releases of an engine's cells. Older files have one for all cells."""
+    default = machine.get("kvpoll", "0.4.0 or earlier")
+    own = [cell for (_, cell_engine, _), cell in cells.items() if cell_engine == engine]
+    return " or ".join(sorted({cell.get("kvpoll", default) for cell in own}))
+
+
+def _pinning_note(cells: Mapping[tuple[str, str, str], Any]) -> str:
+    """Name the rows from release 0.5.0, which let NixlConnector pin both servers to one core."""
+    rows = [
+        f"`{scenario}`"
+        for (scenario, _, connector), cell in cells.items()
+        if connector == "nixl" and cell.get("kvpoll") == "0.5.0" and "why_not" not in cell
+    ]
+    if not rows:
+        return ""
+    return (
+        f" In {', '.join(rows)}, its two servers shared one core, "
+        "so do not compare those times or counts with kvpoll's."
+    )
+
+
 def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) -> str:
     """The whole page as Markdown."""
     protocol = load()
@@ -128,7 +152,8 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "",
         "Each engine ran a prefill and a decode server with a tiny model on the CPU of one "
         f"machine ({machine.get('cores', '?')} cores), with kvpoll "
-        f"{machine.get('kvpoll', '0.4.0 or earlier')}. The two engines may share those cores, so "
+        f"{_releases(cells, machine, 'vllm')} in vLLM and {_releases(cells, machine, 'sglang')} in "
+        "SGLang. Other servers may share those cores, so "
         "times, and the counts of `storm`, are rough. Each row is a scenario; "
         "repeat it with `kvpoll run NAME --engine ENGINE --connector CONNECTOR`.",
         "",
@@ -142,7 +167,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "300 s, and its "
         "failure in `prefill-paused` follows from a configurable heartbeat limit. "
         "NixlConnector holds blocks in "
-        "`decode-killed` by design, until their lease ends.",
+        "`decode-killed` by design, until their lease ends." + _pinning_note(cells),
         "",
         DIFFERENCES,
         "## All incidents",

@@ -68,6 +68,7 @@ def main(engine: str, connector: str, path: Path, names: list[str]) -> None:
             if result is None
             else {**asdict(result), "problems": result.problems}
         )
+        cell["kvpoll"] = RELEASE
         machine = {
             "python": platform.python_version(),
             "cores": len(os.sched_getaffinity(0)),
