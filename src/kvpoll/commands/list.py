@@ -37,6 +37,8 @@ HEADINGS: Final = {
 }  # fmt: skip
 """JSON key -> column heading, where they differ."""
 
+SEARCH_CHARACTERS_MAX = 200
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll list``."""
@@ -133,7 +135,9 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     if as_json:
         screen.json(answer | {"nearest": [race.as_json() for race in nearest_races]})
     elif logs.is_empty:
-        if words and not ranking.matches:
+        # A few words that match are a search. Anything longer may be a pasted log.
+        is_search = ranking.matches and len(" ".join(words)) <= SEARCH_CHARACTERS_MAX
+        if words and not literal and not is_search:
             screen.say("Found no log file and no known transfer error in these words.")
         _show_ranking(ranking, words, screen)
         _show_total(len(ranking.matches), len(races), words, profile, screen)

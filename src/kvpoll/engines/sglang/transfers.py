@@ -28,8 +28,10 @@ from kvpoll.statemachine.scheduling.verdicts import Verdict, own_verdict
 if TYPE_CHECKING:
     import torch
 
-    from kvpoll.engines.sglang.backend import Manager
     from kvpoll.engines.sglang.groups import PageIndices, StateIndices
+
+Manager = Any
+"""A ``backend.Manager``. That module imports this one, so its class cannot be named here."""
 
 
 logger = logging.getLogger(__name__)
@@ -477,13 +479,10 @@ class Receiver(Transfer, BaseKVReceiver):
 
     def recompute_failed(self, problem: str | Exception) -> None:
         """Fail the request, from any thread, unless the scheduler has already polled Success."""
-        if isinstance(problem, Exception):
-            cause = self.report(problem)
-        else:
-            cause = f"recompute_failed: {problem}"
+        internal_error = self.report(problem) if isinstance(problem, Exception) else None
         with self._lock:
             if not self.has_reported_success:
-                self.give_up(cause)
+                self.give_up(internal_error if internal_error else f"recompute_failed: {problem}")
 
     def compare_weights_again(self) -> None:
         """Fail the request if the weights have changed while its KV waited for the scheduler."""

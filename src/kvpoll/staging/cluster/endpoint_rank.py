@@ -25,7 +25,7 @@ from kvpoll.statemachine.ranks.host import Request
 class RouteLookups(Protocol):
     """What a scheduler uses of a rank's ``finder``."""
 
-    def blocks(self, resume: Callable[[], None]) -> bool:
+    def defer_if_blocked(self, resume: Callable[[], None]) -> bool:
         """Return whether the scheduler must wait for an HTTP call. If so, call ``resume`` later."""
 
 
@@ -193,7 +193,7 @@ class EndpointRank:
         self.has_stopped = has_stopped
         self.endpoint.do(setattr, self.endpoint.rank, "stopped", has_stopped)
 
-    def blocks(self, resume: Callable[[], None]) -> bool:
+    def defer_if_blocked(self, resume: Callable[[], None]) -> bool:
         """Under a defect, the scheduler waits for the rank's HTTP calls. See
         ``Finder.defer_if_blocked``.
         """
