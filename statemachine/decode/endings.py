@@ -102,7 +102,7 @@ class DecodeEndings(Endings):
         end = self.ends.get(own)
         if end is None:
             return False
-        # At least the tombstone's duration has passed, also on a host whose clock stands still.
+        # At least the tombstone's duration has passed, also on a host whose clock is stopped.
         least_s = end.age_s + self.rank.host.profile.number("decode_tombstone_timeout_s")
         self.ends[own] = end._replace(age_s=max(least_s, self.rank.timers.clock_s() - end.ended_s))
         return self.step_requests("KeepRoom", "TombstoneExpired", own)

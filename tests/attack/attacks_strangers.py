@@ -147,8 +147,8 @@ def d27_idle_connections_silence_server():
 
 
 def d28_open_bootstrap_undoes_secret():
-    """A stranger registered as a rank's next life, read the tcp cookie in what decode sent him, and
-    wrote to any page.
+    """An unauthenticated client registered as a rank's next instance, read the tcp cookie that
+    decode sent it, and wrote to any page.
     """
     safe, ear = {"transport": "tcp", "secret": b"known to both ends only"}, keyless(zmq.PULL)
     port, callers = (

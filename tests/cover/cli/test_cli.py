@@ -434,7 +434,7 @@ def test_ctrl_c_while_the_simulator_is_still_loading_is_no_traceback() -> None:
     assert (told.returncode, told.stdout, told.stderr) == (130, "", "kvpoll: interrupted\n")
 
 
-# --- bad input: one line with place, cause and mend, status 2 -------------------------------------
+# --- bad input: one line with place, cause and remedy, status 2 -----------------------------------
 
 
 def assert_refused(told: Told, message: str) -> None:
