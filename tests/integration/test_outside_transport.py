@@ -4,7 +4,9 @@ import json
 
 import pytest
 from support import processes
+from support.endpoint_stage import Stage
 
+from kvpoll.cli import main
 from kvpoll.runtime import BadInput, transports
 
 MODULE = """
@@ -53,6 +55,13 @@ def test_an_entry_point_adds_a_name_and_a_bad_one_harms_no_other(site, monkeypat
     ]:
         with pytest.raises(BadInput, match=error):
             transports.properties_of(name)
+
+
+def test_doctor_gets_a_test_pattern_from_a_peer_that_uses_it(site, monkeypatch, capsys):
+    monkeypatch.syspath_prepend(site)
+    with Stage(transport="mine") as stage:
+        assert main(["doctor", "--peer", f"http://{stage.address}"]) == 0
+    assert "bytes over mine" in capsys.readouterr().out
 
 
 @pytest.mark.slow

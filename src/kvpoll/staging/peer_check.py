@@ -241,7 +241,9 @@ class PeerCheck:
         name = self._transport
         if name is None:
             raise Skipped("prefill is too old to write a test pattern")
-        if name not in transports.NAMES or not transports.properties_of(name).moves_host_memory:
+        if name not in transports.installed_names():
+            raise Skipped(f"prefill uses the transport {name}; install its package here too")
+        if not transports.properties_of(name).moves_host_memory:
             raise Skipped(f"the transport {name} has no test pattern; see `make test-gpu`")
         if any(GPU_ONLY in (rank.features or ()) for rank in self._ranks):
             raise Skipped(
