@@ -7,12 +7,13 @@ their callbacks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sized
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
 from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.sim.schedulers.scheduled_rank import AuxRows, OverdueTimers, RouteLookups
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.staging.cluster.endpoints import StagedDecode, StagedPrefill, rid_of
@@ -22,31 +23,8 @@ from kvpoll.statemachine.ranks.client import Client, Entry
 from kvpoll.statemachine.ranks.host import Request
 
 
-class RouteLookups(Protocol):
-    """What a scheduler uses of a rank's ``finder``."""
-
-    def defer_if_blocked(self, resume: Callable[[], None]) -> bool:
-        """Return whether the scheduler must wait for an HTTP call. If so, call ``resume`` later."""
-
-
-class AuxRows(Protocol):
-    """What a scheduler uses of a rank's ``aux``."""
-
-    @property
-    def free(self) -> Sized:
-        """The free aux rows."""
-
-
-class OverdueTimers(Protocol):
-    """What a scheduler uses of a rank's ``timers``."""
-
-    def overdue(self) -> int:
-        """Count the timers that should have fired by now."""
-
-
 class EndpointRank:
-    """Replaces a scheduler's ``Sender`` or ``Receiver``, including their ``finder``, ``aux`` and
-    ``timers``.
+    """Implements ``ScheduledSender`` and ``ScheduledReceiver`` on an endpoint.
 
     transfers: kept until they are released and their pages are free. entries: kept until they are
     released. is_able, has_stopped, tables, late_timers: the rank's state, as the endpoint's thread

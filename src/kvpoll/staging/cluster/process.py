@@ -32,6 +32,7 @@ from kvpoll.runtime.system.own_host import own_secret, own_token
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
+from kvpoll.sim.schedulers.scheduled_rank import ScheduledReceiver, ScheduledSender
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.spec.node_name import NodeName
@@ -45,6 +46,7 @@ from kvpoll.staging.cluster.endpoints import open_endpoint, request_of
 from kvpoll.staging.cluster.pattern import PatternPool
 from kvpoll.staging.cluster.staged import Staged, order_in, request_in, tell_launcher
 from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
@@ -252,9 +254,21 @@ class _OnEndpoint(Worker):
 class _Prefill(_OnEndpoint, PrefillScheduler):
     """Prefill's scheduler on an endpoint."""
 
+    def replace_rank(self, rank: ScheduledSender) -> ScheduledSender:
+        """Install a rank and return the former one, so that mypy checks both for the protocol."""
+        former = self.rank
+        self.rank = cast("Sender", rank)
+        return former
+
 
 class _Decode(_OnEndpoint, DecodeScheduler):
     """Decode's scheduler on an endpoint."""
+
+    def replace_rank(self, rank: ScheduledReceiver) -> ScheduledReceiver:
+        """Install a rank and return the former one, so that mypy checks both for the protocol."""
+        former = self.rank
+        self.rank = cast("Receiver", rank)
+        return former
 
 
 class Member:
@@ -290,15 +304,17 @@ class Member:
         self.host: Any = SiblingHost(self, loop, siblings)
         group = groups.setdefault((config.dp, config.pp), LockstepGroup(self, config.dp, config.pp))
         place = (group, config.node, config.tp)
-        self.worker = siblings[config.node] = (
+        self.worker: _Prefill | _Decode = (
             _Prefill(self, *place, 0) if is_prefill else _Decode(self, *place)
         )
+        siblings[config.node] = self.worker
         self.rank = EndpointRank(endpoint, self.worker, loop)
         self.memory = PatternPool(
             self.host, config.node, endpoint.pool, plan.sources(), self._request_of
         )
         self.memory.cache = self.worker.kv.cache
-        self.worker.rank, self.worker.kv = cast(Any, self.rank), self.memory
+        self.worker.kv = self.memory
+        self.worker.replace_rank(self.rank)
         endpoint.do(self._join, endpoint.host)
 
     # -- in the engine's thread
