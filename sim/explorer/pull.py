@@ -29,7 +29,7 @@ from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.ranks.host import engine_of
 
-PAUSES: Final = ("pause", "rank_pause", "slow_rank")
+PAUSES: Final = kinds_with("runs_pull_clock")
 FAULTS: Final = kinds_with("with_pull")
 
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 import functools
 import math
 import random
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec import fault_traits
@@ -75,6 +75,41 @@ ACTIVITY_TARGETS: Final = {"scheduler": "any_engine", "transfer": "prefill_rank"
 FUZZ_KEYS: Final = ("alias", "step", "simpler", "link")
 
 
+class Need(NamedTuple):
+    """Describes something without which a fault cannot happen.
+
+    text: its name in errors.
+    is_met: checks a scenario, given its topology and its number of requests.
+    """
+
+    text: str
+    is_met: Callable[[Topology, int], bool]
+
+
+NEEDS: Final = {
+    "prefill_dp": Need(
+        text="a prefill engine with dp = 2 or more",
+        is_met=lambda topology, requests: topology.prefill.sizes.dp > 1,
+    ),
+    "prefill_pipeline": Need(
+        text="a prefill engine with pp = 2 or more",
+        is_met=lambda topology, requests: topology.prefill.sizes.pp > 1,
+    ),
+    "direct_scheduler": Need(
+        text='scheduler = "direct" in [topology]',
+        is_met=lambda topology, requests: topology.scheduler == "direct",
+    ),
+    "batch_scheduler": Need(
+        text='scheduler = "batch" in [topology]',
+        is_met=lambda topology, requests: topology.scheduler == "batch",
+    ),
+    "two_requests": Need(
+        text="two requests or more",
+        is_met=lambda topology, requests: requests > 1,
+    ),
+}
+
+
 @dataclass(frozen=True)
 class Kind:
     """One kind of fault.
@@ -88,6 +123,7 @@ class Kind:
     fuzz: its properties in the fuzzer, by ``FUZZ_KEYS``.
     traits: its properties among those that the table's ``[trait]`` explains.
     targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
+    needs: the key in ``NEEDS`` of what a scenario must have for it, if anything.
     """
 
     name: str
@@ -100,6 +136,7 @@ class Kind:
     fuzz: Mapping[str, Any] = field(default_factory=dict)
     traits: Sequence[str] = ()
     targets: str = ""
+    needs: str = ""
 
     def target_problem(self, target: str, activity: str) -> str | None:
         """Return why this kind cannot act on a node, or None if it can."""
@@ -161,6 +198,8 @@ def table() -> dict[str, Kind]:
         source.require_known(("fault", name, "fuzz"), entry.get("fuzz", ()), FUZZ_KEYS, "key")
         if "targets" in entry:
             source.require_known(("fault", name, "targets"), [entry["targets"]], TARGETS, "target")
+        if "needs" in entry:
+            source.require_known(("fault", name, "needs"), [entry["needs"]], NEEDS, "need")
         found[name] = Kind(name, **{"effect": CONSULTED, "parameters": {}, **entry})
     return found
 

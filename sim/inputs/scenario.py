@@ -21,6 +21,7 @@ from typing import Any, Final
 from kvpoll.sim.inputs.faults import (
     ACTIVITIES,
     FOR_EVER_S,
+    NEEDS,
     Fault,
     Kind,
     draw_fault,
@@ -443,24 +444,18 @@ def _budget(
         )
     source.require_known(("faults",), entry, (TOTAL, *kinds()), "fault")
     source.require_forms(("faults",), entry, dict.fromkeys(entry, int))
-    sizes, most = (
-        topology.prefill.sizes,
-        sum(count for kind, count in entry.items() if kind != TOTAL),
-    )
-    for kind, is_possible, needs in (
-        ("dp_override", sizes.dp > 1, "a prefill engine with dp = 2 or more"),
-        ("pp_abort", sizes.pp > 1, "a prefill engine with pp = 2 or more"),
-        ("engine_call", topology.scheduler == "direct", 'scheduler = "direct" in [topology]'),
-        ("scheduler_pause", topology.scheduler == "batch", 'scheduler = "batch" in [topology]'),
-        ("room_reuse", requests > 1, "two requests or more"),
-        (
-            TOTAL,
-            entry.get(TOTAL, 0) <= most,
-            f"at least that many faults, but the kinds add up to {most}",
-        ),
-    ):
-        if entry.get(kind) and not is_possible:
-            raise source.error(("faults", kind), f"{kind} = {entry[kind]} needs {needs}")
+    counts = {kind: count for kind, count in entry.items() if kind != TOTAL}
+    for kind, count in counts.items():
+        need = NEEDS.get(kinds()[kind].needs)
+        if count and need and not need.is_met(topology, requests):
+            raise source.error(("faults", kind), f"{kind} = {count} needs {need.text}")
+    most = sum(counts.values())
+    if entry.get(TOTAL, 0) > most:
+        raise source.error(
+            ("faults", TOTAL),
+            f"{TOTAL} = {entry[TOTAL]} needs at least that many faults, "
+            f"but the kinds add up to {most}",
+        )
     return {TOTAL: most, **entry}
 
 
