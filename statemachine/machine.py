@@ -59,7 +59,7 @@ Terms
 * An *aux row* is a request's metadata buffer, with its first token and token counts.
 * A failed write has *settled* once none of its bytes can move any more.
 * Codes such as S1, L2 and R3 name the invariants in ``spec/invariants/catalogue.py``.
-* The *explorer* is the model checker. It calls the methods named ``settle`` to normalize a state,
+* The *explorer* is the model checker. It calls the methods named ``normalize`` on each state,
   and leaves out the attributes in ``FORGETTABLE``.
 
 What is elsewhere

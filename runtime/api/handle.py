@@ -31,7 +31,7 @@ class Handled:
             self._handle = weakref.ref(handle)
         return handle
 
-    def _dropped(self) -> None:
+    def _on_leak(self) -> None:
         """React to a handle that was dropped without release.
 
         This runs in any thread, also within the garbage collector.
@@ -42,4 +42,4 @@ class Handled:
             return
         # If the engine has been given a newer handle, it can still release the transfer.
         if self._handle() in (None, self):
-            self._dropped()
+            self._on_leak()

@@ -1,11 +1,8 @@
 """The boundary between an engine's threads and the endpoint's thread, which alone touches the rank.
 
 An engine's call is posted to that thread. What the rank reports there is collected in
-``Transfer.pending``, and is published between two steps of the rank. So an engine never sees half a
+``Transfer.pending``, and is shown between two steps of the rank. So an engine never sees half a
 step, and callbacks never run inside one.
-
-In this module, to *publish* means to make a change visible to the engine. It is unrelated to
-``DecodeTransfer.publish``, which sends destination pages to prefill.
 """
 
 from __future__ import annotations
@@ -66,13 +63,13 @@ class RankClient:
     _admitted: the transfers that are not over, by the pair that the engine sees.
     _arriving: the transfers that the endpoint's thread has not opened yet.
     _transfers: the transfers that it has opened, by the rank's pair.
-    _unpublished: the transfers with a change that the engine cannot see yet.
+    _hidden_changes: the transfers with a change that the engine cannot see yet.
     _upcoming: by room, the attempt number that the rank would give next, unless that is 0. The
         endpoint's thread writes it, and ``admit`` reads it.
     _waiting: one event for each thread that waits in ``_catch_up``.
     _overdue: the event of the last such thread that gave up.
     _asked_s: since when a request for the status has been without an answer.
-    _dropped: the rank's pairs of the transfers that the engine has dropped without release.
+    _leaked: the rank's pairs of the transfers that the engine has dropped without release.
     """
 
     settings: Settings
@@ -97,9 +94,9 @@ class RankClient:
         self._transfers: dict[Pair, Transfer] = {}
         self._upcoming: dict[int, int] = {}
         self._arriving: dict[Transfer, bool] = {}
-        self._unpublished: dict[Transfer, None] = {}
+        self._hidden_changes: dict[Transfer, None] = {}
         self._waiting: set[threading.Event] = set()
-        self._dropped: set[Pair] = set()
+        self._leaked: set[Pair] = set()
         self._overdue: threading.Event | None = None
         self._asked_s: float | None = None
         self._has_warned_of_reuse = False
@@ -117,7 +114,7 @@ class RankClient:
 
     def note_dropped(self, transfer: Transfer) -> None:
         """Record that nobody will release a transfer, so that ``health`` can report its aux row."""
-        self.do(self._note_dropped, transfer.pending)
+        self.do(self._note_leaked, transfer.pending)
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread. Does nothing once the endpoint is closed.
@@ -260,7 +257,7 @@ class RankClient:
 
     def _answer(self, then: Callable[[], None], done: threading.Event) -> None:
         try:
-            self._publish()
+            self._show_changes()
             then()
         finally:
             done.set()
@@ -308,9 +305,9 @@ class RankClient:
         if entry is not None and not entry.is_parked and transfer.pending.poll is BOOTSTRAPPING:
             self.polled(pair, self.rank.poll(entry), self.rank.report(entry).cause)
 
-    def _note_dropped(self, pending: Pending) -> None:
+    def _note_leaked(self, pending: Pending) -> None:
         if not pending.is_refused:  # its pair may be another transfer's
-            self._dropped.add(pending.pair)
+            self._leaked.add(pending.pair)
             self.health_changed()
 
     def _choose_pair(self, transfer: Transfer) -> Pair:
@@ -344,7 +341,7 @@ class RankClient:
         """Carry out the engine's ``release``. The transfer is forgotten when its pages are free
         too.
         """
-        self._dropped.discard(pair)
+        self._leaked.discard(pair)
         self.rank.release(pair)
         transfer = self._transfers.get(pair)
         if transfer is not None:
@@ -359,36 +356,36 @@ class RankClient:
             if is_first:
                 unopened.append(transfer)
         for transfer in (*unopened, *self._transfers.copy().values()):
-            # One that has ended is published too, because its release may still be in the queue.
+            # One that has ended is shown too, because its release may still be in the queue.
             self._change(transfer)
             if transfer.pending.poll not in ENDED:
                 transfer.move(KVPoll.Failed, "endpoint_closed")
-        self._publish()
+        self._show_changes()
         for done in self._waiting.copy():
             done.set()
 
-    # -- publishing changes to the engine
+    # -- showing changes to the engine
 
     def _change(self, transfer: Transfer) -> Transfer:
-        """Have a transfer published after this step, and return it. Call this before a change."""
-        if not self._unpublished:
-            self.host.loop.soon(self._publish)
-        self._unpublished[transfer] = None
+        """Have a transfer shown after this step, and return it. Call this before a change."""
+        if not self._hidden_changes:
+            self.host.loop.soon(self._show_changes)
+        self._hidden_changes[transfer] = None
         return transfer
 
     def _move(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         self._change(transfer).move(poll, cause)
 
-    def _publish_upcoming(self, room: int) -> None:
+    def _show_upcoming(self, room: int) -> None:
         if attempt := self.rank.upcoming(room):
             self._upcoming[room] = attempt
         elif room in self._upcoming:
             del self._upcoming[room]
 
-    def _publish(self) -> None:
+    def _show_changes(self) -> None:
         """Show the engine all changes of the last step, and run its callbacks."""
-        changed = self._unpublished
-        self._unpublished = {}
+        changed = self._hidden_changes
+        self._hidden_changes = {}
         for transfer in changed:
             pending = transfer.pending
             is_over = pending.is_finished and not transfer.pages_out

@@ -162,7 +162,7 @@ class Endpoint(RankClient, ABC):
         # The rank and its host each need the other, so the host's constructor calls this.
         def make_rank(host: Host) -> Sender | Receiver:
             self.rank = self._make_rank(host, self._rank_config(), watch)
-            self.rank.numbers.on_change = self._publish_upcoming
+            self.rank.numbers.on_change = self._show_upcoming
             return self.rank
 
         self.host = Host(
@@ -288,7 +288,7 @@ class Endpoint(RankClient, ABC):
         return self.last_status()
 
     def last_status(self) -> health.Status:
-        """Return the status that the endpoint's thread has published last. Never blocks.
+        """Return the status that the endpoint's thread has stored last. Never blocks.
 
         It includes every change that a transfer shows. The rest is at most a quarter of a heartbeat
         interval old.
@@ -318,7 +318,7 @@ class Endpoint(RankClient, ABC):
     def health_changed(self) -> None:
         """Have the status measured again, before the engine sees any other effect of this step."""
         self._is_measured = False
-        self.host.loop.soon(self._publish)
+        self.host.loop.soon(self._show_changes)
 
     def health(self) -> Health:
         """Return whether a request can finish here (``ok``), and why. It never blocks.
@@ -443,17 +443,17 @@ class Endpoint(RankClient, ABC):
         """Take the whole status of the rank, which other threads then read."""
         self._asked_s = None
         self._is_measured = True
-        self._counts = health.counts(self.host, self._dropped)
+        self._counts = health.counts(self.host, self._leaked)
         self._status = health.measure(self.host)
 
-    def _publish(self) -> None:
+    def _show_changes(self) -> None:
         try:
             if self._is_measured:
-                self._counts = health.counts(self.host, self._dropped)
+                self._counts = health.counts(self.host, self._leaked)
             else:
                 self._measure()
         finally:
-            super()._publish()
+            super()._show_changes()
 
     def _end(self) -> None:
         """Abort all requests, and begin to leave."""

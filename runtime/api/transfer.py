@@ -475,7 +475,7 @@ class Transfer(Handled):
         self._given += len(pages)
         self.was_exposed = True
 
-    def _dropped(self) -> None:
+    def _on_leak(self) -> None:
         """Warn, unless a callback is still due: the engine may release the transfer there."""
         if self._was_dropped or sys.is_finalizing():
             return
@@ -560,7 +560,7 @@ class Transfer(Handled):
         self.pending.new_polls = []
         has_ended = self._shown.poll in ENDED
         if self.on_poll is not None and new_polls:
-            # This keeps the handle alive until ``_has_reported_end`` is set for ``_dropped``.
+            # This keeps the handle alive until ``_has_reported_end`` is set for ``_on_leak``.
             handle = self._for_engine()
             for poll in new_polls:
                 self._run_callback(self.on_poll, handle, poll)

@@ -201,7 +201,7 @@ class Writes:
     def settle(self, node: str, epoch: int) -> None:
         """Report the failed writes to an instance as settled, without waiting for the transport."""
         for handle, write in list(self._failed_to.get((node, epoch), {}).items()):
-            self._drained(handle, write)
+            self._settle(handle, write)
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
         """Settle the writes through the generations under ``below``, which decode has closed."""
@@ -448,9 +448,9 @@ class Writes:
         if handle not in self._unsettled:
             return
         if self.transport.poll(handle).drained:
-            self._drained(handle, write)
+            self._settle(handle, write)
         elif self.can.agents is not None and self.can.agents.is_dropped(handle):
-            self._drained(handle, write, "dropped")
+            self._settle(handle, write, "dropped")
 
     def _ended(self, handle: int, write: _Write, progress: Progress) -> None:
         """Report a write that has completed or failed."""
@@ -511,9 +511,9 @@ class Writes:
             self.host.explain(write.own, reason)
         write.writer.write_ended(write.own, "failed")
         if drained:
-            self._drained(handle, write)
+            self._settle(handle, write)
 
-    def _drained(self, handle: int, write: _Write, outcome: WriteOutcome = "settled") -> None:
+    def _settle(self, handle: int, write: _Write, outcome: WriteOutcome = "settled") -> None:
         """Report that a failed write no longer reads its source pages."""
         if handle not in self._unsettled:  # The rank has called ``settle`` meanwhile.
             return

@@ -34,8 +34,8 @@ class ClockedProcess(Process):
         super().forget()
         self.due: list[tuple[float, str, Callable[[], None]]] = []
 
-    def settle(self) -> None:
-        super().settle()
+    def normalize(self) -> None:
+        super().normalize()
         self.due.sort(key=lambda each: each[:2])
 
 
@@ -100,7 +100,7 @@ class ClockedTimers(Timers):
         self.due: dict[tuple[Incarnation, str], float] = {}
         self.repeated: set[str] = set()
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Drop the times of the timers that were cancelled or have fired."""
         self.due = {timer: self.due[timer] for timer in sorted(self.running)}
 

@@ -257,7 +257,7 @@ class _Objects:
         self.kind = kind
         self.slots = tuple(name for each in kind.__mro__ for name in getattr(each, "__slots__", ()))
         self.forgettable: Iterable[str] = getattr(kind, "FORGETTABLE", ())
-        self.settle = getattr(kind, "settle", None)
+        self.normalize = getattr(kind, "normalize", None)
         self.names: tuple[str, ...] = ()
 
     def __call__(self, value: Any, walk: _Freezing) -> Text:
@@ -269,8 +269,8 @@ class _Objects:
         number = known[id(value)] = (_numbered, place)
         walk.met.append(value)
         objects.append(None)
-        if self.settle is not None:
-            self.settle(value)
+        if self.normalize is not None:
+            self.normalize(value)
         fields = (
             value.__dict__
             if not self.slots
@@ -347,11 +347,11 @@ _KINDS: Final = (
 
 def _describe(kind: type[Any]) -> tuple[Any, ...]:
     """For ``_freezer.c``: how a type is frozen, its slots, its forgettable attributes, and its
-    ``settle``.
+    ``normalize``.
     """
     how = _HOW[kind]
     if isinstance(how, _Objects):
-        return _KINDS.index(_Objects), how.slots, tuple(how.forgettable), how.settle
+        return _KINDS.index(_Objects), how.slots, tuple(how.forgettable), how.normalize
     return (_KINDS.index(tuple if how is None and issubclass(kind, tuple) else how),)
 
 

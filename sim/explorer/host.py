@@ -254,7 +254,7 @@ class Process:
         self.body.host.emit(WriteSettled(0.0, write.source, number, is_completed))
         self.writer_of(write).write_ended(write.own, "completed" if is_completed else "settled")
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Sort the pending calls, so that states which differ only in their order are equal."""
         for waiting in filter(None, (self.soon, self.later, self.again, self.last)):
             if len(waiting) > 1:

@@ -23,8 +23,8 @@ from kvpoll.sim.explorer.reductions import (
     injected,
     is_receipt,
     is_relayed,
-    settle,
     tidying,
+    with_hidden_steps,
     with_injected_aborts,
 )
 from kvpoll.sim.explorer.system import (
@@ -233,7 +233,7 @@ class Cluster:
         """Convert a process's step to an ``Outcome``. others: the new values of the remaining cells
         in the scope.
         """
-        step, then = settle(self.host, step, self.reductions)
+        step, then = with_hidden_steps(self.host, step, self.reductions)
         label = " + ".join([label, *then]) if then else label
         return tuple.__new__(
             Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks)

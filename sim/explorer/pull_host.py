@@ -36,8 +36,8 @@ class PullProcess(Process):
         self.due: list[tuple[float, Callable[[], None]]] = []
         self.reads: dict[int, tuple[Writer, tuple[int, ...]]] = {}
 
-    def settle(self) -> None:
-        super().settle()
+    def normalize(self) -> None:
+        super().normalize()
         self.due.sort(key=lambda each: (each[0], name_of(each[1])))
 
 

@@ -131,7 +131,7 @@ def with_injected_aborts(step: Step) -> Step:
     return step._replace(sent=tuple(sent))
 
 
-def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, list[str]]:
+def with_hidden_steps(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, list[str]]:
     """A step together with the unobservable steps that follow from it, and their names."""
     state, names = step.state, list[str]()
     if not state.soon:

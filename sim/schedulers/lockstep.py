@@ -79,7 +79,7 @@ class Collectives:
         """Return whether a rank is waiting in a collective for the others."""
         return bool(self._open)
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Reset the sequence numbers if all ranks are level, so that the explorer can merge equal
         states.
         """

@@ -321,7 +321,7 @@ class Run:
             if arrival.leaves_at_s is not None:
                 world.after(arrival.leaves_at_s, cluster.router.client_leaves, f"r{number}")
         self._advance(world, timing.hostile_s)
-        settle(world, cluster, injector, timing, functools.partial(self._advance, world))
+        run_healed_phase(world, cluster, injector, timing, functools.partial(self._advance, world))
 
     def _play_in_order(
         self, world: OrderedWorld, cluster: Cluster, arrivals: list[Arrival]
@@ -367,7 +367,7 @@ class Run:
             self.progress(world.now, total_s)
 
 
-def settle(
+def run_healed_phase(
     world: World,
     cluster: Cluster,
     injector: Injector[FaultCluster],

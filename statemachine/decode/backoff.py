@@ -29,7 +29,7 @@ class Backoff:
         # A heap by due time. Cancelled entries stay in it, and are skipped when they come up.
         self._queue: list[tuple[float, Incarnation]] = []
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Rebuild the heap, so that the explorer sees equal schedules as equal."""
         self._queue = sorted([(due_s, own) for own, (_, due_s) in self.due.items()])
 

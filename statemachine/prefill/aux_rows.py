@@ -103,7 +103,7 @@ class AuxRows:
         # exactly those below ``len(in_use)``.
         self._returned: list[int] = []
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Order the free rows and the users, so that the explorer sees equal ranks as equal."""
         if len(self._held_by) > 1:
             self._held_by = dict(sorted(self._held_by.items()))

@@ -36,7 +36,7 @@ class Backlog:
         self._used: dict[str, int] = {}
         self._over: dict[str, OrderedDict[int, None]] = {}  # by peer, the oldest first
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Order the tables by peer, so that the explorer sees equal ones as equal."""
         # An exploration never reaches the quota, so the order of eviction does not matter.
         self._over = {}

@@ -80,7 +80,7 @@ class Generations:
         self.is_changing = False
         self.has_failed = False
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Order the rooms, so that the explorer sees equal tables as equal."""
         if len(self.exposed) > 1:
             self.exposed = dict(sorted(self.exposed.items()))

@@ -63,7 +63,7 @@ class PeerTable:
         # A cache of ``instances``, which the explorer leaves out of a state (FORGETTABLE).
         self._instances: dict[str, tuple[PeerInstance, ...]] = {}
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Order the table by name, so that the explorer sees equal tables as equal."""
         if len(self.watched) > 1:
             self.watched = dict(sorted(self.watched.items()))

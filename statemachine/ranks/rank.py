@@ -110,7 +110,7 @@ class Rank(ABC):
         self.owed_rooms: RoomIndex = {}
         self.quarantine: Quarantine | None = None
 
-    def settle(self) -> None:
+    def normalize(self) -> None:
         """Order the indexes of rooms, so that the explorer sees equal ranks as equal."""
         if len(self.open_rooms) > 1:
             self.open_rooms = dict(sorted(self.open_rooms.items()))

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 PACKAGE = "kvpoll.statemachine."
 REPORTING = (".mark", ".log", ".explain", ".emit")
-FOR_CHECKERS = ("settle", "kept")
+FOR_CHECKERS = ("normalize", "kept")
 BOOLEAN_NAMES = ("is_", "has_", "may_", "was_", "can_")
 
 

@@ -42,7 +42,7 @@ from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.injector import Injector
-from kvpoll.sim.simulator.run import Run, settle
+from kvpoll.sim.simulator.run import Run, run_healed_phase
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Stream
@@ -164,7 +164,7 @@ class ClusterMachine(RuleBasedStateMachine):
         )
         if self.started and not self.world.watch.first:
             self.hostile_s = self.world.now
-            settle(
+            run_healed_phase(
                 self.world,
                 self.cluster,
                 self.injector,

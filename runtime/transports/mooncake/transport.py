@@ -439,15 +439,15 @@ class MooncakeTransport(TwoPathTransport):
         tcp_fallback: bool = True,
     ) -> None:
         super().__init__(
-            node,
-            epoch,
-            wake,
-            on_death,
-            (host, advertise),
-            fence,
-            reads,
-            keep_mappings,
-            tcp_fallback,
+            node=node,
+            epoch=epoch,
+            wake=wake,
+            on_death=on_death,
+            listens=(host, advertise),
+            fence=fence,
+            reads=reads,
+            keep_mappings=keep_mappings,
+            tcp_fallback=tcp_fallback,
         )
         if not allow_all_interfaces:
             refuse_open_interfaces()

@@ -134,15 +134,15 @@ class NixlTransport(TwoPathTransport):
         tcp_fallback: bool = True,
     ) -> None:
         super().__init__(
-            node,
-            epoch,
-            wake,
-            on_death,
-            (host, advertise),
-            fence,
-            reads,
-            keep_mappings,
-            tcp_fallback,
+            node=node,
+            epoch=epoch,
+            wake=wake,
+            on_death=on_death,
+            listens=(host, advertise),
+            fence=fence,
+            reads=reads,
+            keep_mappings=keep_mappings,
+            tcp_fallback=tcp_fallback,
         )
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
         module = module or ipc_cache.installed_module()
