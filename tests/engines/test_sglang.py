@@ -326,7 +326,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
     )
     with ThreadPoolExecutor(1) as copies:
         manager = SimpleNamespace(
-            endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, causes=mock.Mock()
+            endpoint=endpoint, prefill_dp=None, index_waiter=copies, rows=rows, causes=mock.Mock()
         )
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")

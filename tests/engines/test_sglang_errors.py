@@ -236,7 +236,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
     rows = SimpleNamespace(start_reading=lambda row: lambda: (b"", b""))
     with ThreadPoolExecutor(1) as copies:
         manager = SimpleNamespace(
-            endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, weights=mock.Mock()
+            endpoint=endpoint, prefill_dp=None, index_waiter=copies, rows=rows, weights=mock.Mock()
         )
         manager.causes, manager.streams = (
             mock.Mock(),

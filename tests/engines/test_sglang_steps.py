@@ -39,7 +39,7 @@ def manager_of(endpoint):
         openings=openings.Openings(endpoint),
         causes=Causes(),
         prefill_dp=None,
-        copies=None,
+        index_waiter=None,
     )
 
 

@@ -59,6 +59,6 @@ class Admission:
         for _, receiver in self._watched():
             if not isinstance(receiver, Receiver) or receiver.was_given_pages or receiver.cause:
                 continue
-            if receiver.transfer.poll() == KVPoll.WaitingForInput:
+            if receiver.admitted.poll() == KVPoll.WaitingForInput:
                 return receiver
         return None

@@ -1,4 +1,4 @@
-"""kvpoll as a KV-transfer backend of SGLang, which needs no change for it (``docs/sglang.md``).
+"""Makes kvpoll a KV-transfer backend of an unmodified SGLang (``docs/sglang.md``).
 
 SGLang's scheduler makes one manager, which owns the endpoint, and for each request a sender on
 prefill or a receiver on decode (``transfers``). The protocol's decisions are made in
@@ -7,7 +7,7 @@ prefill or a receiver on decode (``transfers``). The protocol's decisions are ma
 Rules that no signature of SGLang shows:
 
 * its scheduler calls all of this between two steps, so nothing may wait for a peer; and whatever is
-  raised ends the server, but for ``failure_exception``, which has to raise;
+  raised ends the server, except from ``failure_exception``, which has to raise;
 * when any rank polls Failed, it answers the client and frees the request's pages on all ranks;
   ``quarantine`` postpones the second part until every rank has finished with them;
 * after Success it decodes from the pages and frees them itself; ``clear`` comes long before;
@@ -68,7 +68,7 @@ from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
 from kvpoll.engines.sglang.updates import Updates
-from kvpoll.runtime import DecodeEndpoint, KVPool, PrefillEndpoint
+from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, KVPool, PrefillEndpoint, PrefillTransfer
 from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.operations.metrics_export import Exporter, snapshot
 from kvpoll.runtime.system import logs
@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
     from sglang.srt.disaggregation.utils import MetadataBuffers
     from sglang.srt.lora.lora_manager import LoRAManager
+    from sglang.srt.managers.io_struct import BaseReq
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.server_args import ServerArgs
@@ -102,15 +103,18 @@ EXPORT_S: Final = 1.0
 """The interval at which metrics are copied to SGLang's."""
 
 ROW_ROOM_MAX: Final = 2**63 - 1
+"""The largest bootstrap room that SGLang can store in a metadata row."""
 
 
 class Manager(BaseKVManager):
     """Owns the endpoint of one scheduler, and the memory that SGLang gives it.
 
     prefill_dp: the DP rank named by the request whose sender or receiver is being created.
-    copies: on a GPU, the thread that waits for page numbers, so that the scheduler need not.
-    recomputes: the threads that ask prefill to compute retracted requests again.
-    unreleased: the transfers whose release has raised. The next step tries again.
+    group: the CPU process group of the ranks that schedule the same requests.
+    pages: turns SGLang's page indices into those of the endpoint's pool.
+    index_waiter: on a GPU, the thread that waits until a chunk's page indices have been copied to
+        the host, so that the scheduler need not.
+    failed_releases: the transfers whose release has raised. The next step tries again.
     rows: SGLang's metadata buffers, which are known from the first request on.
     """
 
@@ -118,8 +122,9 @@ class Manager(BaseKVManager):
     deferred_bootstrap = None
     enable_all_cp_ranks_for_transfer = False
     kv_shard_size = 1
+
     rows: caches.Rows
-    endpoint: Any  # A PrefillEndpoint or a DecodeEndpoint, whose methods take different arguments.
+    endpoint: PrefillEndpoint | DecodeEndpoint
 
     def __init__(
         self,
@@ -132,10 +137,10 @@ class Manager(BaseKVManager):
         side = disaggregation_mode.value
         self.kv_args = args
         self.is_hybrid_mla_backend = args.is_hybrid_mla_backend
-        self.prefill_info_table = _AnyPrefill()
+        self.prefill_info_table = _PrefillInfoTable()
         self.prefill_dp: int | None = None
         self.causes = Causes()
-        self.unreleased = deque[Transfer]()
+        self.failed_releases = deque[Transfer[PrefillTransfer | DecodeTransfer]]()
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
 
         given, warnings = _read_recipe()
@@ -148,21 +153,21 @@ class Manager(BaseKVManager):
         support.check_features(args, server_args, model, given)
         self.weights = caches.weights_of(args, server_args, model, given)
         self.updates = Updates(self.weights, before=self._before_update, after=self._after_update)
-        self.updates.name(getattr(get_serving(), "weight_version", None))
-        self._has_new_adapters = bool(server_args.enable_lora or server_args.lora_paths)
+        self.updates.set_version(getattr(get_serving(), "weight_version", None))
+        self._has_undescribed_adapters = bool(server_args.enable_lora or server_args.lora_paths)
 
         is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
         pool, self.pages = caches.adopt(args, server_args, model, given, is_mla)
         # All CP ranks hold the same cache, so only the first one sends.
         self.is_dummy_cp_rank = parallel.attn_cp_rank > 0
-        self.copies: ThreadPoolExecutor | None = None
+        self.index_waiter: ThreadPoolExecutor | None = None
         if get_device().device != "cpu":
-            self.copies = ThreadPoolExecutor(
+            self.index_waiter = ThreadPoolExecutor(
                 max_workers=1,
                 thread_name_prefix="kvpoll page numbers",
                 initializer=selector(pool.regions()),
             )
-        self.recomputes = ThreadPoolExecutor(recompute.AT_ONCE, "kvpoll recompute")
+        self._recompute_threads = ThreadPoolExecutor(recompute.THREADS, "kvpoll recompute")
 
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
@@ -232,7 +237,7 @@ class Manager(BaseKVManager):
         """
         return not self._has_prefix_cache
 
-    def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
+    def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, object]) -> None:
         """Have prefill compute a retracted request again. The first rank asks for all ranks."""
         if not isinstance(kv_receiver, Receiver):
             return
@@ -240,7 +245,7 @@ class Manager(BaseKVManager):
         if is_first_rank:
             with kv_receiver.failing_on_error():
                 profile = self.endpoint.host.profile
-                self.recomputes.submit(recompute.recompute, kv_receiver, payload, profile)
+                self._recompute_threads.submit(recompute.recompute, kv_receiver, payload, profile)
 
     def _export_metrics(self) -> None:
         exporter = Exporter()
@@ -252,7 +257,7 @@ class Manager(BaseKVManager):
     # -- hooks
 
     def _hooks(self) -> dict[str, Hook]:
-        by_target = self.quarantine.hooks | self.updates.hooks(self._has_new_adapters)
+        by_target = self.quarantine.hooks | self.updates.hooks(self._has_undescribed_adapters)
         by_target[hooks.CREATE_SENDER] = self._create_sender
         by_target[hooks.CREATE_RECEIVER] = self._create_receiver
         by_target[hooks.INGEST_REQUESTS] = self._begin_step
@@ -270,36 +275,36 @@ class Manager(BaseKVManager):
 
     def _create_sender(
         self,
-        create: Callable[..., Any],
+        create: Callable[..., object],
         queue: PrefillBootstrapQueue,
         req: Req,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Connect a request to its new sender. A request that prefill refuses gets none."""
         self.prefill_dp = req.disagg_prefill_dp_rank
-        created = create(queue, req, *rest, **more)
+        created = create(queue, req, *args, **kwargs)
         self._attach(queue, req, req.disagg_kv_sender)
         return created
 
     def _create_receiver(
         self,
-        create: Callable[..., Any],
+        create: Callable[..., DecodeRequest | None],
         queue: DecodePreallocQueue,
         req: Req,
-        *rest: Any,
-        **more: Any,
+        *args: object,
+        **kwargs: object,
     ) -> DecodeRequest | None:
         """Connect a request to its new receiver."""
         # SGLang would exit on None. An empty host fails only this request, as a bad address.
         req.bootstrap_host = req.bootstrap_host or ""
         # The flag comes by keyword, or as the first further argument.
-        is_rebootstrap = more.get("is_rebootstrap", any(rest[:1]))
+        is_rebootstrap = kwargs.get("is_rebootstrap", any(args[:1]))
         if is_rebootstrap and req.disagg_prefill_dp_rank is None:
             with logged("choosing the DP rank for a retracted request"):
                 req.disagg_prefill_dp_rank = self._recomputing_dp(req)
         self.prefill_dp = req.disagg_prefill_dp_rank
-        decode_req = create(queue, req, *rest, **more)
+        decode_req = create(queue, req, *args, **kwargs)
         if decode_req:
             self._attach(queue, req, decode_req.kv_receiver)
         return decode_req
@@ -343,16 +348,21 @@ class Manager(BaseKVManager):
                 transfer.give_up(problem)
 
     def _fill_row(
-        self, fill: Callable[..., Any], buffers: MetadataBuffers, req: Req, *rest: Any, **more: Any
+        self,
+        fill: Callable[..., object],
+        buffers: MetadataBuffers,
+        req: Req,
+        *args: object,
+        **kwargs: object,
     ) -> None:
         """Fail only the request if a client's value does not fit its row. SGLang would exit."""
         transfer = self.quarantine.user_of(req)
         if isinstance(transfer, Transfer):
             with transfer.failing_on_error():
-                fill(buffers, req, *rest, **more)
+                fill(buffers, req, *args, **kwargs)
         else:
             with logged("filling a metadata row"):
-                fill(buffers, req, *rest, **more)
+                fill(buffers, req, *args, **kwargs)
 
     def _before_update(self) -> None:
         """Mark the requests that prefill has begun to compute with the old weights."""
@@ -367,24 +377,28 @@ class Manager(BaseKVManager):
                 transfer.compare_weights_again()
 
     def _begin_step(
-        self, ingest: Callable[..., Any], scheduler: Scheduler, *rest: Any, **more: Any
-    ) -> Any:
+        self,
+        ingest: Callable[..., list[BaseReq]],
+        scheduler: Scheduler,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Do the adapter's work for one step.
 
         The hook is on the input, which every scheduler loop reads once a step, even while paused.
         """
         self.streams.begin_step(scheduler)
         # A release that raises again joins the queue again, so the loop has a fixed length.
-        for _ in range(len(self.unreleased)):
-            self.unreleased.popleft().release()
+        for _ in range(len(self.failed_releases)):
+            self.failed_releases.popleft().release()
         with logged("checking quarantined pages"):
             self.quarantine.release_free()
-        # The adapters of the command line were loaded before the hooks existed.
-        if self._has_new_adapters:
-            self._has_new_adapters = False
+        # The LoRA adapters of the command line were loaded before the hooks existed.
+        if self._has_undescribed_adapters:
+            self._has_undescribed_adapters = False
             with logged("finding the LoRA adapters"):
                 self.updates.describe_adapters(_lora_manager(scheduler))
-        received = ingest(scheduler, *rest, **more)
+        received = ingest(scheduler, *args, **kwargs)
         with logged("looking for weight updates"):
             self.updates.step(received)
         with logged("reporting the scheduler's progress"):
@@ -414,8 +428,8 @@ class Manager(BaseKVManager):
         req: Req,
         error_message: str,
         status_code: int | None = None,
-        *rest: Any,
-        **more: Any,
+        *args: object,
+        **kwargs: object,
     ) -> None:
         """Correct the status of a failed transfer, which SGLang always reports as HTTP 500."""
         transfer = self.quarantine.user_of(req)
@@ -428,14 +442,15 @@ class Manager(BaseKVManager):
             # failure ends the request on all stages instead.
             return
         is_server_error = status_code == HTTPStatus.INTERNAL_SERVER_ERROR
+        # An abort on decode is no fault of prefill. Without a status, SGLang reports a plain abort.
         if isinstance(transfer, Sender) and is_server_error and transfer.was_aborted_by_decode:
             status_code = None
         if isinstance(transfer, Transfer) and transfer.is_client_error:
             status_code = HTTPStatus.BAD_REQUEST
-        prepare(req, error_message, status_code, *rest, **more)
+        prepare(req, error_message, status_code, *args, **kwargs)
 
 
-class _AnyPrefill:
+class _PrefillInfoTable:
     """Stands in for SGLang's table of prefill engines.
 
     It reports one DP rank for every engine, because the endpoint finds the right rank itself.
@@ -446,7 +461,7 @@ class _AnyPrefill:
 
 
 class Server(BaseKVBootstrapServer):
-    """The bootstrap server, which runs in the main process of prefill's first node."""
+    """Runs the bootstrap server, in the main process of prefill's first node."""
 
     def __init__(self, host: str, port: int) -> None:
         given = read_options()
@@ -456,7 +471,7 @@ class Server(BaseKVBootstrapServer):
         self.server = options.start_bootstrap(given, address, "--disaggregation-bootstrap-port")
 
 
-CLASSES: Final[dict[str, Any]] = {
+CLASSES: Final[dict[str, Callable[..., object]]] = {
     "manager": Manager,
     "sender": Sender,
     "receiver": Receiver,
@@ -551,7 +566,7 @@ def _retraction_hooks(args: KVArgs, server_args: ServerArgs, side: str) -> dict[
     has_overlap = not getattr(server_args, "disable_overlap_schedule", False)
     if has_overlap and has_state(args, "mamba"):
         releases.require(["mamba overlap"])
-        by_target |= retraction.SettledRetraction().hooks
+        by_target |= retraction.DeferredRetraction().hooks
     return by_target
 
 

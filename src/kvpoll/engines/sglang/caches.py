@@ -1,6 +1,10 @@
-"""SGLang's buffers as a kvpoll pool: the caches of all groups, and the metadata rows.
+"""Describes SGLang's buffers as a kvpoll pool: the caches of all groups, and the metadata rows.
 
-SGLang gives only addresses.
+``KVArgs`` has only addresses and sizes. The shape of a page comes from the KV pools, which
+``plugin.note_pool`` attaches to it as ``kvpoll_pool`` and ``kvpoll_draft_pool``.
+
+A *trait* is a named value that both servers must have in common. If it differs, the request fails
+with the trait's name and both values.
 """
 
 from __future__ import annotations
@@ -387,12 +391,12 @@ def memory(address: int, nbytes: int, device: str | None = None) -> torch.Tensor
 class Rows:
     """Reads and writes SGLang's metadata buffers. A request's row has a piece in each of them.
 
-    hidden_at: the address of the hidden states. Only with a draft model are they longer than
-    ``PLACEHOLDER_BYTES``, so the rest of them travels behind all other pieces, where a side without
-    a draft leaves it out.
+    hidden_states_address: the address of the hidden states. Only with a draft model are they longer
+    than ``PLACEHOLDER_BYTES``, so the rest of them travels behind all other pieces, where a side
+    without a draft leaves it out.
     """
 
-    def __init__(self, args: KVArgs, device: str, hidden_at: int | None = None) -> None:
+    def __init__(self, args: KVArgs, device: str, hidden_states_address: int | None = None) -> None:
         plain_pieces: list[torch.Tensor] = []
         draft_pieces: list[torch.Tensor] = []
         listed = zip(args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens, strict=True)
@@ -400,7 +404,7 @@ class Rows:
             if not nbytes:
                 continue
             rows = memory(address, nbytes, device).view(-1, piece_bytes)
-            if address == hidden_at and piece_bytes > PLACEHOLDER_BYTES:
+            if address == hidden_states_address and piece_bytes > PLACEHOLDER_BYTES:
                 plain_pieces.append(rows[:, :PLACEHOLDER_BYTES])
                 draft_pieces.append(rows[:, PLACEHOLDER_BYTES:])
             else:
@@ -423,7 +427,7 @@ class Rows:
             taken = b"".join(self._views(row))
             return lambda: (taken[: self._plain_bytes], taken[self._plain_bytes :])
         whole = torch.cat([piece[row] for piece in self._pieces])
-        stream: Any = torch.cuda.current_stream(whole.device)
+        stream = torch.cuda.current_stream(whole.device)
         with torch.cuda.device(whole.device):
             pinned = torch.empty(len(whole), dtype=torch.uint8, device="cpu", pin_memory=True)
             whole = pinned.copy_(whole, non_blocking=True)

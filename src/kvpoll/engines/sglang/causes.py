@@ -1,6 +1,6 @@
 """Shares the causes of failed requests within a TP group.
 
-The client reads rank 0's, whichever rank has failed.
+Only rank 0 answers the client, so it needs the cause even if another rank has failed.
 """
 
 from __future__ import annotations

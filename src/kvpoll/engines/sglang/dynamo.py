@@ -1,6 +1,6 @@
-"""Runs Dynamo's SGLang worker with kvpoll: ``python -m kvpoll.engines.sglang.dynamo``, with
-Dynamo's own flags.
+"""Runs Dynamo's SGLang worker with kvpoll.
 
+Start it as ``python -m kvpoll.engines.sglang.dynamo``, with Dynamo's own flags.
 ``python -m dynamo.sglang`` parses its flags before SGLang loads plugins, so it rejects the
 backend's name. This launcher loads the plugins first. See ``docs/dynamo.md``.
 """

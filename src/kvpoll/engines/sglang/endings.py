@@ -1,5 +1,4 @@
-"""Tells the other server about each request that SGLang ends without failing its sender or
-receiver.
+"""Notifies the other server of each request that SGLang ends without failing its transfer.
 
 SGLang rejects requests in dozens of places, most of them before a transfer exists, and its router
 then waits for both servers. So this does not hook those places. It watches where requests enter the
@@ -36,17 +35,19 @@ if TYPE_CHECKING:
     from kvpoll.engines.sglang.quarantine import PageUser
 
 
-CARRIER: Final = "kvpoll-endings"
+CARRIER_RID: Final = "kvpoll-endings"
 """The API's reports travel as the abort of a request with this id, which SGLang gives to every
 rank.
 """
 
 FAKE_HOST: Final = "2.2.2.2"
+"""The bootstrap host with which a request asks for SGLang's fake backend."""
+
 FIELDS: Final = ("bootstrap_room", "bootstrap_host", "bootstrap_port", "disagg_prefill_dp_rank")
-RETRIED: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+RETRYABLE_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 REASON_CHARS: Final = 500
 
-UNOPENED_MAX: Final = 1 << 16
+WITHOUT_TRANSFER_MAX: Final = 1 << 16
 """A request waits for its transfer only while its grammar is compiled. This bounds those that get
 no answer.
 """
@@ -93,7 +94,7 @@ def cause_for(status: int | None, message: str) -> str:
     """
     if status is None:
         return ABORTED
-    is_client_error = status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in RETRIED
+    is_client_error = status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in RETRYABLE_STATUSES
     cause = BAD_REQUEST if is_client_error else NOT_SERVED
     side = get_disagg().disaggregation_mode
     return f"{cause}: {side} has ended the request: {message[:REASON_CHARS]}"
@@ -101,7 +102,7 @@ def cause_for(status: int | None, message: str) -> str:
 
 def carrier(legs: Iterable[Leg], cause: str) -> AbortReq:
     """Return the message by which the API process reports requests that no scheduler has got."""
-    return AbortReq(rid=CARRIER, abort_message=json.dumps([cause, *legs]))
+    return AbortReq(rid=CARRIER_RID, abort_message=json.dumps([cause, *legs]))
 
 
 class Endings:
@@ -116,74 +117,74 @@ class Endings:
 
     def __init__(self, transfer_of: Callable[[Req], PageUser | None]) -> None:
         self._transfer_of = transfer_of
-        self._unopened: dict[str, Leg] = {}
+        self._without_transfer: dict[str, Leg] = {}
 
     @property
     def hooks(self) -> dict[str, Hook]:
         """The hooks for ``hooks.install``."""
-        return {
-            hooks.PROCESS_INPUT: self._arrive,
-            hooks.STREAM_OUTPUT: self._stream,
-            hooks.SEND_OUTPUT: self._send,
-        }
+        by_target: dict[str, Hook] = {}
+        by_target[hooks.PROCESS_INPUT] = self._process_input
+        by_target[hooks.STREAM_OUTPUT] = self._stream_output
+        by_target[hooks.SEND_OUTPUT] = self._send_output
+        return by_target
 
     def opened(self, req: Req) -> None:
         """Note that a request now has a sender or receiver, which will report its end."""
-        self._unopened.pop(req.rid, None)
+        self._without_transfer.pop(req.rid, None)
 
-    def _arrive(
+    def _process_input(
         self,
-        process: Callable[..., Any],
+        process: Callable[..., object],
         scheduler: Scheduler,
         recv_reqs: list[BaseReq],
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Note the scheduler's new requests, and decline those that the API has ended."""
         for received in recv_reqs:
             with logged("noting a new request"):
-                if isinstance(received, AbortReq) and received.rid == CARRIER:
-                    self._decline_own(*json.loads(received.abort_message))
+                if isinstance(received, AbortReq) and received.rid == CARRIER_RID:
+                    self._decline_on_this_dp_rank(*json.loads(received.abort_message))
                 for request in getattr(received, "batch", None) or [received]:
                     if (leg := leg_of(request)) is not None:
-                        put_newest(self._unopened, request.rid, leg, UNOPENED_MAX)
-        return process(scheduler, recv_reqs, *rest, **more)
+                        put_newest(self._without_transfer, request.rid, leg, WITHOUT_TRANSFER_MAX)
+        return process(scheduler, recv_reqs, *args, **kwargs)
 
-    def _stream(
+    def _stream_output(
         self,
-        stream: Callable[..., Any],
+        stream: Callable[..., object],
         streamer: SchedulerOutputStreamer,
         reqs: list[Req],
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Catch the requests that end in the scheduler's regular output."""
         for req in reqs:
             if req.finished_reason is not None:
                 with logged("reporting a request that has ended"):
                     self._ended(req, req.finished_reason.to_json())
-        return stream(streamer, reqs, *rest, **more)
+        return stream(streamer, reqs, *args, **kwargs)
 
-    def _send(
+    def _send_output(
         self,
-        send: Callable[..., Any],
+        send: Callable[..., object],
         sender: SenderWrapper,
         output: object,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Catch the requests that the scheduler answers directly with an abort."""
         if isinstance(output, AbortReq):
             with logged("reporting a request that has ended"):
                 # SGLang may pass the request as the next argument, by position or by keyword.
-                req = next(iter((*rest, *more.values())), None) or output
+                req = next(iter((*args, *kwargs.values())), None) or output
                 self._ended(req, output.finished_reason or {"type": "abort"})
-        return send(sender, output, *rest, **more)
+        return send(sender, output, *args, **kwargs)
 
     def _ended(self, req: Req, reason: dict[str, Any]) -> None:
         """Notify the other server, if it still waits, that the client has got its last answer."""
         cause = cause_for(reason.get("status_code"), str(reason.get("message")))
-        leg = self._unopened.pop(req.rid, None)
+        leg = self._without_transfer.pop(req.rid, None)
         if leg is not None:
             self._decline(leg, cause)
         elif reason.get("type") == "abort" and not isinstance(req, AbortReq):
@@ -191,7 +192,7 @@ class Endings:
             if isinstance(transfer, Transfer) and transfer.is_open:
                 transfer.give_up(cause)
 
-    def _decline_own(self, cause: str, *legs: list[Any]) -> None:
+    def _decline_on_this_dp_rank(self, cause: str, *legs: list[object]) -> None:
         """Decline the legs that belong to this DP rank. Every DP rank receives all of them."""
         settings = self.endpoint.settings
         is_prefill = isinstance(self.endpoint, PrefillEndpoint)
@@ -202,6 +203,7 @@ class Endings:
                 self._decline(leg, cause)
 
     def _decline(self, leg: Leg, cause: str) -> None:
+        """Make the other server fail a request for which this one has no transfer."""
         endpoint = self.endpoint
         if isinstance(endpoint, PrefillEndpoint):
             name, _, details = cause.partition(": ")

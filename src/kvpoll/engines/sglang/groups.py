@@ -13,7 +13,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.layout import LAYERS_MAX
@@ -21,13 +21,16 @@ from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.groups import joined
 
 if TYPE_CHECKING:
+    import numpy as np
+    import torch
+    from numpy.typing import NDArray
     from sglang.srt.disaggregation.base.conn import KVArgs
 
 
-PageIndices = Any
+PageIndices: TypeAlias = "NDArray[np.int32] | torch.Tensor | Sequence[int]"
 """Page numbers as SGLang passes them: a NumPy array, a tensor or a list, depending on the path."""
 
-StateIndices = Any
+StateIndices: TypeAlias = "Sequence[PageIndices | None] | None"
 """A list with the ``PageIndices`` of each state component, or None if there are none to pass."""
 
 
@@ -92,7 +95,7 @@ class Source(NamedTuple):
 
 
 class Group(NamedTuple):
-    """A group, and the address of each of its layers."""
+    """Holds a cache group's layout, and the address of each of its layers."""
 
     layout: Layout
     addresses: dict[int, int]
@@ -291,7 +294,7 @@ class Pages:
             if source.component is None:
                 indices = kv_indices
             else:
-                indices = _flattened(state_indices[source.component])
+                indices = _indices_of(source.component, state_indices)
             page_lists.append(self._layout.page_list_of(name, indices))
         return joined(*page_lists)
 
@@ -316,9 +319,7 @@ class Pages:
                 skipped = max(0, left - wanted[name])
                 indices = kv_indices[skipped:]
             else:
-                indices = (
-                    () if state_indices is None else _flattened(state_indices[source.component])
-                )
+                indices = _indices_of(source.component, state_indices)
                 if source.is_tail:
                     skipped = max(0, len(indices) - wanted[name])
                     indices = indices[skipped:]
@@ -333,8 +334,11 @@ class Pages:
         )
 
 
-def _flattened(indices: PageIndices) -> PageIndices:
-    """Flatten the page numbers of one component. Mamba's slot comes as an array in a list."""
-    if isinstance(indices, list):
+def _indices_of(component: int, state_indices: StateIndices) -> PageIndices:
+    """Return one component's indices as a flat list. Mamba's slot comes as an array in a list."""
+    indices = None if state_indices is None else state_indices[component]
+    if indices is None:
+        return ()
+    if isinstance(indices, Sequence):
         return tuple(map(int, indices))
-    return () if indices is None else indices.reshape(-1)
+    return indices.reshape(-1)

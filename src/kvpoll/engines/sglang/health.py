@@ -1,9 +1,8 @@
-"""Adds kvpoll's readiness to SGLang's ``/ready``, and its liveness to ``/health`` and
-``/health_generate``.
+"""Adds kvpoll's readiness to SGLang's ``/ready``, and its liveness to the health routes.
 
-The main process of the first node opens the readiness board before it starts the schedulers, which
-inherit its address. SGLang's own status is left alone: it exits without draining if that is
-unhealthy.
+The *board* is a small server to which every rank reports its state. The main process of the first
+node opens it before it starts the schedulers, which inherit its address. SGLang's own status is
+left alone, because SGLang exits without draining if that is unhealthy.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import asyncio
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +22,8 @@ from kvpoll.runtime.system.addresses import Address
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
+
+    from kvpoll.engines.http_calls import Message
 
 
 BOARD: Final = "KVPOLL_BOARD"
@@ -66,7 +67,7 @@ class Gate:
 
     def __init__(
         self,
-        app: Callable[..., Any],
+        app: Callable[..., Awaitable[None]],
         routes: Mapping[str, str],
         board: Board | readiness.RemoteBoard,
     ) -> None:
@@ -75,7 +76,10 @@ class Gate:
         self._board = board
 
     async def __call__(
-        self, scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]
+        self,
+        scope: Message,
+        receive: Callable[[], Awaitable[Message]],
+        send: Callable[[Message], Awaitable[None]],
     ) -> None:
         problems: dict[str, str] = {}
         if scope["type"] == "http":

@@ -1,4 +1,4 @@
-"""Everything that the adapter patches in SGLang (``PATCHES``), and how it is installed.
+"""Lists everything that the adapter patches in SGLang (``PATCHES``), and installs the hooks.
 
 SGLang's hook registry only logs a hook that it cannot apply. A server without these hooks would
 start and then reuse pages too early, so every target is checked before it is hooked (``releases``),
@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
-from typing import Any, Final
+from typing import Final
 
 from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
 from kvpoll.spec.source import BadInput
 
-Hook = Callable[..., Any]
+Hook = Callable[..., object]
 """Wraps a function of SGLang. It gets the original function first, and then its arguments.
 
-Most hooks pass ``*rest`` and ``**more`` on unread, because signatures differ between releases.
+Most hooks pass ``*args`` and ``**kwargs`` on unread, because signatures differ between releases.
 """
 
 PACKAGE: Final = "sglang.srt"

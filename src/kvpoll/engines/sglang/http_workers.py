@@ -13,7 +13,7 @@ import os
 from functools import cache
 from importlib import import_module
 from pkgutil import resolve_name
-from typing import Any, Final
+from typing import Final
 
 from kvpoll.engines.sglang import releases
 
@@ -38,7 +38,7 @@ def redirect(probes: dict[str, str]) -> None:
 
 
 @cache
-def _application() -> Any:
+def _application() -> object:
     former, probes = json.loads(os.environ[SETTINGS])
     application = resolve_name(former)
     import_module("sglang.srt.plugins").load_plugins()
@@ -51,7 +51,7 @@ def _application() -> Any:
     return application
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> object:
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return _application()

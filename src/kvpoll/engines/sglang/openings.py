@@ -22,21 +22,22 @@ LIMIT_S: Final = 0.005
 class Openings:
     """Lets the scheduler wait briefly for the endpoint's thread.
 
-    is_due: a transfer has been admitted since the last ``wait``.
+    has_new_transfers: a transfer has been admitted since the last ``wait``.
     """
 
     def __init__(self, endpoint: PrefillEndpoint | DecodeEndpoint) -> None:
         self._endpoint = endpoint
-        self.is_due = False
-        self._unanswered = threading.Lock()
+        self.has_new_transfers = False
+        # The scheduler takes this lock, and the endpoint's thread releases it as its answer.
+        self._ping_in_flight = threading.Lock()
 
     def wait(self) -> None:
         """Wait until the admitted transfers show their state, for at most ``LIMIT_S``."""
-        self.is_due = False
-        if not self._unanswered.acquire(blocking=False):
+        self.has_new_transfers = False
+        if not self._ping_in_flight.acquire(blocking=False):
             # The thread has not answered an earlier call. It must not slow down every step.
             return
         # A timer runs only after the earlier changes have become visible to ``poll``.
-        self._endpoint.do_later(0.0, self._unanswered.release)
-        if self._unanswered.acquire(timeout=LIMIT_S):
-            self._unanswered.release()
+        self._endpoint.do_later(0.0, self._ping_in_flight.release)
+        if self._ping_in_flight.acquire(timeout=LIMIT_S):
+            self._ping_in_flight.release()

@@ -1,5 +1,4 @@
-"""Makes ``--disaggregation-transfer-backend kvpoll`` known to SGLang, through SGLang's own way for
-plugins.
+"""Registers ``--disaggregation-transfer-backend kvpoll`` through SGLang's plugin system.
 
 SGLang calls ``register`` early in each of its processes, whatever backend is asked for, so nothing
 of kvpoll's runtime is imported here, and a server with another backend gets only the registration.
@@ -16,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature
@@ -24,7 +23,9 @@ from kvpoll.engines.sglang import hooks, releases
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
+    import torch
     from sglang.srt.configs.model_config import ModelConfig
+    from sglang.srt.disaggregation.base.conn import KVArgs
     from sglang.srt.managers.io_struct import GenerateReqInput
     from sglang.srt.server_args import ServerArgs
 
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BACKEND: Final = "kvpoll"
-PLACE: Final = "sglang.srt.disaggregation.utils"
+BACKENDS_MODULE: Final = "sglang.srt.disaggregation.utils"
 FAKE_HOST: Final = "2.2.2.2"
 """The bootstrap host with which a request asks for SGLang's fake backend."""
 
@@ -56,15 +57,15 @@ def register() -> None:
     add_disagg_transfer_backend_choices([BACKEND])
     names = {member.name: member.value for member in TransferBackend} | {BACKEND.upper(): BACKEND}
     # An Enum cannot get another member, so the whole class is replaced.
-    backends = Enum("TransferBackend", names, module=PLACE)  # type: ignore[misc]
+    backends = Enum("TransferBackend", names, module=BACKENDS_MODULE)  # type: ignore[misc]
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.BACKENDS}", backends, HookType.REPLACE)
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.KV_CLASS}", kv_class, HookType.AROUND)
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.PUBLISH}", configure, HookType.AROUND)
 
 
-def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+def configure(original: Callable[..., object], *args: object, **kwargs: object) -> object:
     """Activate the plugin once this process has its settings, if they select kvpoll."""
-    result = original(*arguments, **more)
+    result = original(*args, **kwargs)
     if _is_selected():
         _activate()
     return result
@@ -94,41 +95,49 @@ def _activate() -> None:
 
 
 def kv_class(
-    original: Callable[..., Any], transfer_backend: Enum, class_type: Enum, *rest: Any, **more: Any
-) -> Any:
+    original: Callable[..., object],
+    transfer_backend: Enum,
+    class_type: Enum,
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Add kvpoll to ``get_kv_class``. Raises BadInput if it cannot run in this release."""
     if transfer_backend.value != BACKEND or class_type.value == "kvargs":
-        return original(transfer_backend, class_type, *rest, **more)
+        return original(transfer_backend, class_type, *args, **kwargs)
     return _classes()[class_type.value]
 
 
 @cache
-def _classes() -> dict[str, Any]:
+def _classes() -> dict[str, Callable[..., object]]:
     releases.check()
     from kvpoll.engines.sglang.backend import CLASSES
 
     return CLASSES
 
 
-def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+def note_pool(original: Callable[..., object], *args: object, **kwargs: object) -> object:
     """Attach the KV pools to ``KVArgs``, whose addresses do not show how a page is laid out."""
     if _is_selected():
         # Each argument may come by position or by keyword.
-        values = [*arguments, *more.values()]
-        kv_args, pool = values[:2]
+        values = [*args, *kwargs.values()]
+        kv_args: KVArgs = values[0]
+        pool = values[1]
         kv_args.kvpoll_draft_pool = (
-            arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
+            args[2] if len(args) > 2 else kwargs.get("draft_token_to_kv_pool")
         )
-        kv_args.kvpoll_state_pool = releases.state_pool(pool, more.get("req_to_token_pool"))
+        kv_args.kvpoll_state_pool = releases.state_pool(pool, kwargs.get("req_to_token_pool"))
         kv_args.kvpoll_pool = releases.kv_pool(pool)
-    return original(*arguments, **more)
+    return original(*args, **kwargs)
 
 
 def watch_model(
-    original: Callable[..., Any], model_config: ModelConfig, *rest: Any, **more: Any
-) -> Any:
+    original: Callable[..., torch.nn.Module],
+    model_config: ModelConfig,
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Let the backend see the weights while they are loaded. It is created only afterwards."""
-    model = original(model_config, *rest, **more)
+    model = original(model_config, *args, **kwargs)
     if _is_selected():
         with logged("watching the weights"):
             from kvpoll.engines.sglang import updates
@@ -138,10 +147,10 @@ def watch_model(
 
 
 def refuse_samples(
-    original: Callable[..., Any], request: GenerateReqInput, *rest: Any, **more: Any
-) -> Any:
+    original: Callable[..., object], request: GenerateReqInput, *args: object, **kwargs: object
+) -> object:
     """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: all samples would share a room."""
-    result = original(request, *rest, **more)
+    result = original(request, *args, **kwargs)
     if getattr(request, "parallel_sample_num", 1) > 1 and _is_selected():
         places = zip(_listed(request.bootstrap_host), _listed(request.bootstrap_room), strict=False)
         if any(host not in (None, FAKE_HOST) and room is not None for host, room in places):
@@ -151,19 +160,23 @@ def refuse_samples(
     return result
 
 
-def _listed(value: Any) -> list[Any]:
+def _listed(value: object) -> list[object]:
     return value if isinstance(value, list) else [value]
 
 
 def open_board(
-    original: Callable[..., Any], engine: object, server_args: ServerArgs, *rest: Any, **more: Any
-) -> Any:
+    original: Callable[..., object],
+    engine: object,
+    server_args: ServerArgs,
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Open the readiness board before the schedulers start and report to it. Raises BadInput."""
     if _is_selected():
         _classes()  # This checks the release before any other module of the adapter is imported.
         if not server_args.node_rank:
             _join_first_node(server_args)
-    return original(engine, server_args, *rest, **more)
+    return original(engine, server_args, *args, **kwargs)
 
 
 def _join_first_node(server_args: ServerArgs) -> None:

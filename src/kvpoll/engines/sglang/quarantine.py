@@ -1,5 +1,4 @@
-"""Keeps the KV pages of a failed request out of SGLang's allocator until they are free on every TP
-rank.
+"""Keeps a failed request's pages out of SGLang's allocator until no TP rank can touch them.
 
 SGLang takes the minimum poll over its ranks. On Failed it answers the client and releases the
 request's pages on all ranks, although one of them may still have a write in flight. The adapter
@@ -19,7 +18,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class PageUser(Protocol):
-    """A sender or receiver, as the quarantine sees it."""
+    """Declares what the quarantine needs from a sender or receiver."""
 
     @property
     def needs_quarantine(self) -> bool:
@@ -71,7 +70,7 @@ class Quarantine:
         self._profile = load().profile(REFERENCE)
         self._users: WeakKeyDictionary[Req, PageUser] = WeakKeyDictionary()
         self._held: list[_Held] = []
-        self._has_lost_pages = False
+        self._has_leaked_pages = False
 
     @property
     def hooks(self) -> dict[str, Hook]:
@@ -97,8 +96,8 @@ class Quarantine:
         release: Callable[..., None],
         req: Req,
         tree_cache: BasePrefixCache,
-        *rest: Any,
-        **how: Any,
+        *args: object,
+        **kwargs: object,
     ) -> None:
         """Release a request's pages, or hold them if a transfer may still touch them.
 
@@ -106,7 +105,7 @@ class Quarantine:
         """
         user = self.user_of(req)
         if user is None or not user.needs_quarantine or not req.kv.holds_kv:
-            release(req, tree_cache, *rest, **how)
+            release(req, tree_cache, *args, **kwargs)
             return
         if any(held.owner is req for held in self._held):
             return
@@ -125,7 +124,7 @@ class Quarantine:
             releases.drop_cache_lock(req)
 
         def release_later(owner: Req) -> None:
-            release(owner, tree_cache, *rest, **how)
+            release(owner, tree_cache, *args, **kwargs)
 
         self._held.append(_Held(user=user, owner=owner, release=release_later))
 
@@ -139,7 +138,7 @@ class Quarantine:
             if is_free:
                 was_released = self._release(held)
                 if not was_released:
-                    self._has_lost_pages = True
+                    self._has_leaked_pages = True
 
     def _release(self, held: _Held) -> bool:
         """Release pages, and return whether that worked. A retry could free a page twice."""
@@ -173,15 +172,15 @@ class Quarantine:
         is_idle: Callable[..., bool],
         scheduler: Scheduler,
         for_health_check: bool = False,
-        *rest: Any,
-        **more: Any,
+        *args: object,
+        **kwargs: object,
     ) -> bool:
         """Report a scheduler that holds pages as busy.
 
         An idle one would take them for a leak and exit, and would let ``/flush_cache`` reset the
         allocator. Health checks are exempt: they ask only whether a batch is running.
         """
-        holds_pages = bool(self._held) or self._has_lost_pages
-        return is_idle(scheduler, for_health_check, *rest, **more) and (
+        holds_pages = bool(self._held) or self._has_leaked_pages
+        return is_idle(scheduler, for_health_check, *args, **kwargs) and (
             for_health_check or not holds_pages
         )

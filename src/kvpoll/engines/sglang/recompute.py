@@ -1,5 +1,4 @@
-"""Asks prefill to compute a request again that decode has retracted, as SGLang does during a weight
-update.
+"""Asks prefill to recompute a request that decode has retracted for a weight update.
 
 No router takes part. Decode posts the request to prefill's own API, whose port the bootstrap server
 lists.
@@ -7,7 +6,7 @@ lists.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import requests
 
@@ -16,11 +15,11 @@ from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.spec.protocol import Profile
 
-AT_ONCE: Final = 16
+THREADS: Final = 16
 """How many requests wait for prefill's answer at a time."""
 
 
-def recompute(receiver: Receiver, payload: dict[str, Any], profile: Profile) -> None:
+def recompute(receiver: Receiver, payload: dict[str, object], profile: Profile) -> None:
     """Post a request to its prefill and wait for the answer. A failure fails the transfer."""
     try:
         if receiver.cause is not None:
@@ -32,7 +31,7 @@ def recompute(receiver: Receiver, payload: dict[str, Any], profile: Profile) -> 
         receiver.recompute_failed(error)
 
 
-def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | None:
+def _post(bootstrap: str, payload: dict[str, object], profile: Profile) -> str | None:
     """Post to prefill's ``/generate``. Returns what went wrong, or None."""
     reply = ask(BootstrapClient(bootstrap, profile), BootstrapClient.topology)
     if reply.status != 200:

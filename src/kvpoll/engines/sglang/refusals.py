@@ -1,8 +1,7 @@
-"""In SGLang's API process: reports to the schedulers each request that ends before they have got it
-(``endings``).
+"""Reports to the schedulers each request that SGLang's API process ends before dispatching it.
 
-A request is reported only if it was never dispatched. A second report would count as another use of
-its room.
+The schedulers then notify the other server (``endings``). Each request is reported at most once,
+because a second report would count as another request in the same room.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from http import HTTPStatus
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from sglang.srt.runtime_context import get_parallel
 
@@ -28,14 +27,17 @@ if TYPE_CHECKING:
 
 HTTP_SERVER: Final = "sglang.srt.entrypoints.http_server"
 
-_call: ContextVar[Call | None] = ContextVar("kvpoll_call", default=None)
+_current_call: ContextVar[Call | None] = ContextVar("kvpoll_call", default=None)
 
 
 def join_api() -> None:
     """Watch this process's tokenizer manager, and its HTTP API if it has one. Raises BadInput."""
     if not (releases.has("endings") and releases.has("refusals")):
         return
-    hooks.install({hooks.INIT_STATES: _note_states, hooks.RELEASE_STATES: _report_failure})
+    by_target: dict[str, hooks.Hook] = {}
+    by_target[hooks.INIT_STATES] = _note_states
+    by_target[hooks.RELEASE_STATES] = _report_failure
+    hooks.install(by_target)
     if HTTP_SERVER in sys.modules:
         http_calls.watch(sys.modules[HTTP_SERVER].app, Call)
 
@@ -49,7 +51,7 @@ class Call(http_calls.Call):
     def __init__(self, scope: http_calls.Message) -> None:
         super().__init__(scope)
         self.states: list[ReqState] = []
-        _call.set(self)
+        _current_call.set(self)
 
     async def ended(self) -> None:
         """Report those requests of the call that no scheduler has received."""
@@ -68,7 +70,7 @@ class Call(http_calls.Call):
         _report(manager, legs, cause)
 
 
-def _legs_in(body: dict[str, Any]) -> list[endings.Leg]:
+def _legs_in(body: dict[str, object]) -> list[endings.Leg]:
     """Return the legs in the body of a call that SGLang has not parsed.
 
     In a batch, each field has a list, or one value for all requests.
@@ -80,17 +82,17 @@ def _legs_in(body: dict[str, Any]) -> list[endings.Leg]:
 
 
 def _note_states(
-    init: Callable[..., Any],
+    init: Callable[..., object],
     manager: TokenizerManager,
     obj: GenerateReqInput,
-    *rest: Any,
-    **more: Any,
-) -> Any:
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Give the current HTTP call the states that the tokenizer manager creates for it."""
     with logged("routing a request without a room"):
         _route_roomless(obj)
-    result = init(manager, obj, *rest, **more)
-    if (call := _call.get()) is not None:
+    result = init(manager, obj, *args, **kwargs)
+    if (call := _current_call.get()) is not None:
         with logged("noting a new request"):
             rids = obj.rid if isinstance(obj.rid, list) else [obj.rid]
             call.states += [manager.rid_to_state[rid] for rid in rids]
@@ -113,12 +115,12 @@ def _route_roomless(obj: GenerateReqInput) -> None:
 
 
 def _report_failure(
-    release: Callable[..., Any],
+    release: Callable[..., object],
     manager: TokenizerManager,
     rids: Iterable[str],
-    *rest: Any,
-    **more: Any,
-) -> Any:
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Report the requests that an exception has ended, with or without HTTP.
 
     SGLang calls the hooked method while it handles that exception, so ``sys.exc_info`` has it.
@@ -133,7 +135,7 @@ def _report_failure(
         if legs:
             error = sys.exc_info()[1]
             _report(manager, legs, endings.cause_for(_status_of(error), str(error)))
-    return release(manager, rids, *rest, **more)
+    return release(manager, rids, *args, **kwargs)
 
 
 def _status_of(error: BaseException | None) -> int | None:

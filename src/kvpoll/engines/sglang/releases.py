@@ -1,5 +1,4 @@
-"""The SGLang releases that the adapter runs in: the start-up check, and everything that differs
-between them.
+"""Checks the installed SGLang at start-up, and hides the differences between its releases.
 
 This module imports SGLang only inside functions, because its checks run before an import of the
 adapter can fail. Differences are found by looking for the feature, not by the version number, so
@@ -17,7 +16,7 @@ from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature, Internals, Members
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.mem_cache.base_prefix_cache import BasePrefixCache
+    from sglang.srt.mem_cache.kv.storage import KVStorage
     from sglang.srt.mem_cache.memory_pool import KVCache, MambaPool
     from sglang.srt.runtime_context import ParallelContext
 
@@ -196,7 +196,7 @@ def _features() -> dict[str, Feature]:
         "lora.lora_manager.LoRAManager.lora_refs": (),
     }
     retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
-    settling = {
+    mamba_overlap = {
         hooks.PLAN_DECODE: ("self", "running_batch"),
         hooks.UPDATE_BATCH: ("self", "batch"),
         f"{RETRACT_0_5}|{RETRACT}": (),
@@ -220,7 +220,7 @@ def _features() -> dict[str, Feature]:
         ),
         "mamba": _feature("Mamba state", "serve a model without it", {}, args=mamba),
         "mamba overlap": _feature(
-            "Mamba state with overlap scheduling", "use --disable-overlap-schedule", settling
+            "Mamba state with overlap scheduling", "use --disable-overlap-schedule", mamba_overlap
         ),
         "lora": _feature("LoRA adapters", "drop --enable-lora and --lora-paths", lora),
         "images": _feature(
@@ -292,7 +292,7 @@ def plugin_has(feature: Feature) -> bool:
 
 
 class _PluginInternals(Internals):
-    """The plugin's needs, which do not include the imports of the backend."""
+    """Checks only what the plugin needs, and so leaves out the imports of the backend."""
 
     def imports(self) -> Iterator[str]:
         return iter(())
@@ -362,7 +362,7 @@ def unsupported(parallel: ParallelContext, disagg: object) -> dict[str, bool]:
 
 
 def http_workers_app() -> EnvField:
-    """SGLang's variable for the application of its HTTP workers.
+    """Return SGLang's variable for the application of its HTTP workers.
 
     Raises BadInput if there is none, as in 0.5.21.
     """
@@ -385,22 +385,22 @@ def dp_size(parallel: ParallelContext) -> int:
     return int(parallel.dp_size * parallel.attn_dp_size)
 
 
-def kv_pool(given: Any) -> KVCache:
+def kv_pool(storage: KVStorage | KVCache) -> KVCache:
     """Return the KV pool in the second argument of ``setup_state_kv_args``.
 
     SGLang 1.0 wraps it in a storage.
     """
-    return given.view(given.owner) if hasattr(given, "owner") else given
+    return storage.view(storage.owner) if hasattr(storage, "owner") else storage
 
 
-def state_pool(given: Any, requests: object) -> MambaPool | None:
+def state_pool(storage: KVStorage | KVCache, req_to_token_pool: object) -> MambaPool | None:
     """Return the pool of recurrent states, or None.
 
     It belongs to the pool of requests, and in SGLang 1.0 to the storage.
     """
-    allocator = getattr(given, "_allocator", None)
+    allocator = getattr(storage, "_allocator", None)
     state = getattr(allocator, "state", None)
-    pool_before_1_0 = getattr(requests, "mamba_pool", None)
+    pool_before_1_0 = getattr(req_to_token_pool, "mamba_pool", None)
     return getattr(state, "pool", pool_before_1_0)
 
 
@@ -493,22 +493,24 @@ def match_prefix_hook(limit_of: Callable[[Req], int | None]) -> dict[str, Hook]:
     None.
     """
 
-    def with_limit(match: Callable[..., Any], req: Req, *rest: Any, **more: Any) -> Any:
+    def with_limit(
+        match: Callable[..., object], req: Req, *args: object, **kwargs: object
+    ) -> object:
         if (limit := limit_of(req)) is not None:
-            sglang_limit = more.get("max_prefix_len")
-            more["max_prefix_len"] = limit if sglang_limit is None else min(sglang_limit, limit)
-        return match(req, *rest, **more)
+            sglang_limit = cast("int | None", kwargs.get("max_prefix_len"))
+            kwargs["max_prefix_len"] = limit if sglang_limit is None else min(sglang_limit, limit)
+        return match(req, *args, **kwargs)
 
     def with_fewer_tokens(
-        match: Callable[..., Any],
+        match: Callable[..., object],
         tree_cache: BasePrefixCache,
         req: Req,
         token_ids: Sequence[int] | None = None,
-        **more: Any,
-    ) -> Any:
+        **kwargs: object,
+    ) -> object:
         if token_ids is not None and (limit := limit_of(req)) is not None:
             token_ids = token_ids[:limit]
-        return match(tree_cache, req, token_ids, **more)
+        return match(tree_cache, req, token_ids, **kwargs)
 
     target = match_prefix_target()
     return {target: with_limit if target == MATCH_PREFIX else with_fewer_tokens}
@@ -540,7 +542,9 @@ def stage_store(parallel: ParallelContext) -> PPConsensusStore:
     )
 
 
-def relay_failures(retire: Callable[..., Any], scheduler: Scheduler, release_rids: Any) -> Any:
+def relay_failures(
+    retire: Callable[..., object], scheduler: Scheduler, release_rids: Iterable[str]
+) -> object:
     """Add the failed transfers to those that a decode stage reports as ended to the next one.
 
     SGLang 0.5.23 lists only the successes, so later stages would keep every failed request and

@@ -1,12 +1,10 @@
-"""Works around two faults of SGLang's decode scheduler when its pool is full and it retracts
-running requests.
-"""
+"""Works around two faults in how SGLang's decode retracts requests when its pool is full."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvpoll.engines.sglang import hooks, releases
 
@@ -18,13 +16,13 @@ if TYPE_CHECKING:
 
 
 def keep_receiving(
-    process: Callable[..., Any], scheduler: Scheduler, *rest: Any, **more: Any
-) -> Any:
+    process: Callable[..., object], scheduler: Scheduler, *args: object, **kwargs: object
+) -> object:
     """Keep ending transfers while a retracted request waits, which SGLang before 1.0 does not.
 
     If that request needs the pages of a transfer, decode would never serve anything again.
     """
-    result = process(scheduler, *rest, **more)
+    result = process(scheduler, *args, **kwargs)
     if scheduler.disagg_decode_prealloc_queue.retracted_queue:  # This is equal on all ranks.
         scheduler.waiting_queue.extend(scheduler.disagg_decode_transfer_queue.pop_transferred())
     return result
@@ -34,7 +32,7 @@ class _TooEarlyError(Exception):
     """Leaves SGLang's update of the running batch before it has retracted or allocated anything."""
 
 
-class SettledRetraction:
+class DeferredRetraction:
     """Postpones a retraction by one step, in which the result of the last forward pass arrives.
 
     With overlap scheduling, SGLang would save a Mamba state that includes that pass, discard the
@@ -42,7 +40,7 @@ class SettledRetraction:
     """
 
     def __init__(self) -> None:
-        self._is_in_flight = False
+        self._has_pass_in_flight = False
         self._postponed: ScheduleBatch | None = None
         self.hooks: dict[str, Hook] = {
             hooks.PLAN_DECODE: self._plan,
@@ -51,13 +49,17 @@ class SettledRetraction:
         }
 
     def _plan(
-        self, plan: Callable[..., Any], scheduler: Scheduler, *rest: Any, **more: Any
+        self,
+        plan: Callable[..., NextBatchPlan],
+        scheduler: Scheduler,
+        *args: object,
+        **kwargs: object,
     ) -> NextBatchPlan:
         """Plan a step. If its retraction was postponed, put the real running batch back."""
         last_batch = scheduler.last_batch
         # With DP attention, a rank that skips a step runs an idle batch.
-        self._is_in_flight = last_batch is not None and not last_batch.forward_mode.is_idle()
-        planned = plan(scheduler, *rest, **more)
+        self._has_pass_in_flight = last_batch is not None and not last_batch.forward_mode.is_idle()
+        planned = plan(scheduler, *args, **kwargs)
         postponed = self._postponed
         self._postponed = None
         if postponed is None:
@@ -66,20 +68,20 @@ class SettledRetraction:
 
     def _update(
         self,
-        update: Callable[..., Any],
+        update: Callable[..., object],
         scheduler: Scheduler,
         batch: ScheduleBatch,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         try:
-            return update(scheduler, batch, *rest, **more)
+            return update(scheduler, batch, *args, **kwargs)
         except _TooEarlyError:
             self._postponed = batch
             # A batch that looks empty makes SGLang skip this step's forward pass.
             return SimpleNamespace(is_empty=lambda: True)
 
-    def _retract(self, retract: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-        if self._is_in_flight:
+    def _retract(self, retract: Callable[..., object], *args: object, **kwargs: object) -> object:
+        if self._has_pass_in_flight:
             raise _TooEarlyError
-        return retract(*arguments, **more)
+        return retract(*args, **kwargs)

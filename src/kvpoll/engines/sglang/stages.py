@@ -1,5 +1,7 @@
-"""Carries the verdicts of ``statemachine.scheduling.verdicts`` between the pipeline stages of an
-SGLang server.
+"""Makes the pipeline stages of an SGLang server agree on the state of each transfer.
+
+A *report* is one rank's poll, and whether its pages are no longer read or written (``is_quiet``).
+A *verdict* is the merge of all ranks' reports (``statemachine.scheduling.verdicts``).
 
 Each stage has its own endpoint, and SGLang would let it act on its own poll. Reports reach stage 0
 through SGLang's consensus store. Changed verdicts go down the pipeline with that step's requests,
@@ -16,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import count, islice
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import torch
 import torch.distributed as dist
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
 
 
-CARRIER: Final = "kvpoll-verdicts"
+CARRIER_RID: Final = "kvpoll-verdicts"
 """Verdicts travel as the abort of a request with this id, which SGLang relays and otherwise
 ignores.
 """
@@ -52,7 +54,7 @@ turn, at this rate.
 """
 
 Column = Sequence[int | None]
-"""The reports of one TP rank of each stage."""
+"""One report from each stage, all from the same TP rank. None means no report yet."""
 
 
 def _encode(verdict: Verdict) -> int:
@@ -65,11 +67,11 @@ def _decode(code: int) -> Verdict:
 
 
 def _is_carrier(request: object) -> bool:
-    return isinstance(request, AbortReq) and request.rid == CARRIER
+    return isinstance(request, AbortReq) and request.rid == CARRIER_RID
 
 
-class Stage(Staged, Protocol):
-    """A sender or receiver, as the stages see it."""
+class PipelinedTransfer(Staged, Protocol):
+    """Declares what ``Stages`` needs from a sender or receiver."""
 
     def own_verdict(self) -> Verdict:
         """Return the transfer's verdict on this rank alone."""
@@ -94,7 +96,7 @@ class Stages:
         self._store = releases.stage_store(parallel)
         self._numbers = count()
         self._profile = load().profile(REFERENCE)
-        self._verdicts: Verdicts[int, Stage] = Verdicts()
+        self._verdicts: Verdicts[int, PipelinedTransfer] = Verdicts()
         self._changed = deque[int]()
         # A later stage keeps its journal's length, and the key of each transfer's entry.
         self._written = 0
@@ -104,7 +106,7 @@ class Stages:
         self._read: dict[int, int] = {}
         self._columns: dict[int, list[Column]] = {}
 
-    def watch(self, transfer: Stage) -> None:
+    def watch(self, transfer: PipelinedTransfer) -> None:
         """Add a transfer. All ranks create them in the same order."""
         number = next(self._numbers)
         self._verdicts.watch(number, transfer)
@@ -123,9 +125,9 @@ class Stages:
         changed = {self._changed.popleft() for _ in range(len(self._changed))}
         self._send_reports(changed)
         if self._is_first and self._verdicts.open:
-            changes = self._decide(changed | self._journaled())
+            changes = self._decide(changed | self._read_journals())
             if changes:
-                received = [*received, AbortReq(rid=CARRIER, abort_message=json.dumps(changes))]
+                received = [*received, AbortReq(rid=CARRIER_RID, abort_message=json.dumps(changes))]
         for carrier in filter(_is_carrier, received):
             for number, *fields in json.loads(carrier.abort_message or "[]"):
                 with logged("applying the verdict of the pipeline stages"):
@@ -150,9 +152,11 @@ class Stages:
 
     @staticmethod
     def split_input(
-        split: Callable[..., Any], receiver: SchedulerRequestReceiver, recv_reqs: list[BaseReq]
+        split: Callable[..., tuple[list[BaseReq], list[BaseReq]]],
+        receiver: SchedulerRequestReceiver,
+        recv_reqs: list[BaseReq],
     ) -> tuple[list[BaseReq], list[BaseReq]]:
-        """Count verdicts as work.
+        """Classify verdicts as work requests, so that each DP rank keeps its own.
 
         With DP attention, SGLang gives all DP ranks the control requests of the first.
         """
@@ -186,7 +190,7 @@ class Stages:
             self._drop_journal_entry(number)
             del self._store[number]
 
-    def _journaled(self) -> set[int]:
+    def _read_journals(self) -> set[int]:
         """Return the transfers on which a later stage has reported since the last call."""
         with logged("reading the reports of the pipeline stages"):
             numbers = set()

@@ -1,12 +1,13 @@
-"""The waits for the GPU that SGLang 1.0 has and earlier releases lack.
+"""Adds the waits for the GPU that SGLang 1.0 has and earlier releases lack.
 
-Transfers follow no CUDA stream.
+A transfer is not ordered by any CUDA stream, so it must wait for an event before it touches pages
+that a queued kernel may still write.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvpoll.engines.sglang import hooks, releases
 
@@ -72,18 +73,18 @@ class Streams:
             self._before_publish = event
         return self._before_publish
 
-    def _restore(self, restore: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+    def _restore(self, restore: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Restore a retracted request after the pass in flight, which may write to its pages."""
         if self._scheduler.enable_overlap:
             self._scheduler.schedule_stream.wait_stream(self._scheduler.forward_stream)
-        return restore(*arguments, **more)
+        return restore(*args, **kwargs)
 
-    def _reset(self, reset: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+    def _reset(self, reset: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Reset a request's state after the pass in flight, and before prefill's writes."""
         scheduler = self._scheduler
         if scheduler is None or not scheduler.enable_overlap:
-            return reset(*arguments, **more)
+            return reset(*args, **kwargs)
         # The next publish records a new event, and so waits for the reset too.
         self._before_publish = None
         with scheduler.device_module.stream(scheduler.forward_stream):
-            return reset(*arguments, **more)
+            return reset(*args, **kwargs)

@@ -1,5 +1,4 @@
-"""The SGLang adapter's timeouts: those of ``spec/adapters.toml``, adjusted to SGLang's variables
-and the options.
+"""Derives the timeouts from ``spec/adapters.toml``, SGLang's variables and kvpoll's options.
 
 Two variables with similar names are not read. ``..._DEFERRED_DECODE_KV_RELEASE_TIMEOUT`` frees
 pages on a timer, which kvpoll never does. ``..._BOOTSTRAP_ENTRY_CLEANUP_INTERVAL`` belongs to

@@ -1,4 +1,4 @@
-"""The sender and the receiver that SGLang's scheduler gets for each request.
+"""Implements the sender and the receiver that SGLang's scheduler gets for each request.
 
 Each wraps one kvpoll transfer.
 """
@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVTransferMetric
 from sglang.srt.disaggregation.common.conn import KVTransferError
@@ -19,26 +19,33 @@ from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang import hooks
 from kvpoll.engines.weights import stamps
-from kvpoll.runtime import KVPoll, Stamp
+from kvpoll.runtime import DecodeTransfer, KVPoll, PrefillTransfer, Stamp
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.agreement import needs_quarantine
 from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
 from kvpoll.statemachine.scheduling.verdicts import Verdict, own_verdict
 
 if TYPE_CHECKING:
+    from collections import deque
+    from concurrent.futures import ThreadPoolExecutor
+
     import torch
+    import torch.distributed as dist
 
-    from kvpoll.engines.sglang.groups import PageIndices, StateIndices
-
-Manager = Any
-"""A ``backend.Manager``. That module imports this one, so its class cannot be named here."""
+    from kvpoll.engines.sglang.caches import Rows
+    from kvpoll.engines.sglang.causes import Causes
+    from kvpoll.engines.sglang.groups import PageIndices, Pages, StateIndices
+    from kvpoll.engines.sglang.openings import Openings
+    from kvpoll.engines.sglang.streams import Streams
+    from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
+    from kvpoll.runtime.pools.aux_row import AuxRow
 
 
 logger = logging.getLogger(__name__)
 
 ABORTED: Final = "aborted"
-ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
-SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
+FAILED_ON_OTHER_STAGE: Final = "failed on another pipeline stage, whose log has the cause"
+ROOM_IN_USE_HINT: Final = ": another request has it; give each request a bootstrap_room of its own"
 
 CLIENT_ERRORS: Final = (
     "room_in_use",
@@ -64,7 +71,28 @@ count them for.
 """
 
 
-class Transfer:
+EndpointTransfer = TypeVar(
+    "EndpointTransfer", bound="PrefillTransfer | DecodeTransfer", covariant=True
+)
+
+
+class Manager(Protocol):
+    """Declares what a transfer uses of ``backend.Manager``, which describes these attributes."""
+
+    endpoint: PrefillEndpoint | DecodeEndpoint
+    group: dist.ProcessGroup
+    prefill_dp: int | None
+    pages: Pages
+    rows: Rows
+    weights: stamps.Weights
+    causes: Causes
+    openings: Openings
+    streams: Streams
+    index_waiter: ThreadPoolExecutor | None
+    failed_releases: deque[Transfer[PrefillTransfer | DecodeTransfer]]
+
+
+class Transfer(Generic[EndpointTransfer]):
     """Implements what a sender and a receiver have in common.
 
     A bug in kvpoll costs only this request: no method that SGLang calls raises, except
@@ -73,13 +101,15 @@ class Transfer:
     transfer: the endpoint's transfer, or None if it could not be admitted.
     row: the request's index in SGLang's metadata buffers.
     prompt: the digest of the request's prompt.
-    adapter: the weights of its LoRA adapter.
-    cause: why the request was given up, or None.
+    adapter: identifies the weights of its LoRA adapter, if it has one.
+    cause: why the adapter has failed the request (see ``give_up``), or None.
+    was_given_pages: the scheduler has called ``send`` or ``send_metadata``.
+    was_dropped: the scheduler has called ``abort`` or ``failure_exception``.
     verdict: the merged state of all pipeline stages, if any. The scheduler then sees only that.
     on_change: is called, in any thread, when ``own_verdict`` may have changed.
     """
 
-    def __init__(self, manager: Manager, room: int, *where: str) -> None:
+    def __init__(self, manager: Manager, room: int) -> None:
         self.kv_mgr = manager
         self.room = room
         self.bootstrap_room = room
@@ -88,7 +118,7 @@ class Transfer:
         self.adapter: stamps.Adapter | None = None
         self.cause: str | None = None
         self.verdict: Verdict | None = None
-        self.transfer: Any = None
+        self.transfer: EndpointTransfer | None = None
         # These two follow only the scheduler's calls, so they are equal on all ranks.
         self.was_given_pages = False
         self.was_dropped = False
@@ -98,20 +128,28 @@ class Transfer:
         self.on_change: Callable[..., None] | None = None
         manager.causes.opened(room)
         with self.failing_on_error():
-            polled = manager.causes.polled
-            self.transfer = manager.endpoint.admit(
-                room, *where, on_poll=polled, prefill_dp=manager.prefill_dp
-            )
-            manager.openings.is_due = True
+            self.transfer = self._admit()
+            manager.openings.has_new_transfers = True
+
+    def _admit(self) -> EndpointTransfer:
+        """Open the request's transfer on the endpoint."""
+        raise NotImplementedError
+
+    @property
+    def admitted(self) -> EndpointTransfer:
+        """The endpoint's transfer. It always exists while ``cause`` is None."""
+        return cast("EndpointTransfer", self.transfer)
 
     def report_changes(self, on_change: Callable[..., None]) -> None:
         """Set ``on_change``.
 
-        A pipeline needs no shared causes: a verdict of Failed gives every rank one.
+        This replaces the callback of ``Causes``. A pipeline does not need it, because a verdict of
+        Failed gives every rank a cause.
         """
         self.on_change = on_change
         if self.transfer is not None:
-            self.transfer.on_poll = self.transfer.on_pages_free = on_change
+            self.transfer.on_poll = on_change
+            self.transfer.on_pages_free = on_change
 
     @property
     def needs_quarantine(self) -> bool:
@@ -121,12 +159,12 @@ class Transfer:
     @property
     def pages_free(self) -> bool:
         """True once nothing can touch the request's pages, on this rank or on any stage."""
-        return self._is_quiet() if self.verdict is None else self.verdict.is_final
+        return self._pages_free_on_rank() if self.verdict is None else self.verdict.is_final
 
     @property
     def is_open(self) -> bool:
         """True if the other server may still be waiting for it."""
-        transfer = self.transfer
+        transfer = self.admitted
         return self.cause is None and not transfer.is_released and transfer.poll() != KVPoll.Success
 
     @property
@@ -134,19 +172,19 @@ class Transfer:
         """True if it has failed because of what the client sent."""
         return self.cause is not None and self.cause.startswith(CLIENT_ERRORS)
 
-    def _is_quiet(self) -> bool:
+    def _pages_free_on_rank(self) -> bool:
         with self.failing_on_error():
             return self.transfer is None or bool(self.transfer.pages_free)
         return False
 
-    def contained(self, action: Callable[[], object]) -> None:
+    def _run_unless_failed(self, action: Callable[[], object]) -> None:
         """Run an action unless the request was given up. An exception fails the request."""
         with self._lock:
             try:
                 if self.cause is None:
                     action()
             except Exception as error:
-                self.give_up(self.report(error))
+                self.give_up(self._log_internal_error(error))
 
     @contextmanager
     def failing_on_error(self) -> Iterator[None]:
@@ -154,15 +192,15 @@ class Transfer:
         try:
             yield
         except Exception as error:
-            self.give_up(self.report(error))
+            self.give_up(self._log_internal_error(error))
 
-    def _reject_unknown(self, unknown: dict[str, Any]) -> None:
+    def _reject_unknown(self, unknown: dict[str, object]) -> None:
         """Fail the request on an unknown keyword argument, which may change what pages mean."""
         if unknown:
             error = TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}")
-            self.give_up(self.report(error))
+            self.give_up(self._log_internal_error(error))
 
-    def report(self, error: Exception) -> str:
+    def _log_internal_error(self, error: Exception) -> str:
         """Log an unexpected exception with the room, once per request.
 
         Returns it as a cause of failure.
@@ -184,7 +222,7 @@ class Transfer:
                 if is_first:
                     self._abort(cause)
             except Exception as error:
-                self.report(error)
+                self._log_internal_error(error)
             self.release()
         if self.on_change is not None:
             self.on_change()
@@ -212,19 +250,22 @@ class Transfer:
             if self.transfer is not None:
                 self.transfer.release()
         except Exception as error:
-            self.report(error)
-            self.kv_mgr.unreleased.append(self)
+            self._log_internal_error(error)
+            self.kv_mgr.failed_releases.append(self)
 
     def _own_poll(self) -> int:
         # This runs for every request in every step, so it avoids the cost of ``failing_on_error``.
         try:
-            if self.cause is not None:
+            if self.cause is not None or self.transfer is None:
                 return int(KVPoll.Failed)
-            if self.kv_mgr.openings.is_due and self.transfer.poll() == KVPoll.Bootstrapping:
+            if (
+                self.kv_mgr.openings.has_new_transfers
+                and self.transfer.poll() == KVPoll.Bootstrapping
+            ):
                 self.kv_mgr.openings.wait()
             return int(self.transfer.poll())
         except Exception as error:
-            self.give_up(self.report(error))
+            self.give_up(self._log_internal_error(error))
             return int(KVPoll.Failed)
 
     def poll(self) -> int:
@@ -241,11 +282,11 @@ class Transfer:
         """Return the transfer's verdict on this rank alone."""
         poll = self._own_poll()
         is_given_up = self.cause is not None
-        return own_verdict(poll, is_given_up, is_given_up and self._is_quiet())
+        return own_verdict(poll, is_given_up, is_given_up and self._pages_free_on_rank())
 
     def failed_in_pipeline(self, cause: str | None) -> None:
         """Give the request up, because the merged verdict of the stages is Failed."""
-        self.give_up(cause or ELSEWHERE)
+        self.give_up(cause or FAILED_ON_OTHER_STAGE)
 
     def failure_exception(self) -> None:
         """Raise the cause of the failure.
@@ -257,14 +298,14 @@ class Transfer:
         self.was_dropped = True
         own = None
         with self.failing_on_error():
-            own = self.cause or self.transfer.failure
+            own = self.cause or self.admitted.failure
         with self.failing_on_error():
             if not has_cause_everywhere:
                 own = self.kv_mgr.causes.shared(self.room, own or self.cause, self.kv_mgr.group)
             self.give_up(own or "given up by SGLang")
         message = str(self.cause)
         if self.cause == "room_in_use":
-            message += SAME_ROOM
+            message += ROOM_IN_USE_HINT
         raise KVTransferError(self.room, message)
 
     def abort(self) -> None:
@@ -294,12 +335,13 @@ class _PendingRow(NamedTuple):
     stamp: Stamp
 
 
-class Sender(Transfer, BaseKVSender):
+class Sender(Transfer[PrefillTransfer], BaseKVSender):
     """Sends the KV of one request from prefill.
 
-    pages: the number of pages in the prompt.
-    sent: how many of them the scheduler has passed to ``send``.
-    mark: ``Weights.mark`` before the first update that found a part of the prompt computed.
+    prompt_pages: the number of pages in the prompt.
+    sent_pages: how many of them the scheduler has passed to ``send``.
+    mark: if the weights were updated in the middle of this prompt, their ``Weights.mark`` from
+        before the update. The stamp then tells decode that the KV is of mixed weights.
     """
 
     def __init__(
@@ -310,16 +352,23 @@ class Sender(Transfer, BaseKVSender):
         req_has_disagg_prefill_dp_rank: bool = False,
         **unused: object,
     ) -> None:
-        self.pages = 0
-        self.sent = 0
+        self.prompt_pages = 0
+        self.sent_pages = 0
         self.mark: int | None = None
         self._is_own_abort = False
-        self.supports_host_tensor_indices = mgr.copies is not None
+        self.supports_host_tensor_indices = mgr.index_waiter is not None
         super().__init__(mgr, bootstrap_room)
+
+    def _admit(self) -> PrefillTransfer:
+        manager = self.kv_mgr
+        endpoint = cast("PrefillEndpoint", manager.endpoint)
+        return endpoint.admit(
+            self.room, on_poll=manager.causes.polled, prefill_dp=manager.prefill_dp
+        )
 
     def init(self, num_kv_indices: int, aux_index: int = -1) -> None:
         """Record the number of pages that will be sent, and the request's metadata row."""
-        self.pages = num_kv_indices
+        self.prompt_pages = num_kv_indices
         self.row = aux_index
 
     def send(
@@ -336,7 +385,9 @@ class Sender(Transfer, BaseKVSender):
         """
         self.was_given_pages = True
         self._reject_unknown(unknown)
-        self.contained(partial(self._queue_chunk, kv_indices, state_indices, indices_event))
+        self._run_unless_failed(
+            partial(self._queue_chunk, kv_indices, state_indices, indices_event)
+        )
 
     def _queue_chunk(
         self, pages: PageIndices, state_indices: StateIndices, copied: torch.Event | None
@@ -346,20 +397,20 @@ class Sender(Transfer, BaseKVSender):
         The metadata row, the weights and the GPU event are captured here, because the scheduler
         may change them after this call.
         """
-        first = self.sent
-        self.sent += len(pages)
+        first = self.sent_pages
+        self.sent_pages += len(pages)
         row = None
-        if self.sent == self.pages:
+        if self.sent_pages == self.prompt_pages:
             row = _PendingRow(
                 read=self.kv_mgr.rows.start_reading(self.row),
                 stamp=self.kv_mgr.weights.stamp(self.mark, self.adapter),
             )
         after = self._take_wait_event() or self.kv_mgr.streams.before_send
         send = partial(self._send, first, pages, state_indices, row, after)
-        if self.kv_mgr.copies is None:
+        if self.kv_mgr.index_waiter is None:
             send()
         else:
-            self.kv_mgr.copies.submit(self._send_when_copied, copied, send)
+            self.kv_mgr.index_waiter.submit(self._send_when_copied, copied, send)
 
     def _take_wait_event(self) -> torch.Event | None:
         """Remove and return the event that SGLang has left on this sender for the next chunk."""
@@ -372,7 +423,7 @@ class Sender(Transfer, BaseKVSender):
                 copied.synchronize()
         except Exception as error:  # The device has reported an error.
             self.give_up(f"not_computed: {type(error).__name__}: {error}")
-        self.contained(send)
+        self._run_unless_failed(send)
 
     def _send(
         self,
@@ -388,15 +439,15 @@ class Sender(Transfer, BaseKVSender):
         row: is given only with the last chunk.
         after: the event that marks the pages as computed.
         """
-        wanted = self.transfer.wanted_by_group
+        wanted = self.admitted.wanted_by_group
         if wanted is None:  # The transfer failed before decode published its pages.
             return
         is_last = row is not None
-        left = self.pages - first
+        left = self.prompt_pages - first
         missing = self.kv_mgr.pages.sent(wanted, pages, left, state_indices if is_last else None)
         if row is not None:
             payload, draft_payload = row.read()
-            self.transfer.send(
+            self.admitted.send(
                 missing,
                 is_last,
                 payload=self.prompt + payload,
@@ -405,7 +456,7 @@ class Sender(Transfer, BaseKVSender):
                 after=after,
             )
         elif missing:
-            self.transfer.send(missing, after=after)
+            self.admitted.send(missing, after=after)
 
     def abort(self) -> None:
         """Abort the transfer. SGLang also does so for its own failures, which keep their status."""
@@ -424,7 +475,7 @@ class Sender(Transfer, BaseKVSender):
         SGLang 1.0 then counts no failed transfer.
         """
         with self.failing_on_error():
-            return bool((self.cause or self.transfer.failure) == ABORTED)
+            return bool((self.cause or self.admitted.failure) == ABORTED)
         return False
 
     def get_transfer_metric(self) -> KVTransferMetric:
@@ -437,11 +488,11 @@ class Sender(Transfer, BaseKVSender):
         return KVTransferMetric()
 
     def _total_bytes(self) -> int:
-        wanted = self.transfer.wanted_by_group
+        wanted = self.admitted.wanted_by_group
         return 0 if wanted is None else int(self.kv_mgr.pages.total_bytes(wanted))
 
 
-class Receiver(Transfer, BaseKVReceiver):
+class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
     """Receives the KV of one request on decode."""
 
     def __init__(
@@ -450,7 +501,17 @@ class Receiver(Transfer, BaseKVReceiver):
         self.has_reported_success = False
         self.bootstrap_addr = bootstrap_addr
         self._stamp: bytes | None = None
-        super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
+        super().__init__(mgr, bootstrap_room or 0)
+
+    def _admit(self) -> DecodeTransfer:
+        manager = self.kv_mgr
+        endpoint = cast("DecodeEndpoint", manager.endpoint)
+        return endpoint.admit(
+            self.room,
+            self.bootstrap_addr,
+            on_poll=manager.causes.polled,
+            prefill_dp=manager.prefill_dp,
+        )
 
     def init(self, prefill_dp_rank: int) -> None:
         """No-op: the endpoint finds the rank, or was given it with the request."""
@@ -468,18 +529,20 @@ class Receiver(Transfer, BaseKVReceiver):
         self.row = aux_index
         self.was_given_pages = True
         self._reject_unknown(unknown)
-        self.contained(partial(self._publish, kv_indices, state_indices))
+        self._run_unless_failed(partial(self._publish, kv_indices, state_indices))
 
     def _publish(self, kv_indices: PageIndices, state_indices: StateIndices) -> None:
         # Equal LoRA adapters can come from different files, and so give different digests.
         # With an adapter, ``_check_and_commit`` therefore compares the prompts after the transfer.
         expect = b"" if self.adapter else self.prompt
         pages = self.kv_mgr.pages.published(kv_indices, state_indices)
-        self.transfer.publish(pages, expect=expect, after=self.kv_mgr.streams.before_publish())
+        self.admitted.publish(pages, expect=expect, after=self.kv_mgr.streams.before_publish())
 
     def recompute_failed(self, problem: str | Exception) -> None:
         """Fail the request, from any thread, unless the scheduler has already polled Success."""
-        internal_error = self.report(problem) if isinstance(problem, Exception) else None
+        internal_error = (
+            self._log_internal_error(problem) if isinstance(problem, Exception) else None
+        )
         with self._lock:
             if not self.has_reported_success:
                 self.give_up(internal_error if internal_error else f"recompute_failed: {problem}")
@@ -487,7 +550,7 @@ class Receiver(Transfer, BaseKVReceiver):
     def compare_weights_again(self) -> None:
         """Fail the request if the weights have changed while its KV waited for the scheduler."""
         with self.failing_on_error():
-            is_waiting = self.has_reported_success and not self.transfer.is_released
+            is_waiting = self.has_reported_success and not self.admitted.is_released
             if is_waiting and (problem := self.kv_mgr.weights.problem(self._stamp, self.adapter)):
                 self.give_up(problem)
 
@@ -495,17 +558,17 @@ class Receiver(Transfer, BaseKVReceiver):
         poll = super()._own_poll()
         if poll == KVPoll.Success and not self.has_reported_success:
             self.has_reported_success = True
-            self.contained(self._check_and_commit)
+            self._run_unless_failed(self._check_and_commit)
             # The checks may have failed the request.
             return super()._own_poll()
         return poll
 
     def _check_and_commit(self) -> None:
         """Check the prompt, the weights and the row of the KV that has arrived, and accept it."""
-        payload = self.transfer.aux().payload
+        payload = cast("AuxRow", self.admitted.aux()).payload  # Success implies a row.
         rows = self.kv_mgr.rows
         data = payload[identity.DIGEST_BYTES :]
-        self._stamp = self.transfer.stamp()
+        self._stamp = self.admitted.stamp()
         is_same_prompt = not self.adapter or payload.startswith(self.prompt)
         if not is_same_prompt and not stamps.has_prompt(self._stamp, self.adapter):
             self.give_up(OTHER_PROMPT)
@@ -515,4 +578,4 @@ class Receiver(Transfer, BaseKVReceiver):
             self.give_up(f"layout_mismatch: {problem}")
         else:
             rows.write(self.row, data)
-            self.transfer.commit()
+            self.admitted.commit()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
@@ -42,7 +42,7 @@ LOADS: Final = re.compile(r"update_weights_from_\w+|plugin_weight_update")
 REQUESTS: Final = re.compile(r"UpdateWeights?From|WeightUpdateReq")
 """The names of the scheduler's inputs that change weights."""
 
-SEEN_FORMATS: Final = (None, "flattened_bucket")
+OBSERVABLE_FORMATS: Final = (None, "flattened_bucket")
 """The formats of tensors that reach the model through ``load_weights`` alone."""
 
 NO_VERSION: Final = "default"
@@ -89,16 +89,16 @@ def was_watched() -> bool:
 
 def _take_adapter_tensor(
     dtype: torch.dtype,
-    take: Callable[..., Any],
+    take: Callable[..., object],
     adapter: LoRAAdapter,
     name: str,
     tensor: torch.Tensor,
-    *rest: Any,
-    **more: Any,
-) -> Any:
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Keep a sample of each tensor on the LoRA adapter that loads it."""
     vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype)
-    return take(adapter, name, tensor, *rest, **more)
+    return take(adapter, name, tensor, *args, **kwargs)
 
 
 class Updates:
@@ -114,7 +114,7 @@ class Updates:
         self._before = before
         self._after = after
         self._is_hooked = releases.has("updates")
-        self._session: list[stamps.Weights] = []
+        self._being_updated: list[stamps.Weights] = []
         self._has_loaded = False
         self._adapters: dict[str, stamps.Adapter] = {}
 
@@ -134,8 +134,8 @@ class Updates:
             found |= dict.fromkeys((hooks.LOAD_LORA, hooks.LOAD_LORA_TENSORS), self._load_adapter)
         return found
 
-    def name(self, version: str | None) -> None:
-        """Take SGLang's weight version."""
+    def set_version(self, version: str | None) -> None:
+        """Record SGLang's ``weight_version`` as the version of the current weights."""
         self._weights.named("" if version == NO_VERSION else version)
 
     def step(self, received: Iterable[BaseReq]) -> None:
@@ -144,22 +144,22 @@ class Updates:
             return
         for request in received:
             if REQUESTS.search(type(request).__name__):
-                self._overwrite(filter(None, [self._weights, self._weights.draft]))
-                self.name(getattr(request, "weight_version", None))
+                self._mark_unknown(filter(None, [self._weights, self._weights.draft]))
+                self.set_version(getattr(request, "weight_version", None))
             elif type(request).__name__.startswith("UpdateWeightVersion"):
-                self.name(request.new_version)
+                self.set_version(request.new_version)
 
     # -- the model
 
     def _load(
         self,
         method: str,
-        load: Callable[..., Any],
+        load: Callable[..., object],
         updater: SchedulerWeightUpdaterManager,
         request: BaseReq,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Record what one of the updater's ``LOADS`` does to the weights."""
         updates = None
         with ExitStack() as stack:
@@ -172,17 +172,17 @@ class Updates:
             if updates is None:  # The preparation has raised, so the update cannot be followed.
                 self._weights.overwritten()
             self._has_loaded = False  # ``_record_version`` sets it during a successful load.
-            result = load(updater, request, *rest, **more)
+            result = load(updater, request, *args, **kwargs)
             # An update also reports a failure if it has loaded everything, and then could not flush
             # the cache.
             has_loaded = self._has_loaded or bool(getattr(result, "success", False))
-            is_hidden = (
+            bypasses_load_weights = (
                 method.endswith("_tensor")
-                and getattr(request, "load_format", None) not in SEEN_FORMATS
+                and getattr(request, "load_format", None) not in OBSERVABLE_FORMATS
             )
             for update in updates or ():
                 update.is_refused = not has_loaded
-                update.is_hidden = has_loaded and is_hidden
+                update.is_hidden = has_loaded and bypasses_load_weights
         self._changed()
         return result
 
@@ -201,57 +201,61 @@ class Updates:
 
     def _begin(
         self,
-        begin: Callable[..., Any],
+        begin: Callable[..., object],
         updater: SchedulerWeightUpdaterManager,
         request: BaseReq,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Open an update that consists of several loads."""
-        result = begin(updater, request, *rest, **more)
+        result = begin(updater, request, *args, **kwargs)
         if getattr(result, "success", True):
-            self._session = [self._weights]
+            self._being_updated = [self._weights]
             with logged("beginning a weight update"):
                 self._before()
-                self._session = self._selected(updater, request)
-            for weights in self._session:
+                self._being_updated = self._selected(updater, request)
+            for weights in self._being_updated:
                 weights.begin()
         return result
 
-    def _end(self, end: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+    def _end(self, end: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Close an update of several loads. If that fails, its weights count as unknown."""
-        result = end(*arguments, **more)
-        session = self._session
-        self._session = []
+        result = end(*args, **kwargs)
+        session = self._being_updated
+        self._being_updated = []
         for weights in session:
             weights.end()
         unknown = [] if getattr(result, "success", True) else session
-        self._overwrite(unknown)
+        self._mark_unknown(unknown)
         return result
 
     def _check(
         self,
-        check: Callable[..., Any],
+        check: Callable[..., object],
         updater: SchedulerWeightUpdaterManager,
         request: BaseReq,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Notice when SGLang's weight checker fills the tensors with random numbers."""
         with logged("following the weight checker"):
             if request.action == "reset_tensors":
-                self._overwrite(self._selected(updater, request))
-        return check(updater, request, *rest, **more)
+                self._mark_unknown(self._selected(updater, request))
+        return check(updater, request, *args, **kwargs)
 
     def _record_version(
-        self, record: Callable[..., Any], scheduler: Scheduler, new_version: str | None, **more: Any
-    ) -> Any:
+        self,
+        record: Callable[..., object],
+        scheduler: Scheduler,
+        new_version: str | None,
+        **kwargs: object,
+    ) -> object:
         """Take the version after a successful update, or from ``/update_weight_version``."""
         self._has_loaded = True
-        self.name(new_version)
-        return record(scheduler, new_version, **more)
+        self.set_version(new_version)
+        return record(scheduler, new_version, **kwargs)
 
-    def _overwrite(self, affected: Iterable[stamps.Weights]) -> None:
+    def _mark_unknown(self, affected: Iterable[stamps.Weights]) -> None:
         """Mark these weights as unknown, and check the open transfers again."""
         with logged("preparing for a weight update"):
             self._before()
@@ -279,9 +283,9 @@ class Updates:
             }
 
     def _load_adapter(
-        self, load: Callable[..., Any], manager: LoRAManager, *rest: Any, **more: Any
-    ) -> Any:
-        result = load(manager, *rest, **more)
+        self, load: Callable[..., object], manager: LoRAManager, *args: object, **kwargs: object
+    ) -> object:
+        result = load(manager, *args, **kwargs)
         self.describe_adapters(manager)
         return result
 

@@ -1,5 +1,4 @@
-"""The internals of SGLang whose absence gives a warning at startup, by what the adapter needs them
-for.
+"""Lists the internals of SGLang whose absence gives a warning at startup, by their purpose.
 
 Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the
 adapter touches a name that is in neither place.
