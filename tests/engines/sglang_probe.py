@@ -78,7 +78,7 @@ def record(transfer, side, pages, states):
 
 def probed_send(self, pages, states=None, *rest, **more):
     self.probed = [*getattr(self, "probed", ()), *pages]
-    if len(self.probed) == self.pages and not get_parallel().attn_cp_rank:
+    if len(self.probed) == self.prompt_pages and not get_parallel().attn_cp_rank:
         record(self, "prefill", self.probed, states)
     send(self, pages, states, *rest, **more)
 
