@@ -37,6 +37,7 @@ from kvpoll.engines.sglang.groups import (
     order_traits,
     paged,
     segmented,
+    speculation_trait,
 )
 from kvpoll.engines.sglang.updates import served, was_watched
 from kvpoll.engines.weights import stamps, tensors
@@ -61,12 +62,6 @@ hold copies.
 
 PLACEHOLDER_BYTES: Final = 64
 """The size of the hidden state in the metadata row of a server without a draft model."""
-
-SPECULATION: Final = (
-    "speculative decoding (it sizes DeepSeek-V4's compressor state, so enable MTP on prefill too, "
-    "or on neither server)"
-)
-"""A trait. Without it, the servers would differ only in a page size."""
 
 Planes = dict[tuple[int, str], torch.Tensor]
 """A pool's buffers, by layer and part (such as the keys or the values)."""
@@ -106,7 +101,7 @@ def adopt(
         groups = list(_paged(KV, _target_buffers(args), heads=None, args=args, source=kv_source))
         traits += (
             ("KV byte layout", str(getattr(args, "kv_layout", None))),
-            (SPECULATION, "none" if get_spec().speculative_algorithm is None else "a draft"),
+            speculation_trait(get_spec().speculative_algorithm),
         )
     else:
         # Attention backends share a few cache layouts, so only the layouts have to be equal.

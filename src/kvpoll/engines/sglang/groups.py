@@ -190,6 +190,18 @@ def order_traits(order: str, tp_size: int) -> tuple[tuple[str, str], ...]:
     return tuple(traits)
 
 
+def speculation_trait(algorithm: str | None) -> tuple[str, str]:
+    """Return the trait by which two DeepSeek-V4 servers must agree on speculative decoding.
+
+    Without it, the error would show only that two page sizes differ.
+    """
+    name = (
+        "speculative decoding (it sizes DeepSeek-V4's compressor state, so enable MTP on prefill "
+        "too, or on neither server)"
+    )
+    return name, "none" if algorithm is None else "a draft"
+
+
 def segmented(name: str, args: KVArgs, component: int, tp: tuple[int, int]) -> Iterator[Group]:
     """Yield the groups of a recurrent state, whose pages are its slots.
 
