@@ -108,6 +108,7 @@ MODULES: Final = {
         for new in ("nixl.lists", "shm.memory", "shm.or_tcp", "tcp.owner")
     },
     "kvpoll.runtime.transports.open_files": "kvpoll.runtime.system.open_files",
+    "kvpoll.engines.vllm.offers": "kvpoll.engines.vllm.sends",
     "kvpoll.engines.dynamo_sglang": "kvpoll.engines.sglang.dynamo",
     "kvpoll.sim.mechanisms.model": "kvpoll.sim.inputs.model",
     "kvpoll.compat.rules": "kvpoll.spec.rule_migration",

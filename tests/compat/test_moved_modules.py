@@ -44,7 +44,7 @@ NEED_AN_ENGINE |= {
 NEED_AN_ENGINE |= {
     f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")
 }
-NEED_AN_ENGINE |= {"kvpoll.testing.fuzzing.backend_rank"}
+NEED_AN_ENGINE |= {"kvpoll.testing.fuzzing.backend_rank", "kvpoll.engines.vllm.offers"}
 
 
 @pytest.mark.parametrize("old", sorted((RELEASED_PATHS | PUBLIC_NAMES.keys()) - NEED_AN_ENGINE))

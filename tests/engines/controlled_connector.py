@@ -35,8 +35,8 @@ class KvpollConnector(vllm.KvpollConnector):
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        if self.scheduler.own is not None:
-            print(f"scheduled by {type(self.scheduler.own).__name__}", flush=True)
+        if self.scheduler.wrapped is not None:
+            print(f"scheduled by {type(self.scheduler.wrapped).__name__}", flush=True)
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         super().register_kv_caches(kv_caches)

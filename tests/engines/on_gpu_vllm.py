@@ -169,5 +169,5 @@ def test_without_the_option_such_layers_keep_the_one_group_of_release_0_2_0(star
 
 def test_without_the_event_the_draft_layer_is_sent_before_it_is_computed(start):
     pair = start(Case(layers_with(2, 2, 2, 2, 2), "llama", drafts=EAGLE))
-    with mutated(PrefillWorker._give, "after=event", "after=None"):
+    with mutated(PrefillWorker._submit, "after=event", "after=None"):
         assert "model.layers.4.self_attn.attn" in wrong_after_a_request(pair)

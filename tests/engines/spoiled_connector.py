@@ -14,10 +14,10 @@ class SpoiledConnector(KvpollConnector):
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> Any:
         rid = request.request_id
-        room = self.offers.offers[rid].room if rid in self.offers.offers else 0
+        room = self.sends.sends[rid].room if rid in self.sends.sends else 0
         answer = super().request_finished_all_groups(request, block_ids)
-        if rid in self.orders.send:
-            (numbers,), prompt = self.orders.send[rid]
+        if rid in self.next_step.send:
+            (numbers,), prompt = self.next_step.send[rid]
             note(self.extra["trace"], room, "order", numbers)
-            self.orders.send[rid] = [[*spoiled(room, numbers)]], prompt
+            self.next_step.send[rid] = [[*spoiled(room, numbers)]], prompt
         return answer

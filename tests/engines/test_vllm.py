@@ -144,7 +144,7 @@ def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(
 
 @pytest.mark.ci
 def test_blocks_whose_pins_have_raised_are_not_given_back_to_vllm_until_they_are_pinned() -> None:
-    from kvpoll.engines.vllm.workers import Quarantine
+    from kvpoll.engines.vllm.workers import WorkerMetadata
 
     connector, pool = schedulers_half({}), mock.Mock(blocks=range(9))
     pool.touch.side_effect = [None, MemoryError, MemoryError, None]
@@ -157,12 +157,13 @@ def test_blocks_whose_pins_have_raised_are_not_given_back_to_vllm_until_they_are
         connector.update_connector_output(output)
         return output.finished_recving
 
-    assert step(Quarantine([1, 2]), set(), set()) == set(), "the first of two TP ranks"
-    assert step(Quarantine(unpin=[1]), {"failed", "loaded"}, {"failed"}) == {"loaded"}
+    assert step(WorkerMetadata([1, 2]), set(), set()) == set(), "the first of two TP ranks"
+    assert step(WorkerMetadata(unpin=[1]), {"failed", "loaded"}, {"failed"}) == {"loaded"}
     pool.free_blocks.assert_not_called()
     assert step(None, set(), set()) == {"failed"} and connector.has_pending_push_work()
     assert (
-        step(Quarantine(unpin=[2]), set(), set()) == set() and not connector.has_pending_push_work()
+        step(WorkerMetadata(unpin=[2]), set(), set()) == set()
+        and not connector.has_pending_push_work()
     )
     assert pool.free_blocks.call_args_list == [mock.call([1]), mock.call([2])]
 

@@ -19,7 +19,7 @@ from asking import counting, is_free
 from images import chat, make_seeing
 
 from kvpoll.engines.vllm import prompts
-from kvpoll.engines.vllm.params import Item
+from kvpoll.engines.vllm.params import MediaItem
 from kvpoll.staging.servers.server import Refused, Tokens, running
 from kvpoll.staging.servers.vllm import VLLMPair
 
@@ -168,7 +168,7 @@ def decode_config(uses_mrope: bool) -> Any:
     )
 
 
-ON_PREFILL = [Item(0, 4, "first"), Item(10, 4, "second")]
+ON_PREFILL = [MediaItem(0, 4, "first"), MediaItem(10, 4, "second")]
 REAL, CONSTANT = torch.arange(8.0).view(4, 2), torch.full((4, 2), 3.0)
 
 

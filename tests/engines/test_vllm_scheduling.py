@@ -375,9 +375,9 @@ def test_a_room_that_the_client_has_named_is_served_only_when_vllm_keeps_the_blo
     prefill.add("r", prompt(100), THERE | {"room": 7})
     run(lambda: "r" in prefill.ended)
     sender = own(prefill.ranks[0]).sender
-    assert not sender.unsent
+    assert not sender.unsubmitted
     prefill.step()
-    assert list(sender.unsent) == ["r"]
+    assert list(sender.unsubmitted) == ["r"]
 
 
 def test_blocks_that_have_moved_since_their_offer_get_another_room(start: Start) -> None:
@@ -448,7 +448,7 @@ def test_each_sample_is_compared_with_the_checksums_of_the_room_that_it_loads(
         prefill.add(rid, asked, THERE, arrival_time=1.0)
     sent_by_room = {
         offer.room: rid
-        for rid, offer in prefill.scheduler.connector.offers.offers.items()
+        for rid, offer in prefill.scheduler.connector.sends.sends.items()
         if offer.room
     }
     run(lambda: len(prefill.ended) == 3)
@@ -629,7 +629,8 @@ def test_the_requests_of_a_step_share_one_device_event_and_the_next_step_has_its
         for rid in batch:
             prefill.add(rid, prompt(40, rid), THERE)
         prefill.step()
-    assert sender.written["a"][0] is sender.written["b"][0] is not sender.written["c"][0]
+    first, second, later = (sender.send_arguments[rid][0] for rid in "abc")
+    assert first is second is not later
 
 
 @pytest.mark.parametrize("caches", ["full", "windows"])

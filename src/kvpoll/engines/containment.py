@@ -6,9 +6,9 @@ import functools
 import logging
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Final, TypeVar, cast
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 REPEAT_S: Final = 60.0
 """An exception that recurs in every scheduler step is logged at this interval."""
@@ -43,7 +43,7 @@ class logged:  # noqa: N801  (named like the context managers of contextlib)
         return False
 
 
-def contained(fallback: Callable[..., Any] = lambda *args, **kwargs: None) -> Callable[[F], F]:
+def contained(fallback: Callable[..., object] = lambda *args, **kwargs: None) -> Callable[[F], F]:
     """Decorate a method so that it logs an exception instead of raising it.
 
     The caller then gets the result of ``fallback(self, cause, *args, **kwargs)``.
@@ -51,7 +51,7 @@ def contained(fallback: Callable[..., Any] = lambda *args, **kwargs: None) -> Ca
 
     def decorate(method: F) -> F:
         @functools.wraps(method)
-        def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        def call(self: object, *args: object, **kwargs: object) -> object:
             try:
                 return method(self, *args, **kwargs)
             except Exception as error:

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from kvpoll.engines.containment import logged
 
@@ -19,10 +19,17 @@ GENERATING: Final = ("/generate", "/completions", "/responses", "/messages", "/i
 """The ends of the routes whose requests can have a transfer."""
 
 Message = dict[str, Any]
+"""A scope or an event of ASGI, whose keys depend on its type."""
+
+
+class App(Protocol):
+    """Declares what is used of a FastAPI application."""
+
+    user_middleware: list[object]
 
 
 class Call(ABC):
-    """One POST request.
+    """Follows one POST request.
 
     * status: the status of its response. Until that begins, the one that an exception would give.
     * chunks: the request's body so far.
@@ -33,7 +40,7 @@ class Call(ABC):
         self.status = int(HTTPStatus.INTERNAL_SERVER_ERROR)
         self.chunks: list[bytes] = []
 
-    def fields(self, having: str) -> Message:
+    def fields(self, having: str) -> dict[str, object]:
         """Return the request's JSON object if it has the field ``having``, or else an empty one."""
         body = b"".join(self.chunks)
         try:
@@ -51,7 +58,7 @@ class Call(ABC):
 
 
 class Watch:
-    """ASGI middleware that makes a ``Call`` of this kind for each POST, and changes nothing."""
+    """Makes a ``Call`` of this kind for each POST, as ASGI middleware that changes nothing."""
 
     def __init__(
         self, app: Callable[..., Awaitable[None]], kind: Callable[[Message], Call]
@@ -102,6 +109,6 @@ class Watch:
             await end()
 
 
-def watch(app: Any, kind: Callable[[Message], Call]) -> None:
+def watch(app: App, kind: Callable[[Message], Call]) -> None:
     """Add the watch to a FastAPI application that has not started."""
     app.user_middleware.append(import_module("starlette.middleware").Middleware(Watch, kind=kind))

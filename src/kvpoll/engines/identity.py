@@ -48,7 +48,7 @@ Traits = tuple[tuple[str, str], ...]
 
 
 class Identity(NamedTuple):
-    """``Layout.weights`` and ``Layout.traits`` of a model, as it is at the start."""
+    """Holds ``Layout.weights`` and ``Layout.traits`` of a model, as it is at the start."""
 
     weights: str
     traits: Traits
@@ -64,9 +64,10 @@ def identify(
 ) -> Identity:
     """Describe the served model. The option ``model`` replaces all of it but the RoPE settings.
 
-    config: its Hugging Face configuration, with overrides. context: the longest sequence that the
-        server accepts.
-    path: its folder, or its name on Hugging Face. cache: where the engine downloads to.
+    config: its Hugging Face configuration, with overrides.
+    context: the longest sequence that the server accepts.
+    path: its folder, or its name on Hugging Face.
+    cache: where the engine downloads to.
     """
     rope = ("RoPE configuration", described(_rope(config, context)))
     if given.get("model"):
@@ -85,7 +86,7 @@ def identify(
     return Identity(weights=checkpoints.head_digest(samples[::stride]), traits=tuple(traits))
 
 
-def described(settings: Mapping[str, Any]) -> str:
+def described(settings: Mapping[str, object]) -> str:
     """Format settings as a trait's value. A long text is cut, and ends with a digest of it all."""
     present = {key: value for key, value in settings.items() if value is not None}
     text = json.dumps(present, sort_keys=True, default=str)
@@ -94,7 +95,7 @@ def described(settings: Mapping[str, Any]) -> str:
     return f"{text[:100]}... #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
 
-def _rope(config: Mapping[str, Any], context: int) -> dict[str, Any]:
+def _rope(config: Mapping[str, Any], context: int) -> dict[str, object]:
     found = {key: value for key, value in config.items() if ROPE_KEY.search(key)}
     if found.get("rope_scaling") == found.get("rope_parameters"):
         found.pop("rope_scaling", None)

@@ -34,7 +34,7 @@ Members = Mapping[str, Sequence[str]]
 
 @dataclass(frozen=True, eq=False)
 class Feature:
-    """A part of an adapter that only some servers need.
+    """Declares a part of an adapter that only some servers need.
 
     * name: its name in messages, such as "LoRA adapters".
     * remedy: how to run without it, such as "drop --enable-lora"; "" if no server requires it.
@@ -52,7 +52,7 @@ class Feature:
 
 @dataclass(frozen=True)
 class Internals:
-    """What an adapter needs from its engine.
+    """Declares what an adapter needs from its engine.
 
     * engine: the engine's name in messages.
     * package: its import name, which is also the name of the adapter's folder.
@@ -165,7 +165,7 @@ class Internals:
         return f"install {self.engine} {', '.join(self.tested[:-1])} or {self.tested[-1]}"
 
     def imports(self) -> Iterator[str]:
-        """Each "module:name" that a file of the adapter imports from the engine unconditionally."""
+        """Yield each "module:name" that the adapter imports from the engine unconditionally."""
         for path in sorted(Path(__file__).with_name(self.package).glob("*.py")):
             for node in ast.parse(path.read_bytes()).body:
                 if (
@@ -217,7 +217,7 @@ def _find(name: str) -> Any:
     Raises ImportError, AttributeError.
     """
     module, _, path = name.partition(":")
-    found: Any = import_module(module)
+    found: object = import_module(module)
     for part in path.split("."):
         if hasattr(found, part):
             found = getattr(found, part)

@@ -70,10 +70,11 @@ injection.
 
 
 class Place(NamedTuple):
-    """The position of a rank in its server. Its TP rank is in its layout.
+    """Locates a rank in its server. Its TP rank is in its layout.
 
-    epoch: the same on all ranks of the engine. replica: the DP rank, if each one is an engine of
-        its own (vLLM).
+    epoch: the same on all ranks of the engine, and higher after a restart.
+    follows_room: a request's DP rank can be derived from its room.
+    replica: the DP rank, if each one is an engine of its own (vLLM).
     replicas: how many such engines the server has.
     """
 

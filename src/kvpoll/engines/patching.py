@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from fnmatch import fnmatchcase
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 
 class Patch(NamedTuple):
-    """One declared patch.
+    """Declares one patch.
 
     * targets: what is wrapped or replaced; "*" stands for any text.
     * when: the servers that get it.
@@ -24,7 +24,7 @@ class Patch(NamedTuple):
 
 
 class Patches:
-    """The patches of one adapter."""
+    """Applies the patches that one adapter has declared."""
 
     def __init__(self, *rows: Patch) -> None:
         self.rows = rows
@@ -45,12 +45,12 @@ class Patches:
         self.require(target)
         setattr(owner, target.rpartition(".")[2], value)
 
-    def around(self, owner: object, target: str, wrapper: Callable[..., Any]) -> None:
+    def around(self, owner: object, target: str, wrapper: Callable[..., object]) -> None:
         """Have a function or method run as ``wrapper(original, *arguments)``."""
         original = getattr(owner, target.rpartition(".")[2])
 
         @functools.wraps(original)
-        def patched(*args: Any, **kwargs: Any) -> Any:
+        def patched(*args: object, **kwargs: object) -> object:
             return wrapper(original, *args, **kwargs)
 
         self.replace(owner, target, patched)

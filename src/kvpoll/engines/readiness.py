@@ -1,6 +1,7 @@
 """The readiness and liveness URLs of a server (option ``ready_port``), for any engine.
 
-One process on the server's first node opens the board, and every rank reports to it:
+One process on the server's first node opens the *board*, a small HTTP server that answers these
+URLs. Every rank reports to it:
 
     if place.rank(tp) == 0:
         board = readiness.open_board(options)
@@ -38,8 +39,9 @@ ASK_LIMIT_S: Final = 0.5
 
 
 class RemoteBoard:
-    """The ``Board`` of another process, at "host:port". Each call blocks for about ``ASK_LIMIT_S``
-    at most.
+    """Queries the ``Board`` of another process, at "host:port".
+
+    Each call blocks for about ``ASK_LIMIT_S`` at most.
     """
 
     def __init__(self, address: str) -> None:

@@ -27,7 +27,7 @@ VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
 
 
 class Translation(NamedTuple):
-    """How a setting of a built-in connector becomes one of kvpoll's options.
+    """Declares how a setting of a built-in connector becomes one of kvpoll's options.
 
     * option: the option's path. One below ``options`` belongs to the transport, and is set only if
       that lists it in its property ``carried_options``.
@@ -35,11 +35,11 @@ class Translation(NamedTuple):
     """
 
     option: str
-    convert: Callable[[Any], Any] = lambda value: value
+    convert: Callable[[Any], object] = lambda value: value
 
 
 class Recipe(NamedTuple):
-    """The completed options, and a warning for the settings that have no effect on them."""
+    """Holds the completed options, and warnings for the settings that have no effect."""
 
     options: dict[str, Any]
     warnings: list[str]
@@ -58,7 +58,7 @@ def _parameters(value: object) -> dict[str, str]:
     return {name: str(setting) for name, setting in table.items()}
 
 
-def _only_backend(names: Any) -> str:
+def _only_backend(names: object) -> str:
     if not isinstance(names, list) or len(names) != 1:
         raise ValueError('kvpoll uses one backend of NIXL; give a list such as ["UCX"]')
     return str(names[0])
@@ -147,7 +147,7 @@ def of_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
     return from_sglang({"transport": ADAPTERS["sglang"].transport, **given}, ib_device)
 
 
-def of_vllm(extra: Mapping[str, Any], **settings: Any) -> Recipe:
+def of_vllm(extra: Mapping[str, Any], **settings: object) -> Recipe:
     """Check and complete vLLM's ``kv_connector_extra_config``. Raises BadInput."""
     own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
     options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
@@ -172,7 +172,7 @@ def split_vllm(extra: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]
     return {name: value for name, value in extra.items() if name not in theirs}, theirs
 
 
-def carry_over(given: Mapping[str, Any], settings: Mapping[str, Any], rules: Rules) -> Recipe:
+def carry_over(given: Mapping[str, Any], settings: Mapping[str, object], rules: Rules) -> Recipe:
     """Complete checked options from these settings and the environment.
 
     What was given wins. Raises BadInput.

@@ -29,8 +29,7 @@ _ASSIGNED_TO_SELF: Final = re.compile(r"self\.(\w+)(?:: | = )")
 
 @dataclass(frozen=True)
 class Use:
-    """Names that one class or module of the engine defines, and that the adapter reads, sets, calls
-    or overrides.
+    """Lists names that one class or module of the engine defines, and that the adapter touches.
 
     owner: "module:Class" or "module", relative to the engine's package.
     names: separated by spaces.
@@ -72,8 +71,9 @@ class Use:
 
 
 class Mention(Use):
-    """Names that a module of the engine only uses: hooks that it looks up on the adapter's objects,
-    keys and values.
+    """Lists names that a module of the engine uses without defining them.
+
+    These are keys, values, and hooks that it looks up on the adapter's objects.
     """
 
     def _exists(self, module: str, class_name: str, name: str) -> bool:

@@ -65,17 +65,19 @@ COMPUTED_LOOKUPS = {
         "patches.find": None,
         "patches.having": None,
         "prompts._placeholders_end": None,
-        "refusals.join_api": "ADD_MIDDLEWARE",
-        "scheduler.pass_over": "READS_EXTERNAL_KV",
+        "refusals.patch_api": "ADD_MIDDLEWARE",
+        "scheduler.defer": "READS_EXTERNAL_KV",
         "weights.__init__": "FOLLOWED",
         "weights._in_worker": None,
     },
     "sglang": {
         "__init__.__getattr__": None,
         "caches._attention": None,
+        "caches._state_addresses": "STATE_GETTERS",
         "endings.leg_of": "FIELDS",
         "releases.http_workers_app": None,
         "releases.unsupported": "SHARDING",
+        "samples._repeat_prompts": None,  # It reads whatever fields the request has.
         "timeouts._variable": None,
     },
 }

@@ -5,12 +5,11 @@ here do not.
 """
 
 from importlib.util import find_spec
-from typing import Any
 
 from kvpoll.lazy import import_lazily
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> object:
     # After an AttributeError, ``from . import name`` goes on to load the submodule itself.
     if name.startswith("__") or find_spec(f"{__name__}.{name}") is not None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 KEY: Final = "kv_transfer_params"
 
 
-def join_balancer() -> None:
+def patch_balancer() -> None:
     """Constrain vLLM's choice of a DP rank, should this process make it."""
     if releases.has(releases.BALANCING):
         client = import_module("vllm.v1.engine.core_client").DPLBAsyncMPClient

@@ -4,6 +4,8 @@ vLLM has groups of layers (full attention, sliding window, Mamba state), and a r
 blocks in each. The layers of a group whose caches have the same shape become one group of the
 ``Layout``. A block is one page in each of these, or several where the attention kernel divides
 blocks. The layers of a draft model are optional.
+
+A *trait* is a setting in the layout that must be equal on both servers, if both name it.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
 
 
 ROWS: Final = 1024
-"""The number of aux rows, which limits a worker's transfers in flight."""
+"""The number of metadata (aux) rows. Each of a worker's transfers in flight needs one."""
 
 DRAFT: Final = "draft_model."
 """How the layer names of a separate draft model begin. It counts its layers from 0 again."""
@@ -59,36 +61,40 @@ _Order = Literal["HND", "NHD"]
 _log = logging.getLogger(__name__)
 
 
-class _Alike(NamedTuple):
-    """The key under which caches share a layout group: vLLM's group, and the cache's shape."""
+class _GroupKey(NamedTuple):
+    """Caches share a layout group if they are in one of vLLM's groups, and have one shape."""
 
     group: int
     shape: Layout
 
 
 class _Part(NamedTuple):
-    """One group of the layout.
+    """Maps the blocks of one of vLLM's groups to the pages of one layout group.
 
     * group: the index of vLLM's group.
     * first: the number of its first page in the pool.
-    * ratio: its pages per block.
+    * pages_per_block: how many kernel blocks make one block of the scheduler.
     """
 
     layout: Layout
     group: int
     first: int
-    ratio: int
+    pages_per_block: int
 
     def pages(self, blocks: Blocks) -> list[int]:
         """Return the pages of a request's blocks in this group, counted from the group's start."""
         numbers = blocks[self.group]
-        if self.ratio == 1:
+        if self.pages_per_block == 1:
             return numbers
-        return [number * self.ratio + piece for number in numbers for piece in range(self.ratio)]
+        return [
+            number * self.pages_per_block + piece
+            for number in numbers
+            for piece in range(self.pages_per_block)
+        ]
 
 
 class Caches:
-    """The KV caches of one worker. Raises BadInput for a cache that cannot be transferred.
+    """Describes one worker's KV caches. Raises BadInput for one that cannot be transferred.
 
     * tensors: each layer's cache, as [kernel blocks, heads of this rank, tokens, content].
     * model: the model's identity, to which the traits of the caches are added.
@@ -118,13 +124,13 @@ class Caches:
         self._groups = releases.groups(config, vllm_config)
         self._parts: list[_Part] = []
         self._planes: dict[tuple[int, str], torch.Tensor] = {}
-        self._traits = self._settings()
+        self._traits = self._block_traits()
         self._add_parts(tensors, config.num_blocks)
         self._layout = self._join_parts(model)
 
     def _add_parts(self, tensors: Mapping[str, torch.Tensor], num_blocks: int) -> None:
         """Make one layout group for each shape in each of vLLM's groups."""
-        by_shape = self._sort(tensors)
+        by_shape = self._group_by_shape(tensors)
         numbers = _layer_numbers([layer for views in by_shape.values() for layer in views])
         first_page = 0
         for key, group_name in self._names(by_shape, numbers).items():
@@ -139,8 +145,15 @@ class Caches:
                 optional_layers=tuple(drafts),
             )
             layout = replace(layout, traits=self._head_traits(views, layout.heads))
-            ratio = max(1, layout.pages // num_blocks)
-            self._parts.append(_Part(layout=layout, group=key.group, first=first_page, ratio=ratio))
+            pages_per_block = max(1, layout.pages // num_blocks)
+            self._parts.append(
+                _Part(
+                    layout=layout,
+                    group=key.group,
+                    first=first_page,
+                    pages_per_block=pages_per_block,
+                )
+            )
             first_page += layout.pages
             for layer, view in views.items():
                 self._planes[numbers[layer], layout.parts[0]] = view
@@ -197,7 +210,7 @@ class Caches:
                         pages = torch.tensor(part.pages(blocks), dtype=torch.int64)
                         cache.index_fill_(0, pages.to(cache.device), 0)
 
-    def _settings(self) -> dict[str, str]:
+    def _block_traits(self) -> dict[str, str]:
         """Return the traits that decide which blocks a prompt has."""
         config = self._config
         parallel = self._config.parallel_config
@@ -218,9 +231,11 @@ class Caches:
             found["vLLM's grouping of layers (--speculative-config can change it)"] = grouping
         return found
 
-    def _sort(self, tensors: Mapping[str, torch.Tensor]) -> dict[_Alike, dict[str, torch.Tensor]]:
+    def _group_by_shape(
+        self, tensors: Mapping[str, torch.Tensor]
+    ) -> dict[_GroupKey, dict[str, torch.Tensor]]:
         """Group the tensors by vLLM's group and by shape."""
-        alike: dict[_Alike, dict[str, torch.Tensor]] = {}
+        by_shape: dict[_GroupKey, dict[str, torch.Tensor]] = {}
         for at, group in enumerate(self._groups):
             names = [name for name in group.specs if name in tensors]
             # Of the layers that share one cache, only the first is transferred.
@@ -230,26 +245,26 @@ class Caches:
                 kind = kinds.kind_of(group, spec)
                 assert kind is not None, "the start-up check refuses unknown kinds"
                 shape, view = self._describe(name, tensors[name], spec, kind)
-                alike.setdefault(_Alike(group=at, shape=shape), {})[name] = view
-        return alike
+                by_shape.setdefault(_GroupKey(group=at, shape=shape), {})[name] = view
+        return by_shape
 
     def _names(
-        self, alike: Mapping[_Alike, Collection[str]], numbers: Mapping[str, int]
-    ) -> dict[_Alike, str]:
+        self, by_shape: Mapping[_GroupKey, Collection[str]], numbers: Mapping[str, int]
+    ) -> dict[_GroupKey, str]:
         """Name the layout's groups, in the order that a peer without names expects.
 
         A draft model does not change the target's names. A model's only group has no name.
         """
         # The target's layers sort before the draft's, so a draft never shifts their position.
         layers = {
-            key: sorted((is_draft(layer, self._config), numbers[layer]) for layer in alike[key])
-            for key in alike
+            key: sorted((is_draft(layer, self._config), numbers[layer]) for layer in by_shape[key])
+            for key in by_shape
         }
-        first_layer = {key: min(number for _, number in layers[key]) for key in alike}
-        needs_names = len(alike) > 1 or len(self._groups) > 1
+        first_layer = {key: min(number for _, number in layers[key]) for key in by_shape}
+        needs_names = len(by_shape) > 1 or len(self._groups) > 1
         names = {}
-        for key in sorted(alike, key=lambda key: (key.group, first_layer[key])):
-            siblings = [other for other in alike if other.group == key.group]
+        for key in sorted(by_shape, key=lambda key: (key.group, first_layer[key])):
+            siblings = [other for other in by_shape if other.group == key.group]
             position = sum(layers[other] < layers[key] for other in siblings)
             is_draft_only, _ = layers[key][0]
             kind = "draft" if is_draft_only else kinds.keeps(self._groups[key.group])
@@ -274,16 +289,18 @@ class Caches:
             segments = kinds.described_segments(spec, as_bytes)
             if not segments:
                 segments = kinds.segments(spec, releases.is_state_dim_first())
-            return self._whole(view, order, STATE, segments)
+            return self._describe_as_bytes(view, order, STATE, segments)
         if self._config.parallel_config.decode_context_parallel_size > 1 and spec.dcp_sharded:
-            return self._whole(view, order, "context-parallel KV")
+            return self._describe_as_bytes(view, order, "context-parallel KV")
 
         pages, heads, tokens, content = tensor.shape
         is_latent = kind.split == "latent" and heads == 1
         if is_latent:
             total_heads = 1
         elif not kinds.is_made_of_heads(spec, as_bytes):
-            return self._whole(view, order, "packed KV", kinds.described_segments(spec, as_bytes))
+            return self._describe_as_bytes(
+                view, order, "packed KV", kinds.described_segments(spec, as_bytes)
+            )
         elif heads > 1 or self._tp_size == 1:
             total_heads = heads * self._tp_size
         else:  # A rank's only head may be a copy of another rank's.
@@ -311,7 +328,7 @@ class Caches:
         self._traits["number of speculative tokens (they widen Mamba's state)"] = str(tokens)
         self._traits[STATE] = identity.described({"shapes": spec.shapes, "dtypes": spec.dtypes})
 
-    def _whole(
+    def _describe_as_bytes(
         self, view: torch.Tensor, order: _Order, what: str, segments: tuple[int, ...] = ()
     ) -> tuple[Layout, torch.Tensor]:
         """Describe a cache without a head axis as plain bytes, with one "head" for each TP rank.

@@ -9,7 +9,9 @@ those of ``more_room_ids`` in a key of its own.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
+
+from kvpoll.engines.vllm.params import Json
 
 KEY: Final = "kv_checksums"
 """The key that vLLM fills on prefill, and reads on decode."""
@@ -18,9 +20,7 @@ MORE_KEY: Final = "more_kv_checksums"
 """The key with the checksums of the further rooms, in their order. A room without any has ""."""
 
 
-def describe_rooms(
-    params: dict[str, Any], rooms: Sequence[int], by_room: Mapping[int, str]
-) -> None:
+def describe_rooms(params: Json, rooms: Sequence[int], by_room: Mapping[int, object]) -> None:
     """On prefill, give a response's parameters the checksums of the rooms that they name."""
     first, *further = (by_room.get(room, "") for room in rooms)
     _set(params, first)
@@ -28,7 +28,7 @@ def describe_rooms(
         params[MORE_KEY] = further
 
 
-def select_further_room(params: dict[str, Any], index: int) -> None:
+def select_further_room(params: Json, index: int) -> None:
     """On decode, have vLLM compare a sample's KV with the checksums of a further room.
 
     A prefill of kvpoll 0.5.0 does not give them. vLLM then compares with those that it has.
@@ -38,7 +38,7 @@ def select_further_room(params: dict[str, Any], index: int) -> None:
         _set(params, further[index])
 
 
-def _set(params: dict[str, Any], checksums: str) -> None:
+def _set(params: Json, checksums: object) -> None:
     if checksums:
         params[KEY] = checksums
     else:

@@ -1,9 +1,11 @@
 """kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
 
 vLLM makes two objects of ``KvpollConnector``, in two processes. The scheduler side decides what to
-transfer (``offers`` on prefill, ``loads`` on decode), and the worker side owns the endpoints
-(``workers``). The decisions travel in each step's connector metadata, ``Orders``. Results come back
-through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
+transfer (``sends`` on prefill, ``loads`` on decode), and the worker side owns the endpoints
+(``workers``). The two servers pair a request by its *room*, a random transfer id that prefill
+returns in ``kv_transfer_params``. The decisions travel in each step's connector metadata,
+``StepMetadata``. Results come back through ``get_transfer_results``,
+``get_block_ids_with_load_errors`` and ``WorkerMetadata``.
 
 No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for
 decode starts when the prompt is complete. Decode admits it on arrival, so keep-alives flow while it
@@ -15,7 +17,7 @@ Rules that no signature of vLLM shows:
   one request at most;
 * a request is reported as sent or received once, and only if that was promised; vLLM reuses its
   blocks when every TP rank has reported it, so they must be free by then, or pinned
-  (``Quarantine``);
+  (``WorkerMetadata``);
 * ``get_finished`` gets every request that has ended, aborted ones too; for a client that hangs up
   vLLM makes a second request with the same ``kv_transfer_params``, which it aborts at once.
 """
@@ -65,13 +67,19 @@ from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
-from kvpoll.engines.vllm.offers import Offers, without_room
 from kvpoll.engines.vllm.patches import Owners
 from kvpoll.engines.vllm.pauses import Pause
 from kvpoll.engines.vllm.queued_kernels import QueuedKernels
 from kvpoll.engines.vllm.scheduler import Scheduler
+from kvpoll.engines.vllm.sends import Sends, without_room
 from kvpoll.engines.vllm.snapshots import SnapshotSchedule
-from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
+from kvpoll.engines.vllm.workers import (
+    DecodeWorker,
+    PrefillWorker,
+    StepMetadata,
+    WorkerMetadata,
+    logger,
+)
 from kvpoll.runtime import BootstrapServer
 from kvpoll.runtime.bootstrap.server import PORT
 from kvpoll.runtime.operations.admin import Admin
@@ -97,34 +105,34 @@ if TYPE_CHECKING:
 
 
 dynamo.register("KvpollConnector")
-health.join_route()
+health.patch_routes()
 # Workers that are forked from this process inherit the plugin, even if VLLM_PLUGINS leaves it out.
 plugin.register()
-refusals.join_api()
-balancing.join_balancer()
+refusals.patch_api()
+balancing.patch_balancer()
 
 IDLE_S: Final = 0.002
-"""vLLM steps without work while blocks await a transfer. Such a step waits this long for news
-instead of spinning.
+"""vLLM steps without work while blocks await a transfer. Such a step waits this long for a transfer
+to change, instead of spinning.
 """
 
 
 @dataclass
 class Bootstrap(KVConnectorHandshakeMetadata):
-    """The handshake metadata, which gives the scheduler this prefill's bootstrap address."""
+    """Gives the scheduler this prefill's bootstrap address, as vLLM's handshake metadata."""
 
     address: str
 
 
-@internals.fitted
+@internals.without_unusable_hooks
 class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
-    """The connector. Every public method is a hook, which ``KVConnectorBase_V1`` documents.
+    """Moves KV from prefill to decode. ``KVConnectorBase_V1`` documents each public method.
 
     * extra: the options from ``kv_connector_extra_config``, with their defaults.
     * bootstrap: the address at which decode finds this prefill; "" on decode, or until it is known.
-    * orders: the metadata that the scheduler side collects for the next step.
+    * next_step: the metadata that the scheduler side collects for the next step.
     * sender, receiver: the worker side of prefill and of decode. ``kv_both`` has both.
-    * news: set by an endpoint's thread when a transfer has changed.
+    * transfer_changed: set by an endpoint's thread when a transfer has changed.
     """
 
     _cache_hit_source = releases.cache_hit_source() or getattr(
@@ -147,15 +155,17 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.groups = releases.groups(kv_cache_config, vllm_config)
         self.bootstrap = ""
         if self.kv_role != "kv_consumer":
-            self.bootstrap = self._reachable(self._listens_at().port)
+            self.bootstrap = self._advertised_address(self._bootstrap_address().port)
         self._worker, scheduler, core = Owners.find()
-        self.orders = Orders()
+        self.next_step = StepMetadata()
         self.scheduler = Scheduler(scheduler)
         configs = (vllm_config, kv_cache_config)
         room_choice = RoomChoice()
         admission_timeout_s = self.extra["numbers"]["admission_timeout_s"]
-        self.offers = Offers(configs, self.orders, self.scheduler, room_choice)
-        self.loads = Loads(configs, self.orders, self.scheduler, room_choice, admission_timeout_s)
+        self.sends = Sends(configs, self.next_step, self.scheduler, room_choice)
+        self.loads = Loads(
+            configs, self.next_step, self.scheduler, room_choice, admission_timeout_s
+        )
         self.kernels = QueuedKernels(vllm_config, self.groups, self.scheduler)
         if core is not None:
             weights.follow_engine_core(core)
@@ -163,7 +173,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                 core, self.kv_role, kinds.held_back(vllm_config, self.groups)
             )
             health.answer_in_engine_core(core, self.extra)
-        self.pause = Pause(self.scheduler.own, core, self.extra["numbers"], self.offers.resumed)
+        self.pause = Pause(self.scheduler.wrapped, core, self.extra["numbers"], self.sends.resumed)
         self.readiness: health.Readiness | None = None
         self._device = torch.device("cpu")
         self.sender: PrefillWorker | None = None
@@ -175,7 +185,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._reopen: Callable[[options.Place], None] = lambda place: None
         self._is_asleep = False
         self._last_samples: Snapshot = []
-        self.news = threading.Event()
+        self.transfer_changed = threading.Event()
         self.snapshots = SnapshotSchedule(self.scheduler, core)
         self._is_snapshot_due = False
 
@@ -210,7 +220,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         extra = kv_transfer_config.kv_connector_extra_config
         return internals.cache_access(extra.get("transport", ADAPTERS["vllm"].transport))
 
-    def _listens_at(self) -> Address:
+    def _bootstrap_address(self) -> Address:
         """Return the address of the bootstrap server.
 
         Each DP rank has its own, at the next port.
@@ -224,7 +234,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             port += self._vllm_config.parallel_config.data_parallel_index
         return Address(host, port)
 
-    def _reachable(self, port: int) -> str:
+    def _advertised_address(self, port: int) -> str:
         """Return the bootstrap address to give to decode, or "" while the port is unknown."""
         _, host = options.bootstrap_hosts(self.extra)
         return str(Address(host, port)) if port else ""
@@ -234,7 +244,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
-        if isinstance(first := metadata.get((0, 0)), Bootstrap):
+        first = metadata.get((0, 0))  # The keys are the PP and TP ranks.
+        if isinstance(first, Bootstrap):
             self.bootstrap = first.address
 
     def _abandon(
@@ -246,20 +257,21 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> None:
         """Let a request continue without its transfer. The workers abort it and count the cause."""
         rid = request.request_id
-        self.orders.send.pop(rid, None)
-        offered_room = self.offers.abandon(rid)
-        claimed_room = self.loads.abandon(rid, is_awaited=num_external_tokens > 0)
-        self.orders.give_up.setdefault(rid, (max(offered_room, claimed_room), cause))
+        self.next_step.send.pop(rid, None)
+        send_room = self.sends.abandon(rid)
+        load_room = self.loads.abandon(rid, is_awaited=num_external_tokens > 0)
+        # A request is a send or a load, so at least one of its two rooms is 0.
+        self.next_step.give_up.setdefault(rid, (max(send_room, load_room), cause))
 
     def _abandon_load(
-        self, cause: str, request: Request, *rest: Any, **kwargs: Any
+        self, cause: str, request: Request, *rest: object, **kwargs: object
     ) -> tuple[int, bool]:
         self._abandon(cause, request)
         return 0, False
 
     def _abandon_blocks(
-        self, cause: str, request: Request, *rest: Any, **kwargs: Any
-    ) -> tuple[bool, dict[str, Any] | None]:
+        self, cause: str, request: Request, *rest: object, **kwargs: object
+    ) -> tuple[bool, vllm_params.Json | None]:
         self._abandon(cause, request)
         keeps_blocks = request.request_id in self.loads.discarded
         # This is already a fallback, so nothing else would catch a second exception.
@@ -282,7 +294,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             request.kv_transfer_params = {}
             return
         if params.sends and self.bootstrap:
-            self.offers.arrive(request, params.room)
+            self.sends.arrive(request, params.room)
         elif params.loads:
             self.loads.arrive(request, params)
 
@@ -300,7 +312,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> tuple[int | None, bool]:
         count = self.loads.matched(request, num_computed_tokens)
         if count is None:
-            self.scheduler.pass_over(request)
+            self.scheduler.defer(request)
         return count, bool(count)
 
     def get_loaded_kv_cache_group_ids(self, request: Request) -> tuple[int, ...]:
@@ -315,49 +327,49 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(
         self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int
     ) -> None:
-        self.offers.allocated(request.request_id)
+        self.sends.allocated(request.request_id)
         self.loads.allocated(request, blocks, num_external_tokens)
 
-    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> Orders:
+    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         self.scheduler.end_step()
-        for half in (self.loads, self.offers):
-            if half.follows_steps:
+        for planner in (self.loads, self.sends):
+            if planner.needs_scheduled_tokens:
                 with logged("planning a step"):
-                    half.scheduled(scheduler_output.num_scheduled_tokens)
+                    planner.scheduled(scheduler_output.num_scheduled_tokens)
         with logged("describing a step"):
             if not scheduler_output.total_num_scheduled_tokens:
-                self.orders.has_forward = False
-                self.orders.is_paused = self.scheduler.is_paused
+                self.next_step.has_forward = False
+                self.next_step.is_paused = self.scheduler.is_paused
             if self.pause.is_long:
                 self.loads.decline_queued()
         if self.kv_role != "kv_producer":
-            self.orders.after_kernels = self.kernels.plan_step(
-                scheduler_output, self.orders.receive
+            self.next_step.after_kernels = self.kernels.plan_step(
+                scheduler_output, self.next_step.receive
             )
         with logged("planning a snapshot of the metrics"):
-            if self.orders.give_up:
+            if self.next_step.give_up:
                 self.snapshots.note_change()
-            self.orders.takes_snapshot = self.snapshots.plan_step()
-        return self.orders.take()
+            self.next_step.takes_snapshot = self.snapshots.plan_step()
+        return self.next_step.take()
 
     def request_finished(
         self, request: Request, block_ids: list[int]
-    ) -> tuple[bool, dict[str, Any] | None]:
+    ) -> tuple[bool, vllm_params.Json | None]:
         """Serve a MultiConnector in which another member supports only one cache group."""
         return self.request_finished_all_groups(request, (block_ids,))
 
     @contained(_abandon_blocks)
     def request_finished_all_groups(
         self, request: Request, block_ids: Sequence[list[int]]
-    ) -> tuple[bool, dict[str, Any] | None]:
+    ) -> tuple[bool, vllm_params.Json | None]:
         self.snapshots.note_change()
         if self.loads.finish(request.request_id):
             return True, None
-        return self.offers.finish(request, block_ids, self.bootstrap)
+        return self.sends.finish(request, block_ids, self.bootstrap)
 
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         self.loads.pool = gpu_block_pool
-        self.offers.null_block = gpu_block_pool.null_block.block_id
+        self.sends.null_block = gpu_block_pool.null_block.block_id
 
     @contained()
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
@@ -395,7 +407,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         # Peers see all ranks as one engine, so the first rank chooses its name and epoch.
         shared = None
         if tp.rank_in_group == pp.rank_in_group == 0:
-            shared = (*self._lead(), readiness.open_board())
+            shared = (*self._start_first_rank(), readiness.open_board())
         on_first_stage = tp.broadcast_object(shared)
         epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(on_first_stage)
         options.check_node(self.extra, machine)
@@ -423,12 +435,16 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             settings = options.settings(
                 self._options(place, is_decode=False), caches.pool(), self.bootstrap, place=place
             )
-            self.sender = PrefillWorker(settings, caches, updates, self.news, self._event)
+            self.sender = PrefillWorker(
+                settings, caches, updates, self.transfer_changed, self._record_event
+            )
         if self.kv_role != "kv_producer":
             settings = options.settings(
                 self._options(place, is_decode=True), caches.pool(), name=name, place=place
             )
-            self.receiver = DecodeWorker(settings, caches, updates, self.news, self._event)
+            self.receiver = DecodeWorker(
+                settings, caches, updates, self.transfer_changed, self._record_event
+            )
             updates.weights.on_uncompared = self.receiver.endpoint.metrics.uncompared.update
             if settings.transport == "shm":
                 logger.warning(
@@ -447,7 +463,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         ranks = place.sizes.pp * place.sizes.tp
         return self.extra | {"port": self.extra["port"] + skipped_ranges * ranks}
 
-    def _event(self) -> torch.cuda.Event | None:
+    def _record_event(self) -> torch.cuda.Event | None:
         """Record an event behind the work queued on the model's stream. Returns None on a CPU."""
         if self._device.type != "cuda":
             return None
@@ -482,21 +498,23 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self._reopen(self.place._replace(epoch=(self.place.epoch or 0) + 1))
             self._is_asleep = False
 
-    def _lead(self) -> tuple[int, str, int, str]:
+    def _start_first_rank(self) -> tuple[int, str, int, str]:
         """Start prefill's bootstrap server. Returns the epoch, host, pid and bootstrap address."""
         process = next_epoch(), socket.gethostname(), os.getpid()
         if self.kv_role == "kv_consumer":
             return *process, ""
         option = '"bootstrap" in kv_connector_extra_config'
-        self.bootstrap_server = options.start_bootstrap(self.extra, self._listens_at(), option)
-        return *process, self._reachable(self.bootstrap_server.port)
+        self.bootstrap_server = options.start_bootstrap(
+            self.extra, self._bootstrap_address(), option
+        )
+        return *process, self._advertised_address(self.bootstrap_server.port)
 
     def get_handshake_metadata(self) -> Bootstrap | None:
         """Answer from the first PP stage only: most members of a MultiConnector refuse others."""
         return Bootstrap(self.bootstrap) if self.bootstrap and not self.place.pp else None
 
     @contained()
-    def bind_connector_metadata(self, connector_metadata: Orders) -> None:
+    def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         """Start prefill's sends before the forward pass. ``start_load_kv`` comes only after it."""
         super().bind_connector_metadata(connector_metadata)
         self._is_snapshot_due |= connector_metadata.takes_snapshot
@@ -507,14 +525,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.sender is not None:
             # A paused step counts too: the pause completes only when decode has fetched all blocks.
             self.sender.progressed()
-            self.sender.carry_out(connector_metadata)
+            self.sender.start_step(connector_metadata)
 
     @contained()
-    def start_load_kv(self, forward_context: ForwardContext, **kwargs: Any) -> None:
-        orders = self._get_connector_metadata()
+    def start_load_kv(self, forward_context: ForwardContext, **kwargs: object) -> None:
+        step = self._get_connector_metadata()
         if self.receiver is not None:
-            self.receiver.carry_out(orders)
-        for rid, (room, cause) in orders.give_up.items():
+            self.receiver.start_step(step)
+        for rid, (room, cause) in step.give_up.items():
             owners = [worker for worker in self.workers if rid in worker.live]
             # Without a transfer there is only a cause to count, which either endpoint can do.
             worker = owners[0] if owners else self.workers[-1]
@@ -524,7 +542,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """No-op: a load is complete before its request is scheduled."""
 
     def save_kv_layer(
-        self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **kwargs: Any
+        self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **kwargs: object
     ) -> None:
         """No-op: blocks are sent when the prompt is complete."""
 
@@ -544,20 +562,20 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained(lambda *args, **kwargs: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        if self.news.is_set():
-            self.news.clear()
+        if self.transfer_changed.is_set():
+            self.transfer_changed.clear()
         done = self._finished(finished_req_ids)
         is_idle_step = (
             self.has_connector_metadata() and not self._get_connector_metadata().has_forward
         )
         if is_idle_step and not any(done) and any(worker.is_waiting for worker in self.workers):
-            self.news.wait(IDLE_S)
+            self.transfer_changed.wait(IDLE_S)
             done = self._finished(set())
         # This snapshot may be the last, so it must miss no request.
         if is_idle_step and self._is_snapshot_due:
             for worker in self.workers:
                 if worker.has_given_up:
-                    worker.catch_up()
+                    worker.flush_failures()
         return done
 
     def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:
@@ -578,7 +596,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.receiver.failed = set()
         return results
 
-    def build_connector_worker_meta(self) -> Quarantine | None:
+    def build_connector_worker_meta(self) -> WorkerMetadata | None:
         return None if self.receiver is None else self.receiver.report()
 
     def get_block_ids_with_load_errors(self) -> set[int]:
@@ -589,9 +607,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """
         if self.receiver is None:
             return set()
-        lost = self.receiver.lost
-        self.receiver.lost = set()
-        return lost if len(self.groups) == 1 else set()
+        invalid_blocks = self.receiver.invalid_blocks
+        self.receiver.invalid_blocks = set()
+        return invalid_blocks if len(self.groups) == 1 else set()
 
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
@@ -614,7 +632,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return last + found
 
     @classmethod
-    def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:
+    def build_kv_connector_stats(cls, data: dict[str, Snapshot] | None = None) -> Stats:
         return Stats(data or {})
 
     @classmethod

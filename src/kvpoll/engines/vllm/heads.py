@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import re
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    import torch
     from vllm.config import VllmConfig
     from vllm.v1.worker.gpu_worker import Worker
 
@@ -39,8 +40,8 @@ class Heads:
         """By convention, the module that owns an ``Attention`` has ``total_num_kv_heads``."""
         totals = {}
         for getter in ("get_model", "get_draft_model"):
-            model: Any = getattr(self._worker, getter, lambda: None)()
-            if not hasattr(model, "modules"):
+            model: torch.nn.Module | None = getattr(self._worker, getter, lambda: None)()
+            if model is None or not hasattr(model, "modules"):
                 continue
             for module in model.modules():
                 total = getattr(module, "total_num_kv_heads", None)
@@ -48,5 +49,5 @@ class Heads:
                     continue
                 for layer in module.children():
                     if hasattr(layer, "layer_name"):
-                        totals[layer.layer_name] = total
+                        totals[str(layer.layer_name)] = total
         return totals

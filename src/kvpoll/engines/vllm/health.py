@@ -4,7 +4,8 @@
 vLLM's DP supervisor ends all ranks at the first 503 from ``/health``, and its Helm chart uses that
 route for liveness.
 
-Each engine's first worker has a board (``operations.readiness``), to which its ranks report. The
+Each engine's first worker runs a small HTTP server, the *board* (``operations.readiness``), to
+which its ranks report. The
 API server asks the engines once for these addresses, and then the boards, so a probe does not wait
 for a step of the engine.
 
@@ -207,14 +208,14 @@ async def _ask(checks: Iterable[Callable[[], dict[str, str]]]) -> list[str]:
     return [f"{rank}: {problem}" for answer in answers for rank, problem in answer.items()]
 
 
-class _Checked:
-    """vLLM's engine client as the route ``/health`` sees it."""
+class _CheckedClient:
+    """Wraps vLLM's engine client for the route ``/health``, and adds kvpoll's check."""
 
     def __init__(self, client: AsyncLLM, probe: Probe) -> None:
         self._client = client
         self._probe = probe
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._client, name)
 
     async def check_health(self) -> None:
@@ -238,7 +239,7 @@ def _wants_readiness(extra: Mapping[str, Any]) -> bool:
     return readiness.is_on_health(extra) or any(map(_wants_readiness, members))
 
 
-def join_route() -> None:
+def patch_routes() -> None:
     """Add kvpoll's check to ``/health``, and add ``/ready``, if this process serves the API."""
     if not releases.has(releases.HEALTH):
         return
@@ -246,9 +247,9 @@ def join_route() -> None:
     find = route.engine_client
     probe = Probe()
 
-    def checked_client(request: object) -> _Checked | None:
+    def checked_client(request: object) -> _CheckedClient | None:
         client = find(request)
-        return None if client is None else _Checked(client, probe)
+        return None if client is None else _CheckedClient(client, probe)
 
     PATCHES.replace(route, "health.engine_client", checked_client)
 

@@ -29,7 +29,7 @@ def registers_memory(transport: str) -> bool:
     return properties_of(transport).registers_memory
 
 
-def fitted(connector: type[Connector]) -> type[Connector]:
+def without_unusable_hooks(connector: type[Connector]) -> type[Connector]:
     """Remove the hooks of a feature that is off from the class, so that vLLM's defaults run."""
     if not releases.has(releases.METRICS):
         for name in releases.METRICS_HOOKS:

@@ -25,10 +25,10 @@ T = TypeVar("T")
 
 
 class Kind(NamedTuple):
-    """One kind of cache.
+    """Describes one kind of cache.
 
-    name: of its spec class before vLLM 0.35. managed: from 0.35 on, the names of its spec and
-        manager classes.
+    name: the name of its spec class before vLLM 0.35.
+    managed: from 0.35 on, the names of its spec and manager classes.
     keeps: blocks for the whole "prompt", blocks for the "window" that the next token needs, or one
         block of "state".
     split: over TP ranks, by "heads"; not at all, as a "latent" vector; or by the "segments" of a

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.overtaking import Overtaking
 from kvpoll.engines.vllm.scheduler import Scheduler
-from kvpoll.engines.vllm.workers import Orders
+from kvpoll.engines.vllm.workers import StepMetadata
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.scheduling.pins import Pins
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 
-class Stage(Enum):
-    """The progress of a request's load.
+class LoadState(Enum):
+    """Tells how far a request's load has come.
 
     * CLAIMED: the request has its room, and waits for blocks.
     * LOADING: the workers have its blocks.
@@ -49,20 +49,32 @@ class Stage(Enum):
 
 @dataclass
 class Load:
-    """A request that asks for a load.
+    """Tracks one request that asks for a load.
 
     * tokens: how many tokens to load.
-    * first: the first sample of the same API call. This one waits to find it in the prefix cache.
-    * complaint: the failure cause to count when the request computes its prompt instead.
+    * first_sample: the first sample of the same API call. This one waits to find it in the prefix
+      cache.
+    * fallback_cause: the failure cause to count when the request computes its prompt instead.
     * adapter: what stands for the LoRA adapter in prefill's digest of the prompt.
     """
 
     room: int
     tokens: int
-    stage: Stage = Stage.OVER
-    first: Load | None = None
-    complaint: str = ""
+    state: LoadState = LoadState.OVER
+    first_sample: Load | None = None
+    fallback_cause: str = ""
     adapter: str = ""
+
+
+class Claimant(NamedTuple):
+    """Identifies the samples of one prompt.
+
+    * api_call: the client and the arrival time, which all requests of an API call share.
+    * prompt_hash: tells the call's prompts apart; 0 if it has only one room.
+    """
+
+    api_call: tuple[int, float]
+    prompt_hash: int
 
 
 class Loads:
@@ -70,8 +82,8 @@ class Loads:
 
     * limit_s: how long a request may wait for pinned blocks.
     * loads: the requests that ask for a load, by id.
-    * lacking: the requests whose media decode lacks, by id.
-    * families: by room, the client, arrival time and prompt hash of the request that claimed it.
+    * lacking_media: the requests whose media decode lacks, by id.
+    * claimants: who has claimed each room.
     * discarded: the requests that have ended during their load.
     * pins: the pending changes to the blocks of failed loads, which prefill may still write.
     * pinned: how many references the connector holds to each such block.
@@ -80,23 +92,23 @@ class Loads:
     def __init__(
         self,
         configs: tuple[VllmConfig, KVCacheConfig],
-        orders: Orders,
+        next_step: StepMetadata,
         scheduler: Scheduler,
         choice: RoomChoice,
         limit_s: float,
     ) -> None:
         vllm_config, kv_cache_config = configs
         self._config = vllm_config
-        self._orders = orders
+        self._next_step = next_step
         self._scheduler = scheduler
         self._choice = choice
         self._groups = releases.groups(kv_cache_config, vllm_config)
         self._held_back = kinds.held_back(vllm_config, self._groups)
-        self._of_prompt = kinds.PromptBlocks(self._groups)
+        self._prompt_blocks = kinds.PromptBlocks(self._groups)
         self.pool: BlockPool  # vLLM binds it after the connector is created.
         self.loads: dict[str, Load] = {}
-        self.lacking: dict[str, tuple[Request, prompts.Inputs]] = {}
-        self.families: dict[int, tuple[int, float, int]] = {}
+        self.lacking_media: dict[str, tuple[Request, prompts.Inputs]] = {}
+        self.claimants: dict[int, Claimant] = {}
         self.discarded: set[str] = set()
         self.pins: Pins[str, int] = Pins()
         self.pinned: Counter[int] = Counter()
@@ -106,7 +118,7 @@ class Loads:
         """Record which inputs a request lacks. Raises BadInput for invalid parameters."""
         inputs = prompts.inputs(request, params.media(request.kv_transfer_params), self._config)
         if inputs.missing_end:
-            self.lacking[request.request_id] = request, inputs
+            self.lacking_media[request.request_id] = request, inputs
             prompts.separate_cache(request, inputs.items)
 
     def arrive(self, request: Request, asked: params.Params) -> None:
@@ -129,15 +141,15 @@ class Loads:
         """Give a load the first free room that it may use. Without one, it stays ``OVER``."""
         api_call = (request.client_index, request.arrival_time)
         prompt_hash = hash(tuple(request.prompt_token_ids or ())) if asked.more_rooms else 0
-        family = (*api_call, prompt_hash)
-        owner = self.families.get(asked.room)
-        is_of_same_call = owner is not None and owner[:2] == api_call
+        claimant = Claimant(api_call=api_call, prompt_hash=prompt_hash)
+        owner = self.claimants.get(asked.room)
+        is_of_same_call = owner is not None and owner.api_call == api_call
         if is_of_same_call:
-            load.first = self.loads.get(self._choice.claims.get(asked.room, ""))
+            load.first_sample = self.loads.get(self._choice.claims.get(asked.room, ""))
             # The further rooms hold samples of the call's first prompt, and of no other prompt.
-            rooms = asked.more_rooms if owner == family else ()
+            rooms = asked.more_rooms if owner == claimant else ()
         else:
-            load.complaint = f"{ROOM_IN_USE}: another request had these kv_transfer_params"
+            load.fallback_cause = f"{ROOM_IN_USE}: another request had these kv_transfer_params"
             rooms = (asked.room,)
 
         for index, room in enumerate(rooms):
@@ -145,10 +157,10 @@ class Loads:
             if not is_claimed:
                 continue
             load.room = room
-            load.stage = Stage.CLAIMED
-            load.complaint = ""
-            put_newest(self.families, room, family, KNOWN_MAX)
-            self._orders.expect[request.request_id] = room, asked.bootstrap
+            load.state = LoadState.CLAIMED
+            load.fallback_cause = ""
+            put_newest(self.claimants, room, claimant, KNOWN_MAX)
+            self._next_step.expect[request.request_id] = room, asked.bootstrap
             if room != asked.room:
                 checksums.select_further_room(request.kv_transfer_params, index)
             return
@@ -158,22 +170,24 @@ class Loads:
         rid = request.request_id
         load = self.loads.get(rid)
         count = 0
-        self.overtaking.asking = None
+        self.overtaking.allocating = None
         if rid in self._scheduler.refused:
             return None
         if load is not None:
-            if load.stage is Stage.FAILED:
+            if load.state is LoadState.FAILED:
                 # It has lost its blocks, but is still in the queue of those that hold some, and
                 # would block them.
-                load.stage = Stage.WAITING
+                load.state = LoadState.WAITING
                 self._scheduler.unreserve(request)
                 return None
-            if load.first is not None and load.first.stage is not Stage.OVER:
+            if load.first_sample is not None and load.first_sample.state is not LoadState.OVER:
                 return None
-            if self.awaits_blocks(load) and not (rid in self.lacking and _skips_loads(request)):
+            if self.awaits_blocks(load) and not (
+                rid in self.lacking_media and _skips_loads(request)
+            ):
                 count = max(0, load.tokens - cached)
-        if rid in self.lacking:
-            _, inputs = self.lacking[rid]
+        if rid in self.lacking_media:
+            _, inputs = self.lacking_media[rid]
             # vLLM always computes the last token, even if its KV is there.
             first_computed = min(cached + count, request.num_tokens - 1)
             if first_computed < inputs.missing_end:
@@ -184,7 +198,7 @@ class Loads:
 
     def awaits_blocks(self, load: Load) -> bool:
         """Return whether a load has claimed a room, and is neither started nor declined."""
-        return load.stage is Stage.CLAIMED
+        return load.state is LoadState.CLAIMED
 
     def allocated(self, request: Request, blocks: KVCacheBlocks, external: int) -> None:
         """Start to load ``external`` tokens into a request's new blocks, or with 0, decline."""
@@ -193,33 +207,41 @@ class Loads:
         load = self.loads.get(rid)
         if load is None:
             return
+        # vLLM's own connectors mark a request in this way once its transfer is decided.
         request.kv_transfer_params["do_remote_prefill"] = False
         if external > 0 and self.awaits_blocks(load):
             # A block with a hash is a hit in the prefix cache, and needs no load.
             new = [
                 [block.block_id for block in group if not (block.is_null or block.block_hash)]
-                for group in self._of_prompt(blocks.blocks, load.tokens)
+                for group in self._prompt_blocks(blocks.blocks, load.tokens)
             ]
-            media = self.lacking[rid][1].items if rid in self.lacking else prompts.items(request)
+            media = (
+                self.lacking_media[rid][1].items
+                if rid in self.lacking_media
+                else prompts.media_items(request)
+            )
             digest = prompts.digest(request, load.tokens, media, load.adapter)
-            self._orders.receive[rid] = new, digest
-            self._orders.name_adapter(request)
-            load.stage = Stage.LOADING
-        elif load.complaint:
-            self._orders.give_up[rid] = (load.room, load.complaint)
-            load.complaint = ""
+            self._next_step.receive[rid] = new, digest
+            self._next_step.add_adapter(request)
+            load.state = LoadState.LOADING
+        elif load.fallback_cause:
+            self._next_step.give_up[rid] = (load.room, load.fallback_cause)
+            load.fallback_cause = ""
         else:
             self._decline(rid, load)
 
     @property
-    def follows_steps(self) -> bool:
+    def needs_scheduled_tokens(self) -> bool:
         """Whether ``scheduled`` must be called for this step."""
-        return bool(self.lacking or self.overtaking.aside) or self.overtaking.asking is not None
+        return (
+            bool(self.lacking_media or self.overtaking.set_aside_s)
+            or self.overtaking.allocating is not None
+        )
 
     def scheduled(self, counts: dict[str, int]) -> None:
         """Fail the requests that cannot run, given a step's scheduled tokens by request."""
-        for rid in self.lacking.keys() & counts.keys():
-            request, inputs = self.lacking[rid]
+        for rid in self.lacking_media.keys() & counts.keys():
+            request, inputs = self.lacking_media[rid]
             # vLLM can start at an earlier position than the one that it passed to ``matched``.
             if request.num_computed_tokens < inputs.missing_end:
                 self.refuse(rid, f"inputs_missing: {inputs.why}")
@@ -239,9 +261,9 @@ class Loads:
         """Fail a request that is not loading."""
         load = self.loads.get(rid)
         self._scheduler.refuse(rid, cause)
-        self._orders.give_up.setdefault(rid, (0 if load is None else load.room, cause))
+        self._next_step.give_up.setdefault(rid, (0 if load is None else load.room, cause))
         if load is not None:
-            load.stage = Stage.OVER
+            load.state = LoadState.OVER
 
     def finish(self, rid: str) -> bool:
         """Forget a request. Returns whether vLLM must keep its blocks until they count as sent.
@@ -251,13 +273,13 @@ class Loads:
         only the reports of sends.
         """
         self.overtaking.leave(rid)
-        self.lacking.pop(rid, None)
+        self.lacking_media.pop(rid, None)
         self._scheduler.duplicates.discard(rid)
         load = self.loads.pop(rid, None)
         if load is not None:
-            if load.stage is Stage.LOADING:
+            if load.state is LoadState.LOADING:
                 self.discarded.add(rid)
-                self._orders.discard.add(rid)
+                self._next_step.discard.add(rid)
                 self.pins.withheld.discard(rid)
             self._decline(rid, load)
             self._choice.finish(load.room, rid)
@@ -270,10 +292,10 @@ class Loads:
         """
         load = self.loads.get(rid)
         if load is not None and is_awaited:
-            self._orders.receive[rid] = ([], b"")
-            load.stage = Stage.LOADING
-        elif load is not None and load.stage is not Stage.LOADING:
-            load.stage = Stage.OVER
+            self._next_step.receive[rid] = ([], b"")
+            load.state = LoadState.LOADING
+        elif load is not None and load.state is not LoadState.LOADING:
+            load.state = LoadState.OVER
         return self._choice.abandon(rid)
 
     def queued(self) -> list[str]:
@@ -281,7 +303,7 @@ class Loads:
         return [
             rid
             for rid, load in self.loads.items()
-            if self.awaits_blocks(load) and rid not in self.lacking
+            if self.awaits_blocks(load) and rid not in self.lacking_media
         ]
 
     def decline_queued(self) -> None:
@@ -290,9 +312,9 @@ class Loads:
             self._decline(rid, self.loads[rid])
 
     def _decline(self, rid: str, load: Load) -> None:
-        if load.stage is Stage.CLAIMED:
-            self._orders.give_up.setdefault(rid, (load.room, DECLINED))
-        load.stage = Stage.OVER
+        if load.state is LoadState.CLAIMED:
+            self._next_step.give_up.setdefault(rid, (load.room, DECLINED))
+        load.state = LoadState.OVER
 
     def reported(self, output: KVConnectorOutput) -> None:
         """Apply the workers' pins, before vLLM frees the blocks of this step's finished loads.
@@ -304,7 +326,7 @@ class Loads:
         if reported is not None:
             self.pins.add(reported.pin, reported.unpin)
             self._scheduler.duplicates |= reported.duplicates & self.loads.keys()
-            self._orders.duplicates |= reported.duplicates
+            self._next_step.duplicates |= reported.duplicates
         if self.pins.has_work:
             self._change_pins()
         elif not (output.finished_recving or self.discarded or self.pins.withheld):
@@ -322,8 +344,8 @@ class Loads:
             self._scheduler.forget_loads(over & self.discarded)
             self.discarded -= over
         for rid in output.finished_recving & self.loads.keys():
-            if self.loads[rid].stage is Stage.LOADING:
-                self.loads[rid].stage = Stage.FAILED if rid in failed else Stage.WAITING
+            if self.loads[rid].state is LoadState.LOADING:
+                self.loads[rid].state = LoadState.FAILED if rid in failed else LoadState.WAITING
 
     @contained()
     def _change_pins(self) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import releases
-from kvpoll.runtime.operations.metrics_export import LATENCY, Exporter
+from kvpoll.runtime.operations.metrics_export import LATENCY, Exporter, Snapshot
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -27,7 +27,7 @@ class Stats(KVConnectorStats):
     """``data["samples"]`` holds the snapshots of one or more ranks."""
 
     def reset(self) -> None:
-        self.data: dict[str, Any] = {}
+        self.data: dict[str, Snapshot] = {}
 
     @contained(lambda self, *rest: self)
     def aggregate(self, other: KVConnectorStats) -> Stats:
@@ -60,5 +60,5 @@ class PromMetrics(KVConnectorPromMetrics):
         self._exporter = Exporter(metric_types)
 
     @contained()
-    def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
+    def observe(self, transfer_stats_data: dict[str, Snapshot], engine_idx: int = 0) -> None:
         self._exporter.apply(transfer_stats_data.get("samples", []))

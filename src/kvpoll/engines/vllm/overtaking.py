@@ -24,9 +24,9 @@ class Overtaking:
 
     * limit_s: how long a request may be set aside.
     * unpinned: returns the number of blocks that are not pinned, or None while none is pinned.
-    * aside: when each request was set aside. The next to be retried comes first.
-    * asking: the request for which vLLM is looking for blocks.
-    * trying: the id of the request that is retried in this step.
+    * set_aside_s: when each request was set aside. The next to be retried comes first.
+    * allocating: the request for which vLLM is looking for blocks.
+    * retried: the id of the request that is retried in this step.
     """
 
     def __init__(
@@ -35,40 +35,40 @@ class Overtaking:
         self._groups = groups
         self._limit_s = limit_s
         self._unpinned = unpinned
-        self.aside: dict[str, float] = {}
-        self.asking: Request | None = None
-        self.trying: str | None = None
+        self.set_aside_s: dict[str, float] = {}
+        self.allocating: Request | None = None
+        self.retried: str | None = None
 
     def begin_admission(self, request: Request) -> bool:
         """Record that vLLM has reached a request. Returns whether it may try to admit it."""
         rid = request.request_id
-        if rid in self.aside and self._fits(request):
-            del self.aside[rid]
-        self.asking = None if rid in self.aside and rid != self.trying else request
-        return self.asking is not None
+        if rid in self.set_aside_s and self._fits(request):
+            del self.set_aside_s[rid]
+        self.allocating = None if rid in self.set_aside_s and rid != self.retried else request
+        return self.allocating is not None
 
     def leave(self, rid: str) -> None:
         """Forget a request that has got its blocks, or has ended."""
-        self.aside.pop(rid, None)
-        if self.asking is not None and self.asking.request_id == rid:
-            self.asking = None
+        self.set_aside_s.pop(rid, None)
+        if self.allocating is not None and self.allocating.request_id == rid:
+            self.allocating = None
 
     def end_step(self) -> list[str]:
         """Choose the next request to retry, and return those that have waited too long."""
-        stuck = self.asking
-        self.asking = None
+        stuck = self.allocating
+        self.allocating = None
         now_s = time.monotonic()
         is_held_up = stuck is not None and not self._fits(stuck)
         if self._unpinned() is None:
-            self.aside.clear()
-        if self.trying in self.aside:
+            self.set_aside_s.clear()
+        if self.retried in self.set_aside_s:
             # It has had its turn, so it moves to the back.
-            self.aside[self.trying] = self.aside.pop(self.trying)
+            self.set_aside_s[self.retried] = self.set_aside_s.pop(self.retried)
         if stuck is not None and is_held_up:
-            self.aside.setdefault(stuck.request_id, now_s)
+            self.set_aside_s.setdefault(stuck.request_id, now_s)
         # After a step that was held up, the rest of the queue gets one without a retry.
-        self.trying = None if is_held_up else next(iter(self.aside), None)
-        return [rid for rid, since_s in self.aside.items() if now_s - since_s > self._limit_s]
+        self.retried = None if is_held_up else next(iter(self.set_aside_s), None)
+        return [rid for rid, since_s in self.set_aside_s.items() if now_s - since_s > self._limit_s]
 
     def _fits(self, request: Request) -> bool:
         """Return whether a request will get its blocks once the others have ended.

@@ -21,20 +21,25 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, TypeGuard
 
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import ROOM_MAX
 
+Json = dict[str, object]
+"""``kv_transfer_params`` as vLLM holds them. A client may have put anything into them."""
+
 DRAWN_BELOW: Final = 10**14
+"""Random rooms are below this, so that they keep all their digits in Lua."""
+
 FLOAT_EXACT_MAX: Final = 2**53
 
 ADDRESS_MAX: Final = 300
-"""Characters of HOST:PORT."""
+"""The longest HOST:PORT that is accepted, in characters."""
 
 
 class Params(NamedTuple):
-    """What a request asks of the connector.
+    """Describes what a request asks of the connector.
 
     * sends: ``do_remote_decode`` is set, so this server is the request's prefill.
     * loads: ``do_remote_prefill`` is set, so this server is its decode.
@@ -60,10 +65,8 @@ class Params(NamedTuple):
         return min(prompt_tokens - held_back, self.tokens or prompt_tokens)
 
 
-class Item(NamedTuple):
-    """An input other than tokens, such as an image, and the positions that it fills in
-    the prompt.
-    """
+class MediaItem(NamedTuple):
+    """Locates an input other than tokens, such as an image, in the prompt."""
 
     offset: int
     length: int
@@ -80,22 +83,22 @@ def draw_room() -> int:
     return 1 + secrets.randbelow(DRAWN_BELOW - 1)
 
 
-def for_decode(room: int, bootstrap: str) -> dict[str, Any]:
+def for_decode(room: int, bootstrap: str) -> Json:
     """Return the parameters of prefill's response."""
     where = {"room": room, "room_id": str(room), "bootstrap": bootstrap}
     return {"do_remote_prefill": True, "do_remote_decode": False, **where}
 
 
-def of_prompt(tokens: int, items: Sequence[Item], adapter: str = "") -> dict[str, Any]:
+def of_prompt(tokens: int, items: Sequence[MediaItem], adapter: str = "") -> Json:
     """Return the parameters that describe what prefill has computed."""
     described = [f"{item.offset}:{item.length}:{item.hash}" for item in items]
     more = {"kv_media": described, "kv_adapter": adapter}
     return {"kv_tokens": tokens, **{key: value for key, value in more.items() if value}}
 
 
-def of_samples(more_rooms: Sequence[int], early_token: int | None) -> dict[str, Any]:
+def of_samples(more_rooms: Sequence[int], early_token: int | None) -> Json:
     """Return the parameters that only some responses have."""
-    found: dict[str, Any] = {}
+    found: Json = {}
     if more_rooms:
         found["more_room_ids"] = [str(room) for room in more_rooms]
     if early_token is not None:
@@ -103,7 +106,7 @@ def of_samples(more_rooms: Sequence[int], early_token: int | None) -> dict[str, 
     return found
 
 
-def media(given: object) -> list[Item] | None:
+def media(given: object) -> list[MediaItem] | None:
     """Return the items that prefill has computed; None if the parameters do not say.
 
     Raises BadInput.
@@ -117,7 +120,9 @@ def media(given: object) -> list[Item] | None:
     if not all(found):
         raise BadInput(f"kv_media is {str(texts)[:40]!r}; pass it on as prefill has returned it")
     return [
-        Item(offset=int(match[1]), length=int(match[2]), hash=match[3]) for match in found if match
+        MediaItem(offset=int(match[1]), length=int(match[2]), hash=match[3])
+        for match in found
+        if match
     ]
 
 
@@ -160,7 +165,7 @@ def read(given: object, role: str) -> Params:
     )
 
 
-def _room(given: Any) -> int:
+def _room(given: object) -> int:
     if given is None:
         return 0
     if not _is_whole(given) or not 0 < int(given) <= ROOM_MAX:
@@ -168,7 +173,7 @@ def _room(given: Any) -> int:
     return int(given)
 
 
-def _count(given: dict[str, Any], key: str) -> int | None:
+def _count(given: Json, key: str) -> int | None:
     found = given.get(key)
     if found is None:
         return None
@@ -180,7 +185,7 @@ def _count(given: dict[str, Any], key: str) -> int | None:
     return int(found)
 
 
-def _list(given: dict[str, Any], key: str) -> list[Any]:
+def _list(given: Json, key: str) -> list[object]:
     found = given.get(key) or []
     if not isinstance(found, list):
         raise BadInput(
@@ -189,7 +194,7 @@ def _list(given: dict[str, Any], key: str) -> list[Any]:
     return found
 
 
-def _is_whole(given: object) -> bool:
+def _is_whole(given: object) -> TypeGuard[int | float | str]:
     """Return whether a JSON value is a whole number that no router can have rounded."""
     is_digits = type(given) is str and len(given) <= 20 and given.isascii() and given.isdigit()
     is_exact = type(given) is float and given.is_integer() and given < FLOAT_EXACT_MAX

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
 
@@ -137,7 +137,7 @@ PATCHES: Final = Patches(
 
 
 class Owners(NamedTuple):
-    """The objects of vLLM that are creating a connector, each None if it is not among them."""
+    """Holds the objects of vLLM that are creating a connector. One that is not is None."""
 
     worker: Worker | None
     scheduler: VllmScheduler | None
@@ -153,7 +153,7 @@ class Owners(NamedTuple):
             frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe(1))
         ]
 
-        def having(*methods: str) -> Any:
+        def having(*methods: str) -> object:
             for caller in callers:
                 if all(hasattr(type(caller), name) for name in methods):
                     return caller

@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
@@ -56,7 +56,9 @@ class Pause:
         """Whether the scheduler has been paused for longer than the limit."""
         return self._timer is not None and time.monotonic() >= self._long_from_s
 
-    def _set_and_follow(self, set_state: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def _set_and_follow(
+        self, set_state: Callable[..., object], *args: object, **kwargs: object
+    ) -> None:
         set_state(*args, **kwargs)
         with logged("following a pause"):
             if releases.is_paused(self._scheduler):

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
@@ -35,8 +35,8 @@ def register() -> None:
 
 
 def _init_device(
-    call: Callable[..., Any], wrapper: WorkerWrapperBase, *args: Any, **kwargs: Any
-) -> Any:
+    call: Callable[..., object], wrapper: WorkerWrapperBase, *args: object, **kwargs: object
+) -> object:
     with logged("preparing the transfer library"):
         _prepare_library(wrapper.vllm_config.kv_transfer_config)
     result = call(wrapper, *args, **kwargs)
@@ -70,7 +70,9 @@ def _watch_new_models() -> None:
     PATCHES.around(loader, "base_loader.process_weights_after_loading", _process)
 
 
-def _create(call: Callable[..., Any], vllm_config: VllmConfig, *args: Any, **kwargs: Any) -> Any:
+def _create(
+    call: Callable[..., torch.nn.Module], vllm_config: VllmConfig, *args: object, **kwargs: object
+) -> torch.nn.Module:
     model = call(vllm_config, *args, **kwargs)
     with logged("watching the weights"):
         watch(model, kwargs.get("model_config") or vllm_config.model_config)
@@ -78,12 +80,12 @@ def _create(call: Callable[..., Any], vllm_config: VllmConfig, *args: Any, **kwa
 
 
 def _process(
-    call: Callable[..., Any],
+    call: Callable[..., object],
     model: torch.nn.Module,
     model_config: ModelConfig,
-    *args: Any,
-    **kwargs: Any,
-) -> Any:
+    *args: object,
+    **kwargs: object,
+) -> object:
     """Sample the parameters first, because some kernels take the matrices out of the model."""
     sample_parameters(model, model_config)
     return call(model, model_config, *args, **kwargs)

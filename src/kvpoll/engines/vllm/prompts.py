@@ -11,14 +11,14 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import torch
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import params, releases
-from kvpoll.engines.vllm.params import Item
+from kvpoll.engines.vllm.params import MediaItem
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
@@ -52,43 +52,46 @@ REMEDY: Final = "send the request to prefill again, or give decode the same inpu
 
 
 class Inputs(NamedTuple):
-    """The inputs of a request on decode.
+    """Describes which inputs of a request decode has.
 
     * items: its own items, and prefill's in place of those that it lacks.
     * missing_end: decode cannot compute the positions before this one; 0 if it has every input.
     * why: the failure cause, should it have to compute them.
     """
 
-    items: Sequence[Item]
+    items: Sequence[MediaItem]
     missing_end: float = 0
     why: str = ""
 
 
-def items(request: Request) -> list[Item]:
+def media_items(request: Request) -> list[MediaItem]:
     """Return a request's inputs other than tokens."""
     found = [_item(feature) for feature in releases.media(request)]
     if releases.embeddings(request) is not None:
-        found.append(Item(offset=0, length=len(request.prompt_embeds), hash=EMBEDDINGS))
+        found.append(MediaItem(offset=0, length=len(request.prompt_embeds), hash=EMBEDDINGS))
     return found
 
 
 def adapter(request: Request) -> str:
     """Return a request's LoRA adapter as older peers have it in the digest; "" without one.
 
-    Stamps compare its weights.
+    Its weights are compared separately (``engines.weights``).
     """
     lora = releases.lora(request)
     if lora is None:
         return ""
     return identity.adapter(
-        lora.lora_name, lora.lora_path, (lora.lora_int_id, _changed(lora.lora_path))
+        lora.lora_name, lora.lora_path, (lora.lora_int_id, _modified_ns(lora.lora_path))
     )
 
 
-def digest(request: Request, tokens: int, media: Sequence[Item], told: str = "") -> bytes:
+def digest(
+    request: Request, tokens: int, media: Sequence[MediaItem], prefill_adapter: str = ""
+) -> bytes:
     """Hash everything that the KV of a request's first tokens depends on, except the model.
 
-    told: prefill's ``adapter``, if it is known. Decode's own files need not be like prefill's.
+    prefill_adapter: prefill's ``adapter``, if it is known. Decode's own files need not be like
+    prefill's.
     """
     prompt = request.prompt_token_ids or ()
     early = getattr(request, "kvpoll_digest", None)
@@ -103,15 +106,16 @@ def digest(request: Request, tokens: int, media: Sequence[Item], told: str = "")
         item.hash for item in media if item.offset < tokens and item.hash != EMBEDDINGS
     ]
     if releases.lora(request) is not None:
-        more.append(told or adapter(request))
+        more.append(prefill_adapter or adapter(request))
     if releases.embeddings(request) is not None:
         more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
     return identity.digest(prompt if len(prompt) == tokens else prompt[:tokens], more)
 
 
-class _Early(NamedTuple):
-    """The digest of the first tokens of a list. vLLM and other connectors may shorten, extend or
-    replace that list.
+class _EarlyDigest(NamedTuple):
+    """Holds the digest of a prompt's first tokens, from the input thread.
+
+    vLLM and other connectors may shorten, extend or replace the prompt afterwards.
     """
 
     prompt: list[int]
@@ -122,10 +126,12 @@ class _Early(NamedTuple):
 def digest_in_input_thread(core: EngineCore, role: str, held_back: int) -> None:
     """Have an ``EngineCore`` call ``digest_early`` for each new request.
 
-    That thread runs during the forward pass.
+    That happens in its input thread, which runs during the forward pass.
     """
 
-    def preprocess_and_digest(preprocess: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def preprocess_and_digest(
+        preprocess: Callable[..., tuple[Request, int]], *args: object, **kwargs: object
+    ) -> tuple[Request, int]:
         found = preprocess(*args, **kwargs)
         with logged("hashing a prompt"):
             digest_early(found[0], role, held_back)
@@ -138,7 +144,7 @@ def digest_in_input_thread(core: EngineCore, role: str, held_back: int) -> None:
 def digest_early(request: Request, role: str, held_back: int) -> None:
     """Keep the ``digest`` of a long text prompt with its request, if that asks for a transfer."""
     prompt = request.prompt_token_ids or []
-    if len(prompt) < LONG_TOKENS or items(request) or releases.lora(request) is not None:
+    if len(prompt) < LONG_TOKENS or media_items(request) or releases.lora(request) is not None:
         return
     with suppress(BadInput):  # The scheduler's hook reports it.
         asked = params.read(request.kv_transfer_params, role)
@@ -147,13 +153,15 @@ def digest_early(request: Request, role: str, held_back: int) -> None:
             PATCHES.replace(
                 request,
                 "Request.kvpoll_digest",
-                _Early(prompt=prompt, tokens=tokens, digest=digest(request, tokens, ())),
+                _EarlyDigest(prompt=prompt, tokens=tokens, digest=digest(request, tokens, ())),
             )
 
 
-def inputs(request: Request, computed: Sequence[Item] | None, vllm_config: VllmConfig) -> Inputs:
+def inputs(
+    request: Request, computed: Sequence[MediaItem] | None, vllm_config: VllmConfig
+) -> Inputs:
     """Find the inputs that decode lacks. ``computed`` has prefill's items, if they are known."""
-    own = items(request)
+    own = media_items(request)
     model_config = vllm_config.model_config
     if computed is not None and not computed and not own:
         return Inputs(own)
@@ -177,7 +185,7 @@ def inputs(request: Request, computed: Sequence[Item] | None, vllm_config: VllmC
     lacks_sizes = {item.offset for item in missing} - {item.offset for item in fakes}
     if (
         lacks_sizes
-        and _places_by_shape(model_config)
+        and _uses_mrope(model_config)
         and not releases.has_positions(request, vllm_config)
     ):
         why = (
@@ -193,7 +201,7 @@ def inputs(request: Request, computed: Sequence[Item] | None, vllm_config: VllmC
     return Inputs(items=sorted([*real, *missing]), missing_end=end, why=why)
 
 
-def separate_cache(request: Request, media: Sequence[Item]) -> None:
+def separate_cache(request: Request, media: Sequence[MediaItem]) -> None:
     """Salt a request's prefix cache, so that equal tokens with other media share no blocks."""
     described = identity.digest(None, (f"{item.offset}:{item.hash}" for item in media)).hex()
     request.cache_salt = f"kvpoll:{described}:{request.cache_salt or ''}"
@@ -201,7 +209,7 @@ def separate_cache(request: Request, media: Sequence[Item]) -> None:
     request.update_block_hashes()
 
 
-def _changed(folder: str) -> int:
+def _modified_ns(folder: str) -> int:
     """Return when an adapter's files were last written.
 
     A server that starts later would read them as they are now.
@@ -212,8 +220,8 @@ def _changed(folder: str) -> int:
         return 0
 
 
-def _item(feature: MultiModalFeatureSpec) -> Item:
-    return Item(
+def _item(feature: MultiModalFeatureSpec) -> MediaItem:
+    return MediaItem(
         offset=feature.mm_position.offset,
         length=feature.mm_position.length,
         hash=feature.mm_hash or feature.identifier,
@@ -247,5 +255,5 @@ def _placeholders_end(request: Request, model_config: ModelConfig) -> int:
     return next((end for end in ends if tokens[end - EXPANDED_MIN : end] in runs), 0)
 
 
-def _places_by_shape(model_config: ModelConfig) -> bool:
+def _uses_mrope(model_config: ModelConfig) -> bool:
     return bool(getattr(model_config, "uses_mrope", False))

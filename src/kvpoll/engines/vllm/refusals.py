@@ -12,7 +12,7 @@ import sys
 import uuid
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 from kvpoll.engines import http_calls
 from kvpoll.engines.vllm.patches import PATCHES
@@ -24,21 +24,21 @@ RESULTS: Final = (b'"choices"', b'"delta"')
 """An event of a stream that has one of these keys shows that the engine runs the request."""
 
 
-def join_api() -> None:
+def patch_api() -> None:
     """Watch the calls of vLLM's API, should this process serve it."""
     if hasattr(sys.modules.get(APP), ADD_MIDDLEWARE):
         PATCHES.around(sys.modules[APP], f"app.{ADD_MIDDLEWARE}", _add_middleware)
 
 
 def _add_middleware(
-    add: Callable[..., Any], args: object, app: Any, *rest: Any, **kwargs: Any
-) -> Any:
+    add: Callable[..., object], args: object, app: http_calls.App, *rest: object, **kwargs: object
+) -> object:
     http_calls.watch(app, Call)
     return add(args, app, *rest, **kwargs)
 
 
 class Call(http_calls.Call):
-    """A call of vLLM's API."""
+    """Watches a call of vLLM's API, and notifies the engine if it ends without a result."""
 
     _has_result = False
 

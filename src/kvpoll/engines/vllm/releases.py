@@ -206,13 +206,13 @@ INTERNALS: Final = Internals(
     members={
         **_members(
             "v1.request:Request",
-            ("request_id kv_transfer_params status prompt_token_ids num_prompt_tokens"),
+            "request_id kv_transfer_params status prompt_token_ids num_prompt_tokens",
         ),
         **_members(
-            "v1.request:Request", ("arrival_time client_index num_computed_tokens num_tokens")
+            "v1.request:Request", "arrival_time client_index num_computed_tokens num_tokens"
         ),
         **_members(
-            "v1.request:RequestStatus", ("FINISHED_LENGTH_CAPPED FINISHED_STOPPED FINISHED_ERROR")
+            "v1.request:RequestStatus", "FINISHED_LENGTH_CAPPED FINISHED_STOPPED FINISHED_ERROR"
         ),
         **_members(
             "v1.core.sched.interface:SchedulerInterface", "finish_requests update_from_output"
@@ -226,17 +226,17 @@ INTERNALS: Final = Internals(
         ),
         **_members(
             "v1.outputs:KVConnectorOutput",
-            ("kv_connector_worker_meta finished_recving failed_recving"),
+            "kv_connector_worker_meta finished_recving failed_recving",
         ),
         **_members(
-            ("distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults"),
+            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults",
             "failed_recving",
         ),
         **_members("config:VllmConfig", "lora_config speculative_config"),
         **_members("config:ModelConfig", "is_multimodal_model enable_prompt_embeds"),
         **_members(
             "config:ParallelConfig",
-            ("data_parallel_index decode_context_parallel_size prefill_context_parallel_size"),
+            "data_parallel_index decode_context_parallel_size prefill_context_parallel_size",
         ),
         **_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
         f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
@@ -292,7 +292,7 @@ DRAFT_METHODS: Final = ("eagle", "eagle3", "mtp", "dflash", "dspark", "draft_mod
 
 
 class Group(NamedTuple):
-    """One of vLLM's KV cache groups, in the same form for every release.
+    """Describes one of vLLM's KV cache groups, in the same form for every release.
 
     * specs: the spec of each layer on this pipeline stage.
     * distinct: the different specs of all stages.

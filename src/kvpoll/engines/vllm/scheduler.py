@@ -1,16 +1,16 @@
-"""What the connector needs from vLLM's scheduler, and no hook offers."""
+"""Reaches into vLLM's scheduler for what the connector needs, and no hook provides."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
 from vllm.v1.request import RequestStatus
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm import params, releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.vllm.workers import logger
 
@@ -32,35 +32,35 @@ which none does.
 class Scheduler:
     """Wraps the scheduler that is creating the connector.
 
-    * own: vLLM's scheduler, or None in a worker.
+    * wrapped: vLLM's scheduler, or None in a worker.
     * refused: the requests to end with an error in the next step, with their causes.
     * amendments: by request id, what ``amend_response`` was given.
-    * changed: the attributes that ``pass_over`` has changed, with their original values.
+    * changed: the attributes that ``defer`` has changed, with their original values.
     * duplicates: requests whose load will fail because another DP rank or server has their room.
     """
 
-    def __init__(self, own: VllmScheduler) -> None:
-        self.own = own
+    def __init__(self, wrapped: VllmScheduler) -> None:
+        self.wrapped = wrapped
         self.refused: dict[str, str] = {}
-        self.amendments: dict[str, Callable[[dict[str, Any]], None]] = {}
+        self.amendments: dict[str, Callable[[params.Json], None]] = {}
         self.changed: list[tuple[Request, str, object]] = []
-        if self.own is not None:
-            PATCHES.around(own, "Scheduler.update_from_output", self._update_and_refuse)
+        if self.wrapped is not None:
+            PATCHES.around(wrapped, "Scheduler.update_from_output", self._update_and_refuse)
         self.duplicates: set[str] = set()
-        if self.own is not None and releases.has(releases.DUPLICATES):
-            PATCHES.around(own, "Scheduler._handle_failed_recving", self._fail_or_compute)
+        if self.wrapped is not None and releases.has(releases.DUPLICATES):
+            PATCHES.around(wrapped, "Scheduler._handle_failed_recving", self._fail_or_compute)
 
     @property
     def is_paused(self) -> bool:
         """Whether generation is paused, as for an update of the weights."""
-        return releases.is_paused(self.own)
+        return releases.is_paused(self.wrapped)
 
     @property
     def defers_freeing(self) -> bool:
         """Whether vLLM keeps an ended request's blocks until its passes in flight have given
         their output.
         """
-        return bool(getattr(self.own, "defer_block_free", False))
+        return bool(getattr(self.wrapped, "defer_block_free", False))
 
     def refuse(self, rid: str, cause: str) -> None:
         """End a request with an error, whatever the failure policy.
@@ -71,9 +71,9 @@ class Scheduler:
             logger.error("%s has failed: %s", rid, cause)
             self.refused[rid] = cause
 
-    def amend_response(self, rid: str, amend: Callable[[dict[str, Any]], None]) -> None:
+    def amend_response(self, rid: str, amend: Callable[[params.Json], None]) -> None:
         """Change an ending request's ``kv_transfer_params`` after vLLM has added checksums."""
-        if getattr(self.own, "kv_checksum", None) is not None:
+        if getattr(self.wrapped, "kv_checksum", None) is not None:
             self.amendments[rid] = amend
 
     def _amend_responses(self, outputs: dict[int, EngineCoreOutputs]) -> None:
@@ -84,7 +84,9 @@ class Scheduler:
                 if output.request_id in amendments and output.kv_transfer_params:
                     amendments[output.request_id](output.kv_transfer_params)
 
-    def _update_and_refuse(self, update: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _update_and_refuse(
+        self, update: Callable[..., dict[int, EngineCoreOutputs]], *args: object, **kwargs: object
+    ) -> dict[int, EngineCoreOutputs]:
         """Wrap ``update_from_output``, to end the refused requests and tell their clients.
 
         vLLM itself fails a request for a connector only after a load, under the policy "fail".
@@ -93,7 +95,7 @@ class Scheduler:
         self.refused = {}
         ended = []
         if causes:
-            ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR)
+            ended = self.wrapped.finish_requests(causes, RequestStatus.FINISHED_ERROR)
         outputs = update(*args, **kwargs)
         if self.amendments:
             with logged("passing on KV checksums"):
@@ -108,17 +110,17 @@ class Scheduler:
                     )
         return outputs
 
-    def _fail_or_compute(self, fail: Callable[..., Any], failed: set[str]) -> Any:
+    def _fail_or_compute(self, fail: Callable[[set[str]], object], failed: set[str]) -> object:
         """Recompute the failed loads of ``duplicates``. Others get the server's own policy."""
-        policy = self.own.recompute_kv_load_failures
-        self.own.recompute_kv_load_failures = True
+        policy = self.wrapped.recompute_kv_load_failures
+        self.wrapped.recompute_kv_load_failures = True
         try:
             fail(failed & self.duplicates)
         finally:
-            self.own.recompute_kv_load_failures = policy
+            self.wrapped.recompute_kv_load_failures = policy
         return fail(failed - self.duplicates)
 
-    def pass_over(self, request: Request) -> None:
+    def defer(self, request: Request) -> None:
         """Have vLLM heed the answer None for a request, until ``end_step``.
 
         It would take it for 0 if the request has ``prompt_logprobs``, and from 0.36 on after a
@@ -129,19 +131,19 @@ class Scheduler:
             PATCHES.replace(request, f"Request.{name}", READS_EXTERNAL_KV[name])
 
     def end_step(self) -> None:
-        """Undo ``pass_over``, once vLLM has planned the step."""
+        """Undo ``defer``, once vLLM has planned the step."""
         while self.changed:
             request, name, original = self.changed.pop()
             setattr(request, name, original)
 
     def blocks(self, rid: str) -> Sequence[list[int]]:
         """Return a request's block ids, by group."""
-        block_ids: Sequence[list[int]] = self.own.kv_cache_manager.get_block_ids(rid)
+        block_ids: Sequence[list[int]] = self.wrapped.kv_cache_manager.get_block_ids(rid)
         return block_ids
 
     def uncache(self, rid: str) -> None:
         """Take a request's blocks out of the prefix cache."""
-        self.own.kv_cache_manager.evict_blocks(
+        self.wrapped.kv_cache_manager.evict_blocks(
             {number for group in self.blocks(rid) for number in group}
         )
 
@@ -150,8 +152,8 @@ class Scheduler:
 
         vLLM frees the request's blocks, but would start no other load that needs them.
         """
-        getattr(self.own, "_inflight_prefills", set()).discard(request)
-        getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # New in 0.34.
+        getattr(self.wrapped, "_inflight_prefills", set()).discard(request)
+        getattr(self.wrapped, "_unreserve_parked", lambda request: None)(request)  # New in 0.34.
 
     def forget_loads(self, rids: set[str]) -> None:
         """Drop aborted loads that are reported as sent.
@@ -159,4 +161,4 @@ class Scheduler:
         From 0.34 on, vLLM counts aborted loads towards its limit until they are reported as
         received.
         """
-        getattr(self.own, "_aborted_kv_loads", set()).difference_update(rids)
+        getattr(self.wrapped, "_aborted_kv_loads", set()).difference_update(rids)

@@ -23,9 +23,7 @@ INTERVAL_S: Final = 1.0
 
 
 class SnapshotSchedule:
-    """The schedule of one engine. It runs beside the scheduler, so that all workers report in the
-    same step.
-    """
+    """Plans one engine's snapshots beside its scheduler, so that all workers use the same step."""
 
     def __init__(self, scheduler: Scheduler, core: EngineCore | None) -> None:
         self._scheduler = scheduler

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 logger = init_logger("vllm.kvpoll")
 
-SHOWING_BACKENDS: Final = ("nccl", "ipc")
+WHOLE_TENSOR_BACKENDS: Final = ("nccl", "ipc")
 """The backends of ``--weight-transfer-config`` that pass every tensor, whole, to
 ``model.load_weights``.
 """
@@ -54,7 +54,7 @@ WITHOUT_DEVICE: Final = ("checkpoint_prepare", "checkpoint_restore", "elastic_ep
 
 
 class Adapter(NamedTuple):
-    """A request's LoRA adapter. With ``is_reloaded``, vLLM reads its files for each use."""
+    """Names a request's LoRA adapter. With ``is_reloaded``, vLLM reads its files for each use."""
 
     number: int
     path: str
@@ -72,7 +72,7 @@ class Adapter(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """The weights and the adapter with which a prompt's computation has begun."""
+    """Records the weights, by their count of changes, and the adapter that a pass has used."""
 
     weights: int
     adapter: stamps.Adapter | None
@@ -183,15 +183,17 @@ class Updates:
 
     # -- Wrappers of the worker's methods. ``call`` is the original method.
 
-    def reload_weights(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def reload_weights(
+        self, call: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
         with self.weights.update():
             result = call(*args, **kwargs)
         self._end_session()
         return result
 
     def init_weight_transfer_engine(
-        self, call: Callable[..., Any], *args: Any, **kwargs: Any
-    ) -> Any:
+        self, call: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
         """Run the call without sampling.
 
         Some backends plan by passing fake tensors to ``load_weights``.
@@ -201,13 +203,17 @@ class Updates:
                 stack.enter_context(weights.loaded.ignoring())
             return call(*args, **kwargs)
 
-    def start_weight_update(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def start_weight_update(
+        self, call: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
         return self._start(self.weights, functools.partial(call, *args, **kwargs))
 
-    def start_draft_weight_update(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def start_draft_weight_update(
+        self, call: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
         return self._start(self.weights.draft, functools.partial(call, *args, **kwargs))
 
-    def _start(self, weights: stamps.Weights | None, call: Callable[[], Any]) -> Any:
+    def _start(self, weights: stamps.Weights | None, call: Callable[[], object]) -> object:
         result = self.init_weight_transfer_engine(call)
         self._end_session()
         if weights is not None:
@@ -215,7 +221,9 @@ class Updates:
             weights.begin()
         return result
 
-    def update_weights(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def update_weights(
+        self, call: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
         """Follow one part of a weight transfer.
 
         If this raises, the model is half loaded, so the session stays open until the next one or a
@@ -224,32 +232,34 @@ class Updates:
         if self.session is None:
             return call(*args, **kwargs)
         with self.session.update() as update, self._ignoring_partial_tensors():
-            update.is_hidden = self._hides()
+            update.is_hidden = self._may_bypass_loader()
             return call(*args, **kwargs)
 
-    def finish_weight_update(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def finish_weight_update(
+        self, call: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
         with self._ignoring_partial_tensors():
             result = call(*args, **kwargs)
         self._end_session()
         return result
 
     def _ignoring_partial_tensors(self) -> AbstractContextManager[None]:
-        if self.session is not None and self._hides():
+        if self.session is not None and self._may_bypass_loader():
             return self.session.loaded.ignoring()
         return nullcontext()
 
-    def _hides(self) -> bool:
+    def _may_bypass_loader(self) -> bool:
         """Return whether the backend may bypass ``load_weights``, or pass it parts of tensors."""
         # The NCCL backend can have a plan from 0.34 on.
         has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None
-        return has_plan or self._config.weight_transfer_config.backend not in SHOWING_BACKENDS
+        return has_plan or self._config.weight_transfer_config.backend not in WHOLE_TENSOR_BACKENDS
 
     def _end_session(self) -> None:
         if self.session is not None:
             self.session.end()
         self.session = None
 
-    def sleep(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def sleep(self, call: Callable[..., object], *args: int, **kwargs: int) -> object:
         self._is_asleep = True
         level = args[0] if args else kwargs.get("level", 1)
         if level > 1:  # Level 1 offloads the weights, and level 2 discards them.
@@ -257,14 +267,16 @@ class Updates:
                 weights.overwritten()
         return call(*args, **kwargs)
 
-    def wake_up(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def wake_up(
+        self, call: Callable[..., object], *args: list[str] | None, **kwargs: list[str] | None
+    ) -> object:
         result = call(*args, **kwargs)
         tags = args[0] if args else kwargs.get("tags")
         if tags is None or "weights" in tags:
             self._is_asleep = False
         return result
 
-    def _add_adapter(self, call: Callable[..., Any], lora_request: LoRARequest) -> Any:
+    def _add_adapter(self, call: Callable[..., object], lora_request: LoRARequest) -> object:
         adapter = Adapter.of(lora_request)
         is_read = adapter.is_reloaded or adapter.number not in self._lora_manager.list_adapters()
         before = self._read_adapter(adapter.path) if is_read else None
@@ -325,21 +337,23 @@ class Updates:
 def follow_engine_core(core: EngineCore) -> None:
     """Tell the workers about the RPCs and the weight versions that reach vLLM's ``EngineCore``."""
 
-    def tell(name: str, *arguments: str) -> None:
+    def call_workers(name: str, *arguments: str) -> None:
         with logged("following the weights"):
             core.model_executor.collective_rpc(_in_worker, args=(name, *arguments))
 
-    def collective_rpc(call: Callable[..., Any], method: object, *args: Any, **kwargs: Any) -> Any:
+    def collective_rpc(
+        call: Callable[..., object], method: object, *args: object, **kwargs: object
+    ) -> object:
         if method in FOLLOWED or method in WITHOUT_DEVICE:
             return call(method, *args, **kwargs)
-        tell("before_rpc")
+        call_workers("before_rpc")
         try:
             return call(method, *args, **kwargs)
         finally:
-            tell("after_rpc")
+            call_workers("after_rpc")
 
-    def set_weight_version(call: Callable[..., Any], weight_version: str) -> Any:
-        tell("named", weight_version)
+    def set_weight_version(call: Callable[..., object], weight_version: str) -> object:
+        call_workers("named", weight_version)
         return call(weight_version)
 
     PATCHES.around(core, "EngineCore.collective_rpc", collective_rpc)

@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, SupportsIndex, TypeVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorMetadata,
@@ -45,13 +45,13 @@ CLIENT_LEFT: Final = "client_left"
 
 
 @dataclass
-class Orders(KVConnectorMetadata):
-    """The connector metadata of one step. Its tables are keyed by vLLM's request id.
+class StepMetadata(KVConnectorMetadata):
+    """Tells the workers what to do in one step. Its tables are keyed by vLLM's request id.
 
     For prefill:
 
     * admit: the rooms of requests that are being computed.
-    * offer: the blocks whose KV this step completes, and the prompt's digest.
+    * send_early: the blocks whose KV this step completes, and the prompt's digest.
     * send: the same for requests that have ended. vLLM keeps their blocks until they are reported.
 
     For decode:
@@ -60,7 +60,7 @@ class Orders(KVConnectorMetadata):
     * receive: the blocks to load, and the prompt's digest.
     * after_kernels: the requests in ``receive`` whose blocks a queued kernel may still access.
     * discard: requests that have ended during their load. They are reported as sent after it.
-    * duplicates: the acknowledgement of ``Quarantine.duplicates``.
+    * duplicates: the acknowledgement of ``WorkerMetadata.duplicates``.
 
     For both:
 
@@ -72,7 +72,7 @@ class Orders(KVConnectorMetadata):
     """
 
     admit: dict[str, int] = field(default_factory=dict)
-    offer: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
+    send_early: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
@@ -85,35 +85,37 @@ class Orders(KVConnectorMetadata):
     is_paused: bool = False
     takes_snapshot: bool = False
 
-    def name_adapter(self, request: Request) -> None:
+    def add_adapter(self, request: Request) -> None:
         """Give the workers a request's LoRA adapter, if it has one."""
         lora = releases.lora(request)
         if lora is not None:
             self.adapters[request.request_id] = Adapter.of(lora)
 
-    def take(self) -> Orders:
-        """Return the orders so far, and start again with none."""
-        if vars(self) == vars(NO_ORDERS):
-            return NO_ORDERS
-        taken = Orders()
-        # ``Offers`` and ``Loads`` hold this object, so its contents are swapped out instead.
+    def take(self) -> StepMetadata:
+        """Return what has been collected, and leave this object empty."""
+        if vars(self) == vars(EMPTY_STEP):
+            return EMPTY_STEP
+        taken = StepMetadata()
+        # ``Sends`` and ``Loads`` hold this object, so its contents are swapped out instead.
         taken.__dict__, self.__dict__ = self.__dict__, taken.__dict__
         return taken
 
-    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        """Most steps have no orders. Those are pickled as a name."""
-        return "NO_ORDERS" if self is NO_ORDERS else super().__reduce_ex__(protocol)
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        """Pickle ``EMPTY_STEP``, which most steps have, as only its name."""
+        if self is EMPTY_STEP:
+            return "EMPTY_STEP"
+        return object.__reduce_ex__(self, protocol)
 
 
-NO_ORDERS: Final = Orders()
+EMPTY_STEP: Final = StepMetadata()
 """The metadata of a step with a forward pass and nothing else. It must never be changed."""
 
 TransferT = TypeVar("TransferT", bound="Transfer")
 
 
 @dataclass
-class Quarantine(KVConnectorWorkerMetadata):
-    """The worker metadata with which decode keeps the blocks of failed loads from being reused.
+class WorkerMetadata(KVConnectorWorkerMetadata):
+    """Tells decode's scheduler which blocks of failed loads must not be reused yet.
 
     * pin: blocks that prefill may still write (``statemachine.scheduling.pins``).
     * unpin: pinned blocks that no write can reach any more.
@@ -124,9 +126,9 @@ class Quarantine(KVConnectorWorkerMetadata):
     unpin: list[int] = field(default_factory=list)
     duplicates: set[str] = field(default_factory=set)
 
-    def aggregate(self, other: Quarantine) -> Quarantine:
+    def aggregate(self, other: WorkerMetadata) -> WorkerMetadata:
         """Combine the reports of two ranks. A block appears once per rank."""
-        return Quarantine(
+        return WorkerMetadata(
             pin=self.pin + other.pin,
             unpin=self.unpin + other.unpin,
             duplicates=self.duplicates | other.duplicates,
@@ -136,30 +138,30 @@ class Quarantine(KVConnectorWorkerMetadata):
 class Worker(ABC, Generic[TransferT]):
     """Holds the transfers of one endpoint, by vLLM's request id.
 
-    Each subclass has ``carry_out``, which applies a step's metadata, and ``finished``, which gets
+    Each subclass has ``start_step``, which applies a step's metadata, and ``finished``, which gets
     the requests that have ended and returns those to report to vLLM. An exception aborts only the
     transfer of its own request, which then ends like any other failed one.
 
-    * live: the open transfers.
+    * live: the transfers that have been admitted, and not yet released.
     * awaited: the blocks and prompt digest of each request whose report vLLM waits for.
-    * unsent: the same, until vLLM's thread or the endpoint's gives them to the transfer.
+    * unsubmitted: the same, until vLLM's thread or the endpoint's gives them to the transfer.
     * unchecked: the awaited requests whose transfer may have ended.
-    * has_given_up: a request was given up since the last ``catch_up``.
-    * news: set when a transfer may have changed.
+    * has_given_up: a request was given up since the last ``flush_failures``.
+    * transfer_changed: set when a transfer may have changed.
     """
 
-    endpoint: Any  # A PrefillEndpoint or a DecodeEndpoint, whose ``admit`` methods differ.
+    endpoint: PrefillEndpoint | DecodeEndpoint
 
-    def __init__(self, caches: Caches, updates: Updates, news: threading.Event) -> None:
+    def __init__(self, caches: Caches, updates: Updates, transfer_changed: threading.Event) -> None:
         self.live: dict[str, TransferT] = {}
         self.awaited: dict[str, tuple[Blocks, bytes]] = {}
-        self.unsent: dict[str, tuple[Blocks, bytes]] = {}
+        self.unsubmitted: dict[str, tuple[Blocks, bytes]] = {}
         self.adapters: dict[str, Adapter | None] = {}
         self.unchecked: set[str] = set()
         self.has_given_up = False
         self.caches = caches
         self.updates = updates
-        self.news = news
+        self.transfer_changed = transfer_changed
 
     @property
     def is_waiting(self) -> bool:
@@ -168,8 +170,8 @@ class Worker(ABC, Generic[TransferT]):
 
     def notify(self, *_: object) -> None:
         """Signal that a transfer has changed. Runs in the endpoint's thread."""
-        if not self.news.is_set():
-            self.news.set()
+        if not self.transfer_changed.is_set():
+            self.transfer_changed.set()
 
     @contained()
     def progressed(self) -> None:
@@ -188,15 +190,17 @@ class Worker(ABC, Generic[TransferT]):
             self.live.pop(rid).release()
 
     @contained()
-    def catch_up(self) -> None:
+    def flush_failures(self) -> None:
         """Wait until the endpoint has counted the abandoned requests.
 
         vLLM does not wait for them.
         """
         self.has_given_up = False
-        self.endpoint.status()
+        self.endpoint.status()  # The reply comes after all earlier calls have been carried out.
 
-    def _open_failed(self, cause: str, rid: str, room: int, *rest: Any, **kwargs: Any) -> None:
+    def _open_failed(
+        self, cause: str, rid: str, room: int, *rest: object, **kwargs: object
+    ) -> None:
         self.give_up(rid, room, cause)
 
     @contained()
@@ -206,21 +210,24 @@ class Worker(ABC, Generic[TransferT]):
             transfer.abort(cause)
 
     @contained(_open_failed)
-    def _open(self, rid: str, room: int, *where: str, **kwargs: bool) -> None:
-        callbacks = {"on_poll": self._polled, "on_pages_free": self.notify}
-        self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **kwargs)
+    def _open(self, rid: str, room: int, bootstrap: str = "") -> None:
+        self.live[rid] = self._admit(rid, room, bootstrap)
         self.has_given_up |= self.live[rid].is_released  # It was refused.
+
+    @abstractmethod
+    def _admit(self, rid: str, room: int, bootstrap: str) -> TransferT:
+        """Open a transfer at the endpoint. Only decode needs prefill's ``bootstrap`` address."""
 
     def _polled(self, transfer: TransferT, poll: KVPoll) -> None:
         if poll is KVPoll.WaitingForInput:
-            self._hand_over(transfer.rid)
+            self._submit_if_ready(transfer.rid)
         elif poll is not KVPoll.Transferring:
             if transfer.rid in self.awaited:
                 self.unchecked.add(transfer.rid)
             self.notify()
 
     @contained(_abort)
-    def _hand_over(self, rid: str) -> None:
+    def _submit_if_ready(self, rid: str) -> None:
         """Give a transfer its pages, once both are ready.
 
         That is in a step of vLLM or in the endpoint's thread.
@@ -229,15 +236,15 @@ class Worker(ABC, Generic[TransferT]):
         if transfer is None or transfer.poll() != KVPoll.WaitingForInput:
             return
         # Both threads can get here. The pop is atomic, so only one of them gets the blocks.
-        ready = self.unsent.pop(rid, None)
+        ready = self.unsubmitted.pop(rid, None)
         if ready is not None:
-            self._give(transfer, *ready)
+            self._submit(transfer, *ready)
 
     @abstractmethod
-    def _give(self, transfer: TransferT, blocks: Blocks, prompt: bytes) -> None:
+    def _submit(self, transfer: TransferT, blocks: Blocks, digest: bytes) -> None:
         """Send or publish the pages of these blocks."""
 
-    def _settled(self) -> set[str]:
+    def _take_finished(self) -> set[str]:
         """Remove and return the awaited requests with which vLLM may continue."""
         if not self.unchecked:
             return set()
@@ -247,7 +254,7 @@ class Worker(ABC, Generic[TransferT]):
         done = {rid for rid in ended if self._is_over(rid)}
         self.unchecked |= ended - done
         for rid in done:
-            for table in (self.live, self.awaited, self.unsent, self.adapters):
+            for table in (self.live, self.awaited, self.unsubmitted, self.adapters):
                 table.pop(rid, None)
         return done
 
@@ -257,13 +264,13 @@ class Worker(ABC, Generic[TransferT]):
 
     @contained(_abort)
     def _is_over(self, rid: str) -> bool:
-        return self._has_ended(rid) and self._settle(rid, self.live.get(rid))
+        return self._has_ended(rid) and self._finish(rid, self.live.get(rid))
 
     def _has_ended(self, rid: str) -> bool:
         return rid not in self.live or self.live[rid].poll() in (KVPoll.Success, KVPoll.Failed)
 
     @abstractmethod
-    def _settle(self, rid: str, transfer: TransferT | None) -> bool:
+    def _finish(self, rid: str, transfer: TransferT | None) -> bool:
         """Finish a transfer that has ended, or could not be opened (None).
 
         Returns whether vLLM may continue.
@@ -276,94 +283,101 @@ class PrefillWorker(Worker[PrefillTransfer]):
     * event: records an event behind the device's work so far, or returns None on a CPU. Sends wait
       for it, because vLLM can answer a request before the draft model's kernels have run.
     * step: the metadata of the current step.
-    * begun: the weights with which each request's first pass has run.
-    * written: the event and the stamp of each request that has its blocks.
+    * first_weights: the weights with which each request's first pass has run.
+    * send_arguments: the event and the stamp of each request that has its blocks.
     """
+
+    endpoint: PrefillEndpoint
 
     def __init__(
         self,
         settings: Settings,
         caches: Caches,
         updates: Updates,
-        news: threading.Event,
+        transfer_changed: threading.Event,
         event: Callable[[], torch.cuda.Event | None],
     ) -> None:
-        super().__init__(caches, updates, news)
+        super().__init__(caches, updates, transfer_changed)
         self.endpoint = PrefillEndpoint(settings)
         self.event = event
-        self.step = NO_ORDERS
+        self.step = EMPTY_STEP
         # All requests of a hook share one event, so that the endpoint polls only one.
         self._recorded: torch.cuda.Event | None = None
-        self.begun: dict[str, Mark] = {}
-        self.written: dict[str, tuple[torch.cuda.Event | None, Stamp]] = {}
+        self.first_weights: dict[str, Mark] = {}
+        self.send_arguments: dict[str, tuple[torch.cuda.Event | None, Stamp]] = {}
 
-    def carry_out(self, orders: Orders) -> None:
-        self.step = orders
+    def start_step(self, step: StepMetadata) -> None:
+        self.step = step
         self._recorded = None
-        for rid, room in orders.admit.items():
-            self.adapters[rid] = orders.adapters.get(rid)
+        for rid, room in step.admit.items():
+            self.adapters[rid] = step.adapters.get(rid)
             if rid in self.live and self.live[rid].room != room:
-                # ``Offers.finish`` has replaced the room, so the old transfer is of no use.
-                self.written.pop(rid, None)
-                self.unsent.pop(rid, None)
+                # ``Sends.finish`` has replaced the room, so the old transfer is of no use.
+                self.send_arguments.pop(rid, None)
+                self.unsubmitted.pop(rid, None)
                 self.give_up(rid, 0, DECLINED)
             if rid not in self.live:
-                self._open(rid, room, computing=True)
-        self.awaited |= orders.send
-        self.unchecked.update(orders.send)
-        for rid, blocks in orders.send.items():
+                self._open(rid, room)
+        self.awaited |= step.send
+        self.unchecked.update(step.send)
+        for rid, blocks in step.send.items():
             self._computed(rid)
-            if rid in self.live and rid not in self.written:
-                self._provide(rid, blocks)
+            if rid in self.live and rid not in self.send_arguments:
+                self._queue_send(rid, blocks)
+
+    def _admit(self, rid: str, room: int, bootstrap: str) -> PrefillTransfer:
+        return self.endpoint.admit(
+            room, rid=rid, on_poll=self._polled, on_pages_free=self.notify, computing=True
+        )
 
     def forward_enqueued(self) -> None:
-        """Queue this step's offers behind its kernels, which are all on the device by now."""
+        """Queue this step's early sends behind its kernels, which are all on the device by now."""
         step = self.step
-        self.step = NO_ORDERS
+        self.step = EMPTY_STEP
         self._recorded = None
         for rid in step.admit.keys() & self.live.keys():
-            self._begin(rid)
-        for rid in step.offer.keys() & self.live.keys():
-            self._provide(rid, step.offer[rid])
+            self._note_first_weights(rid)
+        for rid in step.send_early.keys() & self.live.keys():
+            self._queue_send(rid, step.send_early[rid])
 
     @contained(Worker._abort)
-    def _begin(self, rid: str) -> None:
-        self.begun[rid] = self.updates.mark(self.adapters.get(rid))
+    def _note_first_weights(self, rid: str) -> None:
+        self.first_weights[rid] = self.updates.mark(self.adapters.get(rid))
 
     @contained(lambda self, cause, rid, blocks: self._abort(cause, rid))
-    def _provide(self, rid: str, blocks: tuple[Blocks, bytes]) -> None:
+    def _queue_send(self, rid: str, blocks: tuple[Blocks, bytes]) -> None:
         if self._recorded is None:
             self._recorded = self.event()
-        self.written[rid] = (
+        self.send_arguments[rid] = (
             self._recorded,
-            self.updates.stamp(self.begun[rid], self.adapters.get(rid)),
+            self.updates.stamp(self.first_weights[rid], self.adapters.get(rid)),
         )
-        self.unsent[rid] = blocks
-        self._hand_over(rid)
+        self.unsubmitted[rid] = blocks
+        self._submit_if_ready(rid)
 
     @contained(Worker._abort)
     def _computed(self, rid: str) -> None:
         if rid in self.live:
             self.live[rid].computed()
 
-    def _give(self, transfer: PrefillTransfer, blocks: Blocks, prompt: bytes) -> None:
+    def _submit(self, transfer: PrefillTransfer, blocks: Blocks, digest: bytes) -> None:
         """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
         pages = self.caches.pages(blocks, transfer.wanted_by_group)
-        event, stamp = self.written[transfer.rid]
-        transfer.send(pages, last=True, payload=prompt, after=event, stamp=stamp)
+        event, stamp = self.send_arguments[transfer.rid]
+        transfer.send(pages, last=True, payload=digest, after=event, stamp=stamp)
 
     def finished(self, ended: set[str]) -> set[str]:
         # No response has named their rooms, so nothing was sent.
         aborted = ended.difference(self.awaited)
         for rid in aborted & self.live.keys():
             self.give_up(rid, 0, "aborted")
-        done = self._settled()
+        done = self._take_finished()
         for rid in aborted | done:
-            for table in (self.unsent, self.adapters, self.begun, self.written):
+            for table in (self.unsubmitted, self.adapters, self.first_weights, self.send_arguments):
                 table.pop(rid, None)
         return done
 
-    def _settle(self, rid: str, transfer: PrefillTransfer | None) -> bool:
+    def _finish(self, rid: str, transfer: PrefillTransfer | None) -> bool:
         """Release a transfer that has ended. vLLM may continue when its pages are free."""
         if transfer is not None:
             transfer.release()
@@ -375,37 +389,39 @@ class DecodeWorker(Worker[DecodeTransfer]):
 
     * event: as in ``PrefillWorker``.
     * publish_after: for each load, the event that its blocks wait for, or None.
-    * loads: the failed loads whose blocks are not free yet.
-    * failed, lost: the requests and the blocks of failed loads, for the next report.
-    * discarding: see ``Orders.discard``.
+    * failed_loads: the failed loads whose blocks are not free yet.
+    * failed, invalid_blocks: the requests and the blocks of failed loads, for the next report.
+    * discarding: see ``StepMetadata.discard``.
     * duplicates: loads whose room another engine has, and whether the scheduler knows that yet.
     """
+
+    endpoint: DecodeEndpoint
 
     def __init__(
         self,
         settings: Settings,
         caches: Caches,
         updates: Updates,
-        news: threading.Event,
+        transfer_changed: threading.Event,
         event: Callable[[], torch.cuda.Event | None],
     ) -> None:
-        super().__init__(caches, updates, news)
+        super().__init__(caches, updates, transfer_changed)
         self.endpoint = DecodeEndpoint(settings)
         self.event = event
         self.publish_after: dict[str, torch.cuda.Event | None] = {}
-        self.loads: FailedLoads[DecodeTransfer, int] = FailedLoads()
+        self.failed_loads: FailedLoads[DecodeTransfer, int] = FailedLoads()
         self.failed: set[str] = set()
-        self.lost: set[int] = set()
+        self.invalid_blocks: set[int] = set()
         self.discarding: set[str] = set()
         self.duplicates: dict[str, bool] = {}
 
     @property
     def is_waiting(self) -> bool:
         """Whether a transfer is open, or a block is pinned."""
-        return bool(self.live or self.loads.pinned)
+        return bool(self.live or self.failed_loads.pinned)
 
     @contained()
-    def before_forward(self, orders: Orders) -> None:
+    def before_forward(self, step: StepMetadata) -> None:
         """Record the event that a step's loads wait for.
 
         It follows the kernels of earlier steps, and this step's zeroing and copies.
@@ -413,58 +429,63 @@ class DecodeWorker(Worker[DecodeTransfer]):
         If this raises, the loads have no entry in ``publish_after``, and fail instead of starting
         too early.
         """
-        event = self.event() if orders.after_kernels else None
-        for rid in orders.receive:
-            self.publish_after[rid] = event if rid in orders.after_kernels else None
+        event = self.event() if step.after_kernels else None
+        for rid in step.receive:
+            self.publish_after[rid] = event if rid in step.after_kernels else None
 
-    def carry_out(self, orders: Orders) -> None:
-        if not (orders.expect or orders.receive or orders.discard or orders.duplicates):
+    def start_step(self, step: StepMetadata) -> None:
+        if not (step.expect or step.receive or step.discard or step.duplicates):
             return
-        self.discarding |= orders.discard
-        self.duplicates |= dict.fromkeys(orders.duplicates & self.duplicates.keys(), True)
-        self.awaited |= orders.receive
-        self.unchecked.update(orders.receive)
-        self.unsent |= {
-            rid: load for rid, load in orders.receive.items() if rid not in orders.give_up
+        self.discarding |= step.discard
+        self.duplicates |= dict.fromkeys(step.duplicates & self.duplicates.keys(), True)
+        self.awaited |= step.receive
+        self.unchecked.update(step.receive)
+        self.unsubmitted |= {
+            rid: load for rid, load in step.receive.items() if rid not in step.give_up
         }
-        for rid, (room, bootstrap) in orders.expect.items():
+        for rid, (room, bootstrap) in step.expect.items():
             self._open(rid, room, bootstrap)
-        for rid in orders.receive:
-            self.adapters[rid] = orders.adapters.get(rid)
-            self._hand_over(rid)
+        for rid in step.receive:
+            self.adapters[rid] = step.adapters.get(rid)
+            self._submit_if_ready(rid)
 
-    def _give(self, transfer: DecodeTransfer, blocks: Blocks, prompt: bytes) -> None:
+    def _admit(self, rid: str, room: int, bootstrap: str) -> DecodeTransfer:
+        return self.endpoint.admit(
+            room, bootstrap, rid=rid, on_poll=self._polled, on_pages_free=self.notify
+        )
+
+    def _submit(self, transfer: DecodeTransfer, blocks: Blocks, digest: bytes) -> None:
         transfer.publish(
-            self.caches.pages(blocks), expect=prompt, after=self.publish_after[transfer.rid]
+            self.caches.pages(blocks), expect=digest, after=self.publish_after[transfer.rid]
         )
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():
             self._abort(CLIENT_LEFT, rid)
-        if self.loads.pinned:
-            self.loads.unpin_free(lambda transfer: transfer.pages_free)
-        done = self._settled()
+        if self.failed_loads.pinned:
+            self.failed_loads.unpin_free(lambda transfer: transfer.pages_free)
+        done = self._take_finished()
         for rid in done:
             self.publish_after.pop(rid, None)
         return done
 
-    def report(self) -> Quarantine | None:
-        """Take the news for the scheduler, if there is any."""
-        if not (self.loads.pin or self.loads.unpin or self.duplicates):
+    def report(self) -> WorkerMetadata | None:
+        """Take the changes that the scheduler must know of, if there are any."""
+        if not (self.failed_loads.pin or self.failed_loads.unpin or self.duplicates):
             return None
-        pin, unpin = self.loads.report()
-        return Quarantine(pin=pin, unpin=unpin, duplicates=set(self.duplicates))
+        pin, unpin = self.failed_loads.report()
+        return WorkerMetadata(pin=pin, unpin=unpin, duplicates=set(self.duplicates))
 
     def discarded(self) -> set[str]:
-        """Take the requests of ``Orders.discard`` whose load is over."""
+        """Take the requests of ``StepMetadata.discard`` whose load is over."""
         done = self.discarding.difference(self.awaited)
         self.discarding -= done
         return done
 
-    def _settle(self, rid: str, transfer: DecodeTransfer | None) -> bool:
+    def _finish(self, rid: str, transfer: DecodeTransfer | None) -> bool:
         """Commit a load that has succeeded, or report one that has failed."""
         if transfer is None:
-            self.lost.update(self._block_ids(rid))
+            self.invalid_blocks.update(self._block_ids(rid))
             self.failed.add(rid)
             return True
 
@@ -503,13 +524,13 @@ class DecodeWorker(Worker[DecodeTransfer]):
         """Release a failed load, and pin its blocks if prefill may still write them."""
         block_ids = self._block_ids(rid)
         transfer.release()
-        self.loads.add(transfer, block_ids, transfer.pages_free)
+        self.failed_loads.add(transfer, block_ids, transfer.pages_free)
         self.failed.add(rid)
         if transfer.given_up_as == CLIENT_LEFT:
             return
         if not is_duplicate:
-            self.lost.update(block_ids)
-        cause = transfer.failure or transfer.given_up_as
+            self.invalid_blocks.update(block_ids)
+        cause = transfer.failure or transfer.given_up_as or ""
         if transfer.poll() == KVPoll.Success:  # The endpoint has seen no failure to count.
             self.endpoint.note_failure(cause, transfer.pair, rid)
             self.has_given_up = True

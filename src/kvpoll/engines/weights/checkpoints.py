@@ -38,7 +38,7 @@ WHOLE: Final = ""
 
 
 class Range(NamedTuple):
-    """A range of bytes in a weights file. ``name`` is that of its tensor, or ``WHOLE``."""
+    """Locates bytes in a weights file. ``name`` is that of its tensor, or ``WHOLE``."""
 
     name: str
     file: Path
@@ -47,7 +47,7 @@ class Range(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """A tensor's size, and a digest of its pieces; b"" if its contents are unknown."""
+    """Holds a tensor's size, and a digest of its pieces; b"" if its contents are unknown."""
 
     nbytes: int
     digest: bytes

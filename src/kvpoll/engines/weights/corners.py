@@ -11,9 +11,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.weights import digests
+
+if TYPE_CHECKING:
+    import torch
 
 COLUMNS: Final = 16
 VOCABULARY_ROWS: Final = 32
@@ -26,7 +29,7 @@ Corners = dict[str, digests.Sample | None]
 """By parameter name; None for one that cannot be sampled."""
 
 
-def of_model(model: Any) -> Corners:
+def of_model(model: torch.nn.Module) -> Corners:
     """Return the corners of the linear layers, embeddings and norms on this rank."""
     found: Corners = {}
     for path, module in model.named_modules():
@@ -40,7 +43,7 @@ def of_model(model: Any) -> Corners:
     return found
 
 
-def _corner(module: Any, part: str) -> digests.Sample | None:
+def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
     weight = getattr(module, "weight", None)
     method = getattr(module, "quant_method", None)
     is_plain = method is None or type(method).__name__.startswith("Unquantized")

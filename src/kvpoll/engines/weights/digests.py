@@ -34,10 +34,11 @@ PART_BYTES = 7
 UNKNOWN: Final = bytes(PART_BYTES)
 
 NUMBER: Final = re.compile(r"(?<![^.])\d+(?![^.])")
+"""Matches a component of a dotted name that is a number, such as that of a layer or an expert."""
 
 
 class Sample(NamedTuple):
-    """The sample of one tensor.
+    """Describes one tensor by a few of its values.
 
     * size: its number of elements.
     * form: its shape and dtype.
@@ -52,7 +53,7 @@ class Sample(NamedTuple):
 
 
 class Record:
-    """What a model has loaded.
+    """Records what a model has loaded.
 
     * stored: its tensors, used or not, as release 0.3.0 describes them.
     * calls: counts the loads of tensors, and the writes that could not be sampled.

@@ -13,10 +13,10 @@ need torch.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -24,10 +24,15 @@ from kvpoll.engines.weights import checkpoints, digests, stamps
 from kvpoll.engines.weights.checkpoints import WHOLE, Sample
 from kvpoll.spec.source import BadInput
 
+if TYPE_CHECKING:
+    import torch
+
+    from kvpoll.engines.weights.tensors import NamedTensor
+
 
 @dataclass
 class Update:
-    """One call in which the engine may change the weights.
+    """Describes one call in which the engine may change the weights.
 
     * checkpoint: the path, revision and download folder of the files that the call has loaded.
     * is_refused, is_hidden: as in ``stamps.Update``.
@@ -41,7 +46,7 @@ class Update:
 
 
 class Weights(stamps.Stamper):
-    """The weights of one rank's model. Use it from one thread.
+    """Follows the weights of one rank's model. Use it from one thread.
 
     * given: the engine options.
     * path, revision, cache: as for ``identify``.
@@ -72,7 +77,7 @@ class Weights(stamps.Stamper):
             )
 
     @contextmanager
-    def update(self, model: Any) -> Iterator[Update]:
+    def update(self, model: object) -> Iterator[Update]:
         """Follow one call of the engine that may change the weights of ``model``, a torch
         module.
         """
@@ -123,7 +128,9 @@ class Weights(stamps.Stamper):
 
 
 def adapter_weights(
-    path: str, tensors: Mapping[str, Any] | None = None, config: Mapping[str, Any] | None = None
+    path: str,
+    tensors: Mapping[str, torch.Tensor] | None = None,
+    config: Mapping[str, Any] | None = None,
 ) -> str:
     """Describe a LoRA adapter for a stamp. Returns "" if its weights are unknown.
 
@@ -149,12 +156,12 @@ def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
         yield
         return
 
-    def sampled(entry: Sequence[Any]) -> Sequence[Any]:
+    def sampled(entry: NamedTensor) -> NamedTensor:
         name, tensor = entry[:2]
         loaded[name] = _of_tensor(tensor)
         return entry
 
-    def load_sampled(weights: Iterable[Any], *rest: Any, **kwargs: Any) -> Any:
+    def load_sampled(weights: Iterable[NamedTensor], *rest: object, **kwargs: object) -> object:
         try:
             passing = map(sampled, weights)
             return load(
@@ -181,7 +188,7 @@ def _of_files(
     return checkpoints.of_files(checkpoints.ranges(path, revision, cache), {})
 
 
-def _of_tensor(tensor: Any) -> Sample:
+def _of_tensor(tensor: torch.Tensor) -> Sample:
     from kvpoll.engines.weights.tensors import sample
 
     return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else Sample(0, b"")

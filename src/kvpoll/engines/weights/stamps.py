@@ -63,7 +63,7 @@ Verdict = tuple[str | None, tuple[str, ...]]
 
 
 class Adapter(NamedTuple):
-    """The description of a LoRA adapter.
+    """Describes a LoRA adapter.
 
     * digest: the digest of its tensors and their scale; empty if they are unknown.
     * stored: the same, as release 0.3.0 computes it.
@@ -97,7 +97,7 @@ def scale_of(config: Mapping[str, Any]) -> str:
 
 @dataclass
 class Update:
-    """One call in which the engine may change the weights.
+    """Describes one call in which the engine may change the weights.
 
     * is_refused: the call has failed, so if it has loaded no tensors, nothing has changed.
     * is_hidden: it may also have written tensors without ``load_weights``.
@@ -109,7 +109,7 @@ class Update:
 
 @decodable
 class Described(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a stamp.
+    """Holds the contents of a stamp.
 
     * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown.
     * is_exact: equal weights would have the same ``stored``, so another one proves a difference.
@@ -194,7 +194,7 @@ class Stamper(ABC):
 
     @property
     def mark(self) -> int:
-        """Changes whenever the weights do."""
+        """How often the weights have changed."""
         return self.loaded.changes
 
     # -- updates
@@ -295,7 +295,7 @@ class Stamper(ABC):
         if not self._open:
             self._refresh()
         version, mark = self._version
-        more: dict[str, Any] = {
+        more: dict[str, object] = {
             # A version names only the weights that were loaded when it was given.
             "version": version if mark == self.mark else "",
             "is_steady": is_steady and not self._open,
@@ -332,7 +332,7 @@ class Stamper(ABC):
 
 
 class Weights(Stamper):
-    """Weights as the engine has loaded them.
+    """Follows the weights as the engine loads them.
 
     * given: the engine options.
     * loaded: the record of the model's tensors, after the first load.
@@ -375,10 +375,10 @@ class Weights(Stamper):
             parts = [digests.digest(samples) for samples in by_part.values()]
         else:
             parts = [UNKNOWN] * len(by_part)
-        is_reformed = [part[:FORM_BYTES] for part in parts] != [part[:FORM_BYTES] for part in old]
+        has_new_form = [part[:FORM_BYTES] for part in parts] != [part[:FORM_BYTES] for part in old]
         replaced = (
             digests.hashed(self._own.parts, 4)
-            if is_reformed and UNKNOWN not in old
+            if has_new_form and UNKNOWN not in old
             else self._own.replaced
         )
         # Release 0.3.0 counts every tensor of the files, so it differs for one that an update has
@@ -492,9 +492,9 @@ def _by_parts(prefill: Described, decode: Described) -> Verdict:
         return None, ()
     began_equal = not seen and bool(at_start) and all(at_start.values())
     for side, one, other in (("prefill", prefill, decode), ("decode", decode, prefill)):
-        had_the_others = one.replaced == digests.hashed(other.parts, 4)
+        had_peer_weights = one.replaced == digests.hashed(other.parts, 4)
         is_updated_alone = began_equal and one.is_updated and not other.is_updated
-        if had_the_others or is_updated_alone:
+        if had_peer_weights or is_updated_alone:
             why = f"{side} has replaced the weights that the other server still has; {NAME_THEM}"
             return why, ()
     if UNKNOWN in _split(prefill.parts + decode.parts) and prefill.version != decode.version:

@@ -14,7 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
@@ -26,8 +26,13 @@ from kvpoll.engines.weights.digests import NUMBER, PARTS, Record, Sample, hashed
 
 PIECE_VALUES: Final = 512
 
+NamedTensor = tuple[str, torch.Tensor, *tuple[object, ...]]
+"""What ``load_weights`` iterates over: a name, a tensor, and whatever a loader adds."""
 
-def sample(tensor: Any, dtype: torch.dtype) -> Sample:
+T = TypeVar("T")
+
+
+def sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
     """Sample a tensor on any device.
 
     Floats count as rounded to ``dtype``, in which the engine keeps them.
@@ -84,14 +89,14 @@ def _contents(sampled: Sample) -> tuple[int, str, bytes]:
 
 
 class RankGroup(Protocol):
-    """What is used of an engine's ``GroupCoordinator``."""
+    """Declares what is used of an engine's ``GroupCoordinator``."""
 
     world_size: int
     cpu_group: torch.distributed.ProcessGroup
 
 
 class Loaded(Record):
-    """The record of the tensors that one rank's model has loaded.
+    """Records the tensors that one rank's model has loaded.
 
     * dtype, layers: the model's dtype, and its number of layers.
     * samples: the samples by tensor name, the newest last.
@@ -124,9 +129,9 @@ class Loaded(Record):
                 model.kvpoll_loaded = found
         return found
 
-    def _watching(self, load: Callable[..., Any]) -> Callable[..., Any]:
+    def _watching(self, load: Callable[..., T]) -> Callable[..., T]:
         @functools.wraps(load)
-        def load_weights(*args: Any, **kwargs: Any) -> Any:
+        def load_weights(*args: Any, **kwargs: Any) -> T:
             if not self._is_watching or not (args or "weights" in kwargs):
                 return load(*args, **kwargs)
             weights = args[0] if args else kwargs.pop("weights")
@@ -136,7 +141,7 @@ class Loaded(Record):
             vars(load_weights)["__func__"] = load.__func__
         return load_weights
 
-    def sample_parameters(self, model: Any, is_last_stage: bool) -> None:
+    def sample_parameters(self, model: object, is_last_stage: bool) -> None:
         """Sample what the first load has left in the model, unless that has been done."""
         if self.corners is None and isinstance(model, torch.nn.Module):
             with logged("sampling the model's parameters"):
@@ -152,12 +157,14 @@ class Loaded(Record):
         finally:
             self._is_watching = was_watching
 
-    def _load(self, load: Callable[[Any], Any], weights: Iterable[Any]) -> Any:
+    def _load(
+        self, load: Callable[[Iterable[NamedTensor]], T], weights: Iterable[NamedTensor]
+    ) -> T:
         replaced: dict[str, Sample | None] = {}
-        untouched: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        untouched: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
         used = set(self.used)
 
-        def sampled() -> Iterator[Any]:
+        def sampled() -> Iterator[NamedTensor]:
             for entry in weights:
                 name, tensor = entry[:2]
                 replaced.setdefault(name, self.samples.pop(name, None))
@@ -232,7 +239,7 @@ class Loaded(Record):
         between two ranks.
         """
 
-        def of_all_ranks(own: Any) -> list[Any]:
+        def of_all_ranks(own: T) -> list[T]:
             found: list[Any] = [None] * group.world_size
             torch.distributed.all_gather_object(found, own, group.cpu_group)
             return found
@@ -285,8 +292,7 @@ class Loaded(Record):
 
 
 class _Untouched(torch.Tensor):
-    """A view of a tensor that reports when an operation or property first reads it, and is then a
-    plain tensor.
+    """Reports when an operation or property first reads a tensor, and then becomes a plain one.
 
     Neither engine reports which tensors of a checkpoint it uses, and a mode of torch would miss the
     loaders that copy in other threads. The view cannot keep this class: ``nn.Parameter`` would
@@ -294,18 +300,24 @@ class _Untouched(torch.Tensor):
     """
 
     @classmethod
-    def view_of(cls, tensor: Any, on_touch: Callable[[], None]) -> Any:
+    def view_of(cls, tensor: torch.Tensor, on_touch: Callable[[], None]) -> torch.Tensor:
         view = tensor.as_subclass(cls)
         vars(view).update(vars(tensor), kvpoll_on_touch=on_touch)
         return view
 
     @staticmethod
-    def restore(view: Any) -> Callable[[], None]:
+    def restore(view: torch.Tensor) -> Callable[[], None]:
         view.__class__ = torch.Tensor
         return vars(view).pop("kvpoll_on_touch", lambda: None)  # type: ignore[no-any-return]
 
     @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        cls,
+        func: Callable[..., T],
+        types: object,
+        args: tuple[object, ...] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> T:
         for argument in tree_leaves((args, kwargs)):
             if type(argument) is cls:
                 on_touch = cls.restore(argument)
