@@ -6,12 +6,14 @@ import asyncio
 import json
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import psutil
 import requests
+from support.waiting import until
 
 from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
 
@@ -82,3 +84,19 @@ def slow_down(server: Server, step_s: float) -> Iterator[None]:
         yield
     finally:
         requests.post(url, json={"forward_sleep_time": None}, timeout=limit_s).raise_for_status()
+
+
+@contextmanager
+def half_sent(pair, ask, *args, **kwargs):
+    """Yield the future result of ``ask``, once ``gated_send`` has stopped a transfer halfway."""
+    gate = pair.folder / "gate"
+    held = pair.folder / "held"
+    held.unlink(missing_ok=True)
+    gate.touch()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            answer = pool.submit(ask, *args, **kwargs)
+            until(held.exists)
+            yield answer
+        finally:
+            gate.unlink()

@@ -21,7 +21,7 @@ TOO_LONG = [1] * 20_000
 
 IN_THE_API = {
     "schema": {"sampling_params": "none"},
-    "normalizing": {"sampling_params": SAMPLING | {"n": 2}},
+    "normalizing": {"input_ids": None},
     "dp rank": {"routed_dp_rank": 5},
     "openai": {"route": "v1/completions", "model": "tiny", "prompt": ""},
     "lora": {"lora_path": "unknown"},

@@ -44,8 +44,8 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
     with running(ServerGroup(*servers)), running(Router("sglang", tmp_path, arguments)) as router:
         until(lambda: chat(router, "Hello").ok, limit_s=60)
         for _ in range(12):  # enough to open the router's circuit breaker, if they counted
-            refused = chat(router, "Hello", n=2)
-            assert (refused.status_code, "n > 1" in refused.text) == (400, True)
+            refused = chat(router, "Hello", max_tokens=10**6)
+            assert refused.status_code == 400, refused.text
         assert answers(router) == wanted and all(wanted)
 
         served, ok = len(QUESTIONS) + 1, 'kvpoll_transfers_total{cause="ok"'

@@ -251,11 +251,6 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(support, "get_disagg", lambda: disagg)
     monkeypatch.setattr(support, "get_parallel", lambda: parallel)
     monkeypatch.setattr(support, "get_memory", lambda: SimpleNamespace(enable_hisparse=True))
-    monkeypatch.setattr(
-        support,
-        "get_exec",
-        lambda: SimpleNamespace(features=SimpleNamespace(enable_memory_saver=True)),
-    )
     states = [
         StateType.SWA,
         StateType.MAMBA,
@@ -281,7 +276,6 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
         "or --disable-hybrid-swa-memory",
         "--enable-dsa-cache-layer-split",
         "--enable-hisparse",
-        "--enable-memory-saver",
         "--enable-pd-role-switch",
     ):
         assert name in str(told.value)
@@ -353,9 +347,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
 @pytest.mark.ci
 def test_a_mistake_of_the_client_is_http_400(pair: Pair) -> None:
     asked, meeting = prompt(20), pair.meeting()
-    samples = {"sampling_params": {"n": 2, "max_new_tokens": 2}}
     for more, says in (
-        (samples, "n > 1"),
         ({"bootstrap_room": -5}, "bad_room"),
         ({"bootstrap_host": "a b"}, "bad_address"),
     ):

@@ -253,7 +253,7 @@ def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(
     )
     assert plugin.kv_class(original, nixl, None, new=1) == ((nixl, None), {"new": 1})
     assert plugin.note_pool(original, None, storage=pool) == ((None,), {"storage": pool})
-    assert plugin.refuse_samples(original, samples) == ((samples,), {})
+    assert plugin.separate_samples(original, samples) == ((samples,), {})
 
 
 def test_a_real_server_of_an_unfit_release_refuses_kvpoll_and_serves_without_it(

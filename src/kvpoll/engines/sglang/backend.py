@@ -21,8 +21,6 @@ from __future__ import annotations
 import logging
 import os
 import socket
-import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -41,12 +39,11 @@ from sglang.srt.environ import envs
 from sglang.srt.runtime_context import (
     get_device,
     get_disagg,
-    get_observability,
     get_parallel,
     get_serving,
 )
 
-from kvpoll.engines import identity, options, readiness, recipes
+from kvpoll.engines import identity, options, recipes
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import (
     caches,
@@ -63,18 +60,17 @@ from kvpoll.engines.sglang.admission import Admission
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import has_state
+from kvpoll.engines.sglang.memory_saver import MemorySaver
 from kvpoll.engines.sglang.openings import Openings
 from kvpoll.engines.sglang.quarantine import Quarantine
+from kvpoll.engines.sglang.reporting import Reporting
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
 from kvpoll.engines.sglang.updates import Updates
 from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, KVPool, PrefillEndpoint, PrefillTransfer
 from kvpoll.runtime.bootstrap.client import checked_address
-from kvpoll.runtime.operations.metrics_export import Exporter, snapshot
-from kvpoll.runtime.system import logs
-from kvpoll.runtime.system.addresses import Address, advertised, parse_address
+from kvpoll.runtime.system.addresses import Address, advertised
 from kvpoll.runtime.transports.gpu.cuda_device import selector
-from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.mapping import Sizes
 
@@ -98,9 +94,6 @@ VARIABLE: Final = recipes.VARIABLE
 """The environment variable that holds the options as JSON. SGLang has no setting for a backend's
 options.
 """
-
-EXPORT_S: Final = 1.0
-"""The interval at which metrics are copied to SGLang's."""
 
 ROW_ROOM_MAX: Final = 2**63 - 1
 """The largest bootstrap room that SGLang can store in a metadata row."""
@@ -154,6 +147,8 @@ class Manager(BaseKVManager):
         self.weights = caches.weights_of(args, server_args, model, given)
         self.updates = Updates(self.weights, before=self._before_update, after=self._after_update)
         self.updates.set_version(getattr(get_serving(), "weight_version", None))
+        self._memory_saver = MemorySaver(self.updates)
+        self._earlier_dp_ranks: dict[str, int] = {}
         self._has_undescribed_adapters = bool(server_args.enable_lora or server_args.lora_paths)
 
         is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
@@ -195,37 +190,45 @@ class Manager(BaseKVManager):
         first = _FirstRank._make(get_parallel().world_group.broadcast_object(own_values, src=0))
         options.check_node(given, first.machine)
         place = _place(self.kv_args, first.epoch)
-        if side == "prefill":
+        self._is_prefill = side == "prefill"
+        if self._is_prefill:
             settings = options.settings(given, pool, bootstrap=first.bootstrap, place=place)
-            self.endpoint = PrefillEndpoint(replace(settings, http_port=first.http_port))
+            self._settings = replace(settings, http_port=first.http_port)
         else:
-            settings = options.settings(given, pool, name=first.decode_name, place=place)
-            self.endpoint = DecodeEndpoint(settings)
+            self._settings = options.settings(given, pool, name=first.decode_name, place=place)
+        self._open_endpoint()
+        timeout_s = self.endpoint.profile.number("admission_timeout_s")
+        self._admission = Admission(self.quarantine.watched, timeout_s)
+        self._reporting = Reporting(self.endpoint, given, place, first.board)
+
+    def _open_endpoint(self) -> None:
+        settings = self._settings
+        if settings.epoch is not None:  # A single rank's endpoint chooses its own epoch.
+            settings = replace(settings, epoch=settings.epoch + self._memory_saver.release_requests)
+        self.endpoint = PrefillEndpoint(settings) if self._is_prefill else DecodeEndpoint(settings)
         self.openings = Openings(self.endpoint)
         self.endings.endpoint = self.endpoint
         self.weights.on_uncompared = self.endpoint.metrics.uncompared.update
-        timeout_s = self.endpoint.profile.number("admission_timeout_s")
-        self._admission = Admission(self.quarantine.watched, timeout_s)
-        self._start_reporting(given, place, first.board)
 
-    def _start_reporting(
-        self, given: dict[str, Any], place: options.Place, board: str | None
-    ) -> None:
-        """Connect the endpoint to the log, the readiness board and the metrics. Raises BadInput."""
-        # SGLang already logs a line for each request.
-        logging.getLogger(logs.NAME).setLevel(logging.WARNING)
-        self.admin = options.begin([self.endpoint], given, place)
-        if board:
-            readiness.report([self.endpoint], given, place, parse_address(board))
-        elif "ready_port" in given:
-            raise BadInput(
-                "ready_port: SGLang's main process has not started this scheduler; "
-                "use metrics_port instead"
-            )
-        if get_observability().enable_metrics:
-            threading.Thread(
-                target=self._export_metrics, name="kvpoll metrics", daemon=True
-            ).start()
+    def deregister_buffer_to_engine(self) -> None:
+        """Close the endpoint before the memory saver frees the cache.
+
+        SGLang has checked that it is idle, which includes the quarantine, so no write is in flight.
+        """
+        if not self._memory_saver.is_enabled or self.endpoint.is_closed:
+            return
+        # Retracted requests outlast the release, and need these to be computed again.
+        lookups = self.endpoint.host.lookups
+        for engine in list(lookups.plans):
+            self._earlier_dp_ranks[engine] = lookups.dp_ranks(engine)
+        self._reporting.detach()
+        self.endpoint.close()
+
+    def register_buffer_to_engine(self) -> None:
+        """Open a new endpoint, now that the memory saver has allocated the cache again."""
+        if self.endpoint.is_closed:
+            self._open_endpoint()
+            self._reporting.attach(self.endpoint)
 
     def register_to_bootstrap(self) -> None:
         """No-op: the endpoint registers by itself, and again after a restart of the server."""
@@ -247,17 +250,11 @@ class Manager(BaseKVManager):
                 profile = self.endpoint.host.profile
                 self._recompute_threads.submit(recompute.recompute, kv_receiver, payload, profile)
 
-    def _export_metrics(self) -> None:
-        exporter = Exporter()
-        while True:
-            with logged("exporting metrics"):
-                exporter.apply(snapshot(self.endpoint.metrics, self.endpoint.node))
-            time.sleep(EXPORT_S)
-
     # -- hooks
 
     def _hooks(self) -> dict[str, Hook]:
         by_target = self.quarantine.hooks | self.updates.hooks(self._has_undescribed_adapters)
+        by_target |= self._memory_saver.hooks
         by_target[hooks.CREATE_SENDER] = self._create_sender
         by_target[hooks.CREATE_RECEIVER] = self._create_receiver
         by_target[hooks.INGEST_REQUESTS] = self._begin_step
@@ -316,7 +313,7 @@ class Manager(BaseKVManager):
         know the rank. So decode chooses it, and SGLang names it in the request to prefill.
         """
         engine = checked_address(f"{req.bootstrap_host}:{req.bootstrap_port}")
-        ranks = self.endpoint.host.lookups.dp_ranks(engine)
+        ranks = self.endpoint.host.lookups.dp_ranks(engine) or self._earlier_dp_ranks.get(engine, 0)
         return req.bootstrap_room % ranks if ranks > 1 else None
 
     def _attach(

@@ -18,6 +18,7 @@ from sglang.srt.runtime_context import get_disagg
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang.samples import FAKE_HOST
 from kvpoll.engines.sglang.transfers import ABORTED, Transfer
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.system.addresses import Address
@@ -39,9 +40,6 @@ CARRIER_RID: Final = "kvpoll-endings"
 """The API's reports travel as the abort of a request with this id, which SGLang gives to every
 rank.
 """
-
-FAKE_HOST: Final = "2.2.2.2"
-"""The bootstrap host with which a request asks for SGLang's fake backend."""
 
 FIELDS: Final = ("bootstrap_room", "bootstrap_host", "bootstrap_port", "disagg_prefill_dp_rank")
 RETRYABLE_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)

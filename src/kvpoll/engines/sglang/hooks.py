@@ -43,6 +43,7 @@ UPDATER: Final = f"{_COMPONENTS}.weight_updater.SchedulerWeightUpdaterManager"
 BEGIN_UPDATE: Final = f"{UPDATER}.begin_weight_update"
 END_UPDATE: Final = f"{UPDATER}.end_weight_update"
 CHECK_WEIGHTS: Final = f"{UPDATER}.check_weights"
+RELEASE_MEMORY: Final = f"{UPDATER}.release_memory_occupation"
 RECORD_VERSION: Final = "managers.scheduler.Scheduler.record_weight_version_change"
 LOAD_LORA: Final = "lora.lora_manager.LoRAManager.load_lora_adapter"
 LOAD_LORA_TENSORS: Final = "lora.lora_manager.LoRAManager.load_lora_adapter_from_tensors"
@@ -71,6 +72,7 @@ TAKE_ADAPTER_TENSOR: Final = "lora.lora.LoRAAdapter._process_weight"
 BACKENDS: Final = "disaggregation.utils.TransferBackend"
 KV_CLASS: Final = "disaggregation.utils.get_kv_class"
 PUBLISH: Final = "runtime_context.publish"
+CHECK_ARGUMENTS: Final = "arg_groups.pd_disaggregation_hook.handle_pd_disaggregation"
 MIDDLEWARE: Final = "entrypoints.http_server.app.user_middleware"
 
 PATCHES: Final = Patches(
@@ -79,6 +81,12 @@ PATCHES: Final = Patches(
         when="every server",
         why="Registers the backend, and learns whether the server has chosen it.",
         upstream="A registry of transfer backends, which calls the chosen one in each process",
+    ),
+    Patch(
+        (CHECK_ARGUMENTS,),
+        when="every server with SGLANG_DISAGG_STAGING_BUFFER",
+        why="SGLang refuses that variable with kvpoll, which needs no staging buffer.",
+        upstream="A warning instead of the error",
     ),
     Patch(
         (SETUP_STATE,),
@@ -155,6 +163,12 @@ PATCHES: Final = Patches(
         when="kvpoll",
         why="KV of other weights would be accepted after an update.",
         upstream="A call of the backend before and after the weights change, with their version",
+    ),
+    Patch(
+        (RELEASE_MEMORY,),
+        when="the memory saver",
+        why="A release can discard the weights, and all DP ranks must count the releases alike.",
+        upstream="A call of the backend for each release, with its tags",
     ),
     Patch(
         (TAKE_ADAPTER_TENSOR, LOAD_LORA, LOAD_LORA_TENSORS),

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature
-from kvpoll.engines.sglang import hooks, releases
+from kvpoll.engines.sglang import hooks, releases, samples
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -36,8 +36,7 @@ logger = logging.getLogger(__name__)
 
 BACKEND: Final = "kvpoll"
 BACKENDS_MODULE: Final = "sglang.srt.disaggregation.utils"
-FAKE_HOST: Final = "2.2.2.2"
-"""The bootstrap host with which a request asks for SGLang's fake backend."""
+STAGING_VARIABLE: Final = "SGLANG_DISAGG_STAGING_BUFFER"
 
 
 def register() -> None:
@@ -61,6 +60,19 @@ def register() -> None:
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.BACKENDS}", backends, HookType.REPLACE)
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.KV_CLASS}", kv_class, HookType.AROUND)
     HookRegistry.register(f"{hooks.PACKAGE}.{hooks.PUBLISH}", configure, HookType.AROUND)
+    if STAGING_VARIABLE in os.environ and releases.plugin_has(releases.STAGING):
+        target = f"{hooks.PACKAGE}.{hooks.CHECK_ARGUMENTS}"
+        HookRegistry.register(target, without_staging, HookType.AROUND)
+
+
+def without_staging(
+    original: Callable[..., object], server_args: ServerArgs, *args: object, **kwargs: object
+) -> object:
+    """Turn off the staging buffer of the built-in backends, with which SGLang refuses kvpoll."""
+    if server_args.disaggregation_transfer_backend == BACKEND:
+        # The variable stays set, so the backend names it in its warning about unused settings.
+        os.environ[STAGING_VARIABLE] = "0"
+    return original(server_args, *args, **kwargs)
 
 
 def configure(original: Callable[..., object], *args: object, **kwargs: object) -> object:
@@ -79,7 +91,7 @@ def _activate() -> None:
     """
     optional: dict[str, tuple[Feature, Hook]] = {
         hooks.CREATE_MODEL: (releases.WATCHING, watch_model),
-        hooks.NORMALIZE: (releases.SAMPLES, refuse_samples),
+        hooks.NORMALIZE: (releases.SAMPLES, separate_samples),
         hooks.LAUNCH_SCHEDULERS: (releases.HEALTH, open_board),
     }
     present = {
@@ -146,22 +158,14 @@ def watch_model(
     return model
 
 
-def refuse_samples(
+def separate_samples(
     original: Callable[..., object], request: GenerateReqInput, *args: object, **kwargs: object
 ) -> object:
-    """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: all samples would share a room."""
+    """Give each sample of a request with ``n`` > 1 its own room."""
     result = original(request, *args, **kwargs)
-    if getattr(request, "parallel_sample_num", 1) > 1 and _is_selected():
-        places = zip(_listed(request.bootstrap_host), _listed(request.bootstrap_room), strict=False)
-        if any(host not in (None, FAKE_HOST) and room is not None for host, room in places):
-            raise ValueError(
-                "n > 1 is not supported with prefill/decode disaggregation; send n requests instead"
-            )
+    if _is_selected() and samples.needs_rooms(request):
+        samples.make_batch(request)
     return result
-
-
-def _listed(value: object) -> list[object]:
-    return value if isinstance(value, list) else [value]
 
 
 def open_board(

@@ -11,14 +11,14 @@ import sys
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from http import HTTPStatus
-from itertools import repeat
+from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final
 
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines import http_calls
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import endings, hooks, releases
+from kvpoll.engines.sglang import endings, hooks, releases, samples
 
 if TYPE_CHECKING:
     from sglang.srt.managers.io_struct import GenerateReqInput
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 
 HTTP_SERVER: Final = "sglang.srt.entrypoints.http_server"
+
+SAMPLE_LEGS_MAX: Final = 1024
+"""No more samples of a rejected call are reported, because nothing has checked its ``n``."""
 
 _current_call: ContextVar[Call | None] = ContextVar("kvpoll_call", default=None)
 
@@ -78,7 +81,26 @@ def _legs_in(body: dict[str, object]) -> list[endings.Leg]:
     rooms, *others = (body.get(name) for name in endings.FIELDS)
     columns = [value if isinstance(value, list) else repeat(value) for value in others]
     rows = zip(rooms if isinstance(rooms, list) else [rooms], *columns, strict=False)
-    return [leg for row in rows if (leg := endings.leg_from(*row))]
+    legs = [leg for row in rows if (leg := endings.leg_from(*row))]
+    if "messages" in body:
+        # The router gives a chat ``n`` rooms. SGLang takes the first as that of its one prompt.
+        legs = legs[:1]
+    count = _sample_count(body)
+    further = (
+        leg._replace(room=samples.room_of(leg.room, sample))
+        for leg in legs
+        for sample in range(1, count)
+    )
+    return [*legs, *islice(further, SAMPLE_LEGS_MAX)]
+
+
+def _sample_count(body: dict[str, object]) -> int:
+    """Return the ``n`` of an unparsed call, in OpenAI's form or SGLang's."""
+    parameters = body.get("sampling_params", body)
+    if isinstance(parameters, list) and parameters:
+        parameters = parameters[0]
+    count = parameters.get("n") if isinstance(parameters, dict) else None
+    return count if isinstance(count, int) else 1
 
 
 def _note_states(

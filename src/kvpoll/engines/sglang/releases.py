@@ -153,14 +153,27 @@ OWNERS: Final = {
 }
 
 SAMPLES: Final = _feature(
-    "answering n > 1 with HTTP 400",
+    "a room for each sample of n > 1",
     "",
     {hooks.NORMALIZE: ("self",)},
-    generate="parallel_sample_num bootstrap_host bootstrap_room",
+    generate="parallel_sample_num batch_size sampling_params bootstrap_host bootstrap_room",
+)
+STAGING: Final = _feature(
+    "ignoring SGLANG_DISAGG_STAGING_BUFFER", "", {hooks.CHECK_ARGUMENTS: ("server_args",)}
 )
 WATCHING: Final = _feature("comparing the weights", "", {hooks.CREATE_MODEL: ("model_config",)})
 HEALTH: Final = _feature(
     "reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)}
+)
+MEMORY_SAVER: Final = _feature(
+    "the memory saver",
+    "drop --enable-memory-saver",
+    {
+        hooks.RELEASE_MEMORY: ("self",),
+        f"{hooks.UPDATER}.offload_tags": (),
+        f"{PREALLOCATION}.release_memory_occupation": ("self",),
+        "disaggregation.prefill.PrefillBootstrapQueue.release_memory_occupation": ("self",),
+    },
 )
 
 
@@ -206,6 +219,7 @@ def _features() -> dict[str, Feature]:
     variables = " ".join(f"SGLANG_DISAGGREGATION_{limit}" for limit in limits)
     return {
         **_rejection_features(),
+        "memory saver": MEMORY_SAVER,
         "pipeline": _feature(
             "pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"
         ),
@@ -262,7 +276,7 @@ def _rejection_features() -> dict[str, Feature]:
 @cache
 def _internals() -> tuple[Internals, dict[str, Feature]]:
     features = _features()
-    all_features = [*features.values(), SAMPLES, WATCHING, HEALTH]
+    all_features = [*features.values(), SAMPLES, STAGING, WATCHING, HEALTH]
     members = _qualified(MEMBERS)
     internals = Internals("SGLang", "sglang", TESTED, members, features=all_features, uses=USES)
     return internals, features
@@ -281,7 +295,7 @@ def require(used: Iterable[str]) -> None:
 
 
 def plugin_has(feature: Feature) -> bool:
-    """Return whether the release can run ``SAMPLES``, ``WATCHING`` or ``HEALTH``.
+    """Return whether the release can run one of the plugin's features, such as ``SAMPLES``.
 
     Unlike ``has``, this imports nothing that only the backend needs.
     """
@@ -359,6 +373,14 @@ def unsupported(parallel: ParallelContext, disagg: object) -> dict[str, bool]:
             parallel.pp_size > 1 and not _has_stage_store()
         ),
     }
+
+
+def seed_of_sample(seed: int, sample: int) -> int:
+    """Return the seed that a single server gives to one sample. Before 1.0, all get the same."""
+    parameters = import_module("sglang.srt.sampling.sampling_params").SamplingParams
+    if not hasattr(parameters, "for_sample"):
+        return seed
+    return int(parameters(sampling_seed=seed).for_sample(sample).sampling_seed)
 
 
 def http_workers_app() -> EnvField:

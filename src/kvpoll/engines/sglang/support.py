@@ -37,6 +37,7 @@ def check_features(
         "mamba": has_state(args, "mamba"),
         "lora": server_args.enable_lora or server_args.lora_paths,
         "images": model.is_multimodal,
+        "memory saver": get_exec().features.enable_memory_saver,
     }
     releases.require(name for name, is_used in used.items() if is_used)
     has_random_hashes = model.is_multimodal and envs.SGLANG_MM_SKIP_COMPUTE_HASH.get()
@@ -84,7 +85,6 @@ def _unsupported(args: KVArgs) -> Iterator[str]:
 
     flags = {
         "--enable-hisparse": get_memory().enable_hisparse,
-        "--enable-memory-saver": get_exec().features.enable_memory_saver,
         "--enable-pd-role-switch": disagg.enable_pd_role_switch,
         **releases.unsupported(parallel, disagg),
     }

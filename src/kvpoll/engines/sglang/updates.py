@@ -138,6 +138,11 @@ class Updates:
         """Record SGLang's ``weight_version`` as the version of the current weights."""
         self._weights.named("" if version == NO_VERSION else version)
 
+    def discarded(self, keeps_draft: bool) -> None:
+        """Treat the weights as unknown until they are loaded again."""
+        draft = None if keeps_draft else self._weights.draft
+        self._mark_unknown(filter(None, [self._weights, draft]))
+
     def step(self, received: Iterable[BaseReq]) -> None:
         """Treat the weights as unknown after each update, if the updater cannot be hooked."""
         if self._is_hooked:

@@ -79,8 +79,6 @@ USES: Final[dict[str, list[Use]]] = {
             "disaggregation_decode_allocation_policy",
             since="0.5.23",
         ),
-        Mention("srt.arg_groups.fields.exec_", "features"),
-        Use("srt.arg_groups.fields.exec_:ExecFeatures", "enable_memory_saver"),
         Use("srt.arg_groups.fields.memory:Memory", "enable_hisparse"),
         Use("srt.arg_groups.fields.parallel:Parallel", "dcp_size enable_dsa_cache_layer_split"),
         Use(
@@ -225,6 +223,24 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.managers.schedule_batch:Req", "finished_reason", until="0.5.23"),
         Use("srt.managers.tokenizer_manager:ReqState", "obj"),
         Use("srt.managers.tokenizer_manager:TokenizerManager", "rid_to_state"),
+    ],
+    "following the memory saver": [
+        Mention("srt.arg_groups.fields.exec_", "features"),
+        Use(
+            "srt.arg_groups.fields.exec_:ExecFeatures",
+            "enable_memory_saver enable_weights_cpu_backup enable_draft_weights_cpu_backup",
+        ),
+        Mention(
+            "srt.disaggregation.decode", "deregister_buffer_to_engine register_buffer_to_engine"
+        ),
+        Mention(
+            "srt.disaggregation.prefill", "deregister_buffer_to_engine register_buffer_to_engine"
+        ),
+    ],
+    "making a batch of a request's samples": [
+        Mention("srt.managers.io_struct", "_sub_obj_cache"),
+        Use("srt.sampling.sampling_params:SamplingParams", "sampling_seed"),
+        Use("srt.sampling.sampling_params:SamplingParams", "for_sample", since="1.0.1"),
     ],
     "reaching the tokenizer workers": [
         Use("srt.environ:Envs", "SGLANG_HTTP_SERVER_APP_PATH", since="0.5.23"),

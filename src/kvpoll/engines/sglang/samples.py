@@ -1,0 +1,84 @@
+"""Gives each sample of a request with ``n`` > 1 a room of its own.
+
+SGLang would send a warm-up request and all samples with the prompt's one room. Here the request
+becomes an ordinary batch, with one entry for each sample. Both servers get the same request from
+the router, so they derive the same rooms without a message. That makes ``room_of`` a part of the
+wire format.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from dataclasses import fields
+from typing import TYPE_CHECKING, Final
+
+from kvpoll.engines.sglang import releases
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.io_struct import GenerateReqInput
+
+FAKE_HOST: Final = "2.2.2.2"
+"""A request asks for SGLang's fake backend with this bootstrap host."""
+
+ROOM_STRIDE: Final = math.lcm(256, *range(1, 17))
+"""The rooms of one prompt differ by multiples of this number, which the usual DP sizes divide. So
+``room % dp_size`` sends all samples to the DP rank that the router has chosen the room for.
+"""
+
+STRIDES: Final = 2**63 // ROOM_STRIDE - 1
+"""SGLang stores a room as a signed 64-bit integer, which holds this many strides."""
+
+
+def room_of(prompt_room: int, sample: int) -> int:
+    """Return the room of one sample. The first sample keeps the prompt's room."""
+    if sample == 0:
+        return prompt_room
+    # Adding the sample's number would collide with the rooms of a router that counts.
+    digest = hashlib.sha256(f"{prompt_room} {sample}".encode()).digest()
+    strides = 1 + int.from_bytes(digest) % STRIDES
+    return strides * ROOM_STRIDE + prompt_room % ROOM_STRIDE
+
+
+def needs_rooms(request: GenerateReqInput) -> bool:
+    """Return whether a normalized request has several samples that need a transfer."""
+    if request.parallel_sample_num <= 1:
+        return False
+    places = zip(request.bootstrap_host, request.bootstrap_room, strict=False)
+    return any(host != FAKE_HOST and room is not None for host, room in places)
+
+
+def make_batch(request: GenerateReqInput) -> None:
+    """Turn a normalized request into a batch of its samples, in the order of SGLang's answer."""
+    count = request.parallel_sample_num
+    size = request.batch_size * count
+    rids = request.rid
+    _repeat_prompts(request, count)
+    for index in range(size):
+        sample = index % count
+        # SGLang has made an id for each sample, unless the client gave one for each prompt.
+        request.rid[index] = rids[index] if len(rids) == size else f"{request.rid[index]}_{sample}"
+        room = request.bootstrap_room[index]
+        if room is not None:
+            request.bootstrap_room[index] = room_of(room, sample)
+        parameters = {**request.sampling_params[index], "n": 1}
+        seed = parameters.get("sampling_seed")
+        if isinstance(seed, int):
+            parameters["sampling_seed"] = releases.seed_of_sample(seed, sample)
+        request.sampling_params[index] = parameters
+    request.batch_size = size
+    request.parallel_sample_num = 1
+
+
+def _repeat_prompts(request: GenerateReqInput, count: int) -> None:
+    """Repeat each prompt's entry ``count`` times, in every field that has one for each prompt."""
+    first = request[0]
+    # SGLang caches the entries of a batch, and this one is about to become stale.
+    vars(request).pop("_sub_obj_cache", None)
+    for field in fields(request):
+        values = getattr(request, field.name)
+        # A list that applies to the whole batch is passed on to its entries as it is.
+        is_shared = getattr(first, field.name) is values
+        if isinstance(values, list) and not is_shared:
+            of_prompts = values[: request.batch_size]
+            setattr(request, field.name, [value for value in of_prompts for _ in range(count)])
