@@ -87,6 +87,11 @@ def allocate(kind: str | type, nbytes: int) -> Region | None:
     return region
 
 
+def option_names(kind: str | type) -> list[str]:
+    """Return the names of a transport's options. Raises BadInput for an unknown transport."""
+    return _options(_class(kind))
+
+
 def listens(kind: str | type, host: str, advertise: str | None) -> dict[str, str | None]:
     """The options ``host`` and ``advertise``, as far as this transport has them."""
     known = _options(_class(kind))

@@ -23,7 +23,7 @@ NOT_SUITES = {
     "for developers": "lint format clean check-release",
     "demonstrations": "demo serve-vllm serve-sglang",
     "generators, whose output the tests compare": "docs figures",
-    "measurements, which neither pass nor fail": "bench recall upstream sameness incidents day fuzz-gate",
+    "measurements, which neither pass nor fail": "bench recall upstream sameness incidents day fuzz-gate check-recipes",
     "a selection of the suite engines": "test-doctor",
 }
 """The targets of `make help` that need not run for a release."""

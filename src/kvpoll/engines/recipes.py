@@ -7,6 +7,7 @@ have the same one, and their recipes may differ. This module imports no engine.
 
 from __future__ import annotations
 
+import difflib
 import json
 import os
 import re
@@ -18,12 +19,16 @@ from kvpoll.engines import options
 from kvpoll.runtime import transports
 from kvpoll.runtime.system.addresses import WILDCARDS, is_loopback, is_own
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 VARIABLE: Final = "KVPOLL_OPTIONS"
 """Holds the options in SGLang."""
 
 VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
+
+MISSPELT_SIMILARITY: Final = 0.75
+"""One wrong letter in the shortest options, such as ``host``, leaves this similarity."""
 
 
 class Translation(NamedTuple):
@@ -151,7 +156,12 @@ def of_vllm(extra: Mapping[str, Any], **settings: object) -> Recipe:
     """Check and complete vLLM's ``kv_connector_extra_config``. Raises BadInput."""
     own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
     options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
-    return carry_over(own, theirs | settings, VLLM)
+    known = {name: value for name, value in theirs.items() if _is_built_in(name)}
+    recipe = carry_over(own, known | settings, VLLM)
+    unknown = sorted(theirs.keys() - known.keys())
+    if unknown:
+        recipe.warnings.append(_warning(unknown, NO_COUNTERPART))
+    return recipe
 
 
 def from_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
@@ -163,13 +173,41 @@ def from_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
 
 
 def split_vllm(extra: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split ``kv_connector_extra_config`` into kvpoll's options and the built-in connectors'."""
-    theirs = {
-        name: value
-        for name, value in extra.items()
-        if any(re.fullmatch(pattern, name) for pattern in VLLM)
-    }
-    return {name: value for name, value in extra.items() if name not in theirs}, theirs
+    """Split ``kv_connector_extra_config`` into kvpoll's options and those of other connectors.
+
+    vLLM's connectors ignore a key that they do not know, so recipes keep keys of forks and of
+    earlier releases. A key that resembles one of kvpoll's counts as kvpoll's, and fails its check.
+    """
+    own = {}
+    theirs = {}
+    for name, value in extra.items():
+        if not _is_built_in(name) and _is_meant_for_kvpoll(name):
+            own[name] = value
+        else:
+            theirs[name] = value
+    return own, theirs
+
+
+def _is_built_in(name: str) -> bool:
+    return any(re.fullmatch(pattern, name) for pattern in VLLM)
+
+
+def _is_meant_for_kvpoll(name: str) -> bool:
+    """Return whether a key is one of kvpoll's, even if it is misspelt, cut short or misplaced."""
+    typed = name.strip().casefold()
+    top_level = (*options.OPTIONS, *VLLM_ONLY)
+    if "kvpoll" in typed or any(option.startswith(typed) for option in top_level):
+        return True
+    if difflib.get_close_matches(typed, top_level, cutoff=MISSPELT_SIMILARITY):
+        return True
+    # These belong below ``numbers`` or ``options``.
+    return typed in load().numbers or any(
+        typed in transports.option_names(kind) for kind in transports.NAMES
+    )
+
+
+def _warning(names: Sequence[str], reason: str) -> str:
+    return f"kvpoll does not use {', '.join(names)}: {reason}"
 
 
 def carry_over(given: Mapping[str, Any], settings: Mapping[str, object], rules: Rules) -> Recipe:
@@ -190,9 +228,7 @@ def carry_over(given: Mapping[str, Any], settings: Mapping[str, object], rules: 
                 unused.setdefault(reason, []).append(name)
     return Recipe(
         options=own,
-        warnings=[
-            f"kvpoll does not use {', '.join(names)}: {reason}" for reason, names in unused.items()
-        ],
+        warnings=[_warning(names, reason) for reason, names in unused.items()],
     )
 
 

@@ -176,3 +176,21 @@ def test_a_transport_of_another_package_gets_the_settings_that_it_declares(monke
     assert recipe.warnings == [
         "kvpoll does not use backends: the option transport is mine, not nixl"
     ]
+
+
+@pytest.mark.parametrize(
+    "key",
+    ["enable_cross_layers_blocks", "read_validation_timeout", "load_async", "proxy_port", "PATH"],
+)
+def test_a_key_that_the_built_in_ignores_gets_a_warning(key):
+    recipe = recipes.of_vllm({key: False})
+    assert recipe.options == recipes.of_vllm({}).options
+    assert f"kvpoll does not use {key}: it has no such setting" in recipe.warnings
+
+
+@pytest.mark.parametrize(
+    "key", ["transprot", "hots", "Port", "secret", "token-file", "waiting_timeout_s", "nics"]
+)
+def test_a_misspelt_or_misplaced_option_is_an_error(key):
+    with pytest.raises(BadInput, match=f"unknown option '{key}'"):
+        recipes.of_vllm({key: 1})

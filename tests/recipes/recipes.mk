@@ -1,0 +1,18 @@
+# Applies the adapters' startup checks to a folder of recipes, on the newest release of each engine.
+
+.PHONY: check-recipes test-recipes
+help::
+	@echo '  make check-recipes    list the recipes in RECIPES=FOLDER that kvpoll would refuse, by cause'
+	@echo '  make test-recipes     test that check on recipes that must pass and must fail'
+
+WITH_NEWEST_VLLM = $(call ON_VLLM,$(VLLM_NEWEST)) VLLM_LOGGING_LEVEL=ERROR $(VLLM)/bin/python
+WITH_NEWEST_SGLANG = $(call ON_SGLANG,$(SGLANG_NEWEST)) $(SGLANG)/bin/python
+
+# Status 1 means that there are refusals, so the second engine is still checked. Status 2 is bad input.
+check-recipes: $(NEWEST_VLLM_UNPACKED) $(NEWEST_SGLANG_UNPACKED)
+	@$(WITH_NEWEST_VLLM) tests/recipes/check_recipes.py vllm "$$RECIPES"; status=$$?; \
+	    test $$status != 2 && $(WITH_NEWEST_SGLANG) tests/recipes/check_recipes.py sglang "$$RECIPES" && exit $$status
+
+test-recipes: $(NEWEST_VLLM_UNPACKED) $(NEWEST_SGLANG_UNPACKED)
+	@$(WITH_NEWEST_VLLM) -P -m pytest tests/recipes $(ARGS)
+	@$(WITH_NEWEST_SGLANG) -P -m pytest tests/recipes $(ARGS)
