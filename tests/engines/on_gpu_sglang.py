@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import torch
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
+from sglang_pools import describe, hybrid, linear_states
 from support.emulated_cuda.memory import allocation_at, backing
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
 from support.emulated_cuda.torch_api import install
 from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
-from test_pools_mooncake import describe, hybrid, linear_states
 
 from kvpoll.engines.sglang import backend, caches, hooks
 from kvpoll.runtime import BootstrapServer, KVPoll

@@ -6,273 +6,236 @@ Mooncake listens on all interfaces, so this needs a network namespace that has o
 
 from __future__ import annotations
 
-import hashlib
 import itertools
-import os
 import socket
-from importlib import import_module
+from contextlib import contextmanager
+from importlib.metadata import version
 from importlib.util import find_spec
-from types import SimpleNamespace
 
 import pytest
 
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make engines", allow_module_level=True)
 
-import numpy as np
-import torch
-from sglang.srt.configs.mamba_utils import Mamba2CacheParams, Mamba2StateDType, Mamba2StateShape
+import sglang_pools as models
+from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation import utils
-from sglang.srt.disaggregation.base.conn import KVArgs
-from sglang.srt.mem_cache.deepseek_v4_memory_pool import DeepSeekV4TokenToKVPool
-from sglang.srt.mem_cache.memory_pool import HybridLinearKVPool, MambaPool
+from sglang.srt.disaggregation.base.conn import KVArgs, StateType
+from sglang_pool_ranks import LIMIT_S, Servers, add_windows
+from sglang_pools import describe, hybrid, linear_states
 
-from kvpoll.engines import identity
-from kvpoll.engines.sglang import backend as sglang
-from kvpoll.engines.sglang import caches, plugin
+from kvpoll.engines.sglang import caches
 from kvpoll.engines.sglang import groups as sglang_groups
 from kvpoll.runtime.pools.layout import mismatch
 from kvpoll.runtime.pools.plan import Copier
-from kvpoll.testing import BackendClasses, BackendConformance, sglang_rank
-from kvpoll.testing.backend_cluster import Cluster, Process, Request
+from kvpoll.testing import sglang_rank
+from kvpoll.testing.backend_cluster import Process, until
 
 pytestmark = pytest.mark.engines
 
-PAGES = {"prefill": [3, 1, 2], "decode": [6, 2, 4]}
-SLOTS = {"prefill": 1, "decode": 3}
+RELEASE = version("sglang")
 
+GROUPS = {
+    models.deepseek_v4: {"c128_state": "compressor", "swa": "draft window"},
+    models.deepseek_v4_dspark: {"request_row": "request row"},
+    models.qwen3_5: {"mamba": "mamba 1"},
+    models.qwen3_8: {"qsa_pending": "pending keys", "qsa_compressed": "compressed keys"},
+    models.glm_next: {"dsa": "index", "dsa_tail": "pooling tail"},
+    models.minimax_m3: {"minimax_index_k": "index keys", "minimax_dense_kv": "dense layers"},
+    models.minimax_nvfp4: {"kv": "kv value scales"},
+    models.mxfp8_windows: {"block_scale": "full scales", "block_scale_swa": "window scales"},
+    models.fp4: {"block_scale": "full scales"},
+    models.dflash_mla: {"draft_ring": "draft ring", "corrector_ring": "corrector ring"},
+    models.dflash_mha: {"draft_ring": "draft ring"},
+}
+"""For each model, the state types into which faults are injected, with one group of each."""
 
-def v4_pool(ratios, **more):
-    return DeepSeekV4TokenToKVPool(
-        max_num_reqs=4,
-        swa_size=2048,
-        c4_size=512,
-        c128_size=16,
-        c4_state_pool_size=128,
-        c128_state_pool_size=512,
-        page_size=256,
-        swa_page_size=256,
-        dtype=torch.float8_e4m3fn,
-        c4_state_dtype=torch.float32,
-        c128_state_dtype=torch.float32,
-        qk_nope_head_dim=448,
-        qk_rope_head_dim=64,
-        indexer_head_dim=128,
-        layer_num=len(ratios),
-        device="cpu",
-        enable_memory_saver=False,
-        compression_ratios=ratios,
-        **more,
-    )
-
-
-def deepseek_v4():
-    target, draft = v4_pool([0, 4, 128, 4]), v4_pool([0], is_draft_worker=True)
-    for each in (target, draft):
-        each.full_to_swa_index_mapping = None
-    return target, draft
-
-
-def linear_states(tp_size, blocks=(64, 64, 128), device="cpu"):
-    """The pool of a gated delta net, or without blocks of Mamba-2, whose convolution state SGLang
-    does not describe.
-    """
-    shape = Mamba2StateShape.create(
-        tp_world_size=tp_size,
-        intermediate_size=128,
-        n_groups=4,
-        num_heads=8,
-        head_dim=16,
-        state_size=16,
-        conv_kernel=4,
-        conv_shard_groups=blocks and list(blocks),
-    )
-    params = Mamba2CacheParams(
-        shape=shape,
-        layers=[0, 2],
-        dtype=Mamba2StateDType(conv=torch.float16, temporal=torch.float32),
-    )
-    return MambaPool(
-        size=4, spec_state_size=4, cache_params=params, mamba_layer_ids=[0, 2], device=device
-    )
-
-
-def hybrid(states, layers, tp_size=1):
-    heads = sglang_rank.HEADS // tp_size, sglang_rank.HEAD_DIM
-    return HybridLinearKVPool(128, torch.float16, 16, *heads, layers, states.device, states)
-
-
-def qwen3_5():
-    states = linear_states(1)
-    return hybrid(states, [1, 3]), hybrid(states, [0])
-
-
-def describe(args, pool, draft=None):
-    """Fill ``KVArgs`` from these pools, as the scheduler's queues do."""
-    own, drafts = (
-        pool.get_contiguous_buf_infos(),
-        draft.get_contiguous_buf_infos() if draft else ([], [], []),
-    )
-    args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens = (
-        [*a, *b] for a, b in zip(own, drafts, strict=True)
-    )
-    args.num_draft_entries, args.page_size = len(drafts[0]), pool.page_size
-    args.kv_data_mem_kinds, args.prefill_end_layer = ["DRAM"] * len(args.kv_data_ptrs), 4
-    given = pool
-    if find_spec("sglang.srt.mem_cache.static_kv_storage"):
-        storage = import_module("sglang.srt.mem_cache.static_kv_storage").StaticKVStorage
-        allocator = SimpleNamespace(get_kvcache=lambda: pool, state=None)
-        given = storage(
-            SimpleNamespace(state_pool=None),
-            allocator,
-            draft_token_to_kv_pool=draft,
-            num_hidden_layers=4,
-        )
-    utils.setup_state_kv_args(args, given, draft, 4)
-    args.kvpoll_pool, args.kvpoll_draft_pool = pool, draft
-    return args
-
-
-def memories(args):
-    """Every buffer, by the name of its list."""
-    names = ["kv", *(f"{kind.value} {at}" for at, kind in enumerate(args.state_types))]
-    lists = zip(
-        [args.kv_data_ptrs, *args.state_data_ptrs],
-        [args.kv_data_lens, *args.state_data_lens],
-        strict=True,
-    )
-    return {
-        name: [caches.memory(*each, "cpu").numpy() for each in zip(*columns, strict=True)]
-        for name, columns in zip(names, lists, strict=True)
-    }
-
-
-class Pools(BackendConformance):
-    """Ranks with the pools of a model in place of the suite's. lost: the group that kvpoll's
-    prefill leaves out.
-    """
-
-    limit_s = 120.0
-
-    def __init__(self, backend, pools, lost=""):
-        self.backend, self.pools, self.lost = backend, pools, lost
-
-    def classes(self):
-        if self.backend == "kvpoll":
-            return BackendClasses(**sglang.CLASSES)
-        module = import_module("sglang.srt.disaggregation.mooncake.conn")
-        parts = ("Manager", "Sender", "Receiver", "BootstrapServer")
-        return BackendClasses(*(getattr(module, f"MooncakeKV{each}") for each in parts))
-
-    def make_manager(self, args, mode, server_args):
-        describe(args, *self.pools())
-        rng = np.random.default_rng(0)
-        for buffer in itertools.chain(*memories(args).values()):
-            buffer[:] = rng.integers(1, 256, len(buffer), np.uint8) * (mode.value == "prefill")
-        if self.backend == "kvpoll":
-            plugin.register()
-            import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
-            import_module("sglang_probe").lose(lambda: self.lost)
-        else:
-            os.environ["MC_FORCE_TCP"] = "1"
-            engine = import_module(
-                "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
-            )
-            engine.init_mooncake_transfer_engine("127.0.0.1", 0, None)
-        manager = self.classes().manager(args, mode, server_args, bool(args.mla_compression_ratios))
-        manager.rows = caches.Rows(args, "cpu")
-        return manager
-
-
-def hand_over(rank, number, tokens):
-    """In a rank's process: publish or send a request with the page lists that the scheduler would
-    give.
-    """
-    request, args, slot = rank.requests[number], rank.manager.kv_args, SLOTS[rank.side]
-    lists = {"swa": lambda: np.array([slot], np.int32), "mamba": lambda: [np.array(slot)]}
-    lists["c128_state"] = lambda: args.kvpoll_pool.request_state_transfer_indices(slot, tokens)
-    pages, states = (
-        np.array(PAGES[rank.side], np.int32),
-        [lists[kind.value]() for kind in args.state_types],
-    )
-    request.transfer.prompt = bytes(identity.DIGEST_BYTES)
-    if rank.side == "decode":
-        request.transfer.send_metadata(pages, request.row, states, decode_prefix_len=0)
-    else:
-        request.transfer.pop_decode_prefix_len()
-        request.transfer.init(len(pages), request.row)
-        request.transfer.send(pages, states)
-
-
-def contents(rank, number):
-    """In a rank's process: of each buffer a digest, or None if it is still zero."""
-    found = memories(rank.manager.kv_args)
-    return {
-        name: [hashlib.sha1(each).hexdigest() if each.any() else None for each in found[name]]
-        for name in found
-    }
+SINCE = {
+    models.deepseek_v4_dspark: "0.5.23",
+    models.minimax_nvfp4: "0.5.23",
+    models.qwen3_8_mtp_on_decode: "1.0.1",
+    models.fp4: "1.0.1",
+    models.dflash_mla: "1.0.1",
+    models.dflash_mha: "1.0.1",
+}
+NEED_EQUAL_TP = (models.mxfp8_windows, models.fp4, models.dflash_mha)
 
 
 @pytest.fixture
-def moved(tmp_path, monkeypatch):
-    """What decode's pools hold after one request."""
+def servers(tmp_path):
     assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this in a network namespace"
-    import_module("sglang.srt.managers.scheduler")  # once, and not in every forked rank
-    monkeypatch.setattr(sglang_rank.Rank, "hand_over", hand_over, raising=False)
-    monkeypatch.setattr(sglang_rank.Rank, "contents", contents, raising=False)
 
-    def run(suite, tokens, fails=False):
-        cluster = Cluster(suite, tmp_path)
-        try:
-            cluster.start("bootstrap", "prefill", "decode")
-            request = Request(cluster, 5).open()
-            for side in ("decode", "prefill"):
-                request.wait(side, "WaitingForInput")
-                request.call(side, "hand_over", tokens)
-                if fails:
-                    request.wait("decode", "Failed")
-                    return request.call("decode", "cause")
-            request.wait("decode", "Success")
-            return request.call("decode", "contents")
-        finally:
-            cluster.kill(*cluster.processes)
+    def create(backend, model, tp_sizes=(1, 1)):
+        if SINCE.get(model, RELEASE) > RELEASE:
+            pytest.skip(f"needs SGLang {SINCE[model]}")
+        return Servers(backend, model, tmp_path, tp_sizes)
 
-    return run
+    return create
+
+
+def test_every_state_type_of_cuda_has_a_row_and_a_test():
+    tested = {name for groups in GROUPS.values() for name in groups} - {"kv"}
+    assert tested == sglang_groups.STATES.keys()
+    assert {kind.value for kind in StateType} - tested <= {"swa_ring", "dsv4_c128"}
+
+
+@pytest.mark.parametrize("model", GROUPS)
+def test_decode_holds_what_mooncake_moves(servers, model):
+    with servers("mooncake", model, (2, 2)) as built_in:
+        wanted = built_in.transfer()
+        with_empty_rings = built_in.transfer(tokens=768)
+    assert all(wanted[0].values())
+    with servers("kvpoll", model, (2, 2)) as ours:
+        assert ours.transfer() == wanted
+        assert ours.transfer(tokens=768) == with_empty_rings
+        # The control leaves one group out, and exactly that state must differ.
+        for state_type, group in GROUPS[model].items():
+            ours.call("prefill", "lose", group)
+            differing = ours.transfer()[0].items() - wanted[0].items()
+            assert {key[0] for key, _ in differing} == {state_type}
+
+
+@pytest.mark.parametrize("tp_sizes", [(1, 2), (2, 1)], ids=["1 to 2", "2 to 1"])
+@pytest.mark.parametrize("model", [model for model in GROUPS if model not in NEED_EQUAL_TP])
+def test_decode_holds_the_same_at_unequal_tp(servers, model, tp_sizes):
+    built_in_sizes = tp_sizes
+    if model is models.minimax_m3:
+        # Mooncake cannot reshard this cache. Decode must get what a prefill of its own size sends.
+        built_in_sizes = (tp_sizes[1], tp_sizes[1])
+    with servers("mooncake", model, built_in_sizes) as built_in:
+        wanted = built_in.transfer()
+    with servers("kvpoll", model, tp_sizes) as ours:
+        assert ours.transfer() == wanted
 
 
 @pytest.mark.parametrize(
-    ("pools", "tokens", "lost"),
-    [(deepseek_v4, 700, "compressor"), (deepseek_v4, 768, "draft window"), (qwen3_5, 40, "mamba")],
-    ids=["deepseek-v4", "deepseek-v4 at a multiple of 128 tokens", "qwen3.5"],
+    ("model", "tp_sizes", "cause"),
+    [
+        *[(model, (1, 2), "TP size .* cannot be resharded") for model in NEED_EQUAL_TP],
+        (models.deepseek_v4_mtp_on_decode, (1, 1), "enable MTP on prefill too"),
+        (models.qwen3_8_mtp_on_decode, (1, 1), "set by --speculative-num-draft-tokens"),
+        (models.mxfp8_hybrid, (1, 1), "SGLang lists no block scales"),
+    ],
 )
-def test_decode_holds_what_mooncake_moves_also_of_the_mtp_layer(moved, pools, tokens, lost):
-    wanted = moved(Pools("mooncake", pools), tokens)
-    assert all(
-        all(each) or (name.startswith("c128") and tokens == 768) for name, each in wanted.items()
+def test_what_cannot_be_transferred_is_refused_with_its_cause(servers, model, tp_sizes, cause):
+    with pytest.raises(AssertionError, match=cause), servers("kvpoll", model, tp_sizes) as ours:
+        ours.transfer()
+
+
+@contextmanager
+def write_in_flight(ours, group):
+    """Begin a request, and hold the writes of one group back until the block ends."""
+    hold = ours.folder / "hold"
+    held = ours.folder / "held"
+    held.unlink(missing_ok=True)
+    hold.write_text(group)
+    ours.begin()
+    assert until(held.exists, LIMIT_S)
+    assert not ours.polls("decode") & {"Success", "Failed"}
+    yield
+    hold.write_text("no group")
+
+
+@pytest.mark.parametrize("model", GROUPS)
+def test_an_abort_and_a_killed_prefill_during_the_write_of_each_state(servers, model):
+    def pages_free():
+        return ours.call("decode", "pages_free", ours.number) == [True]
+
+    with servers("kvpoll", model) as ours:
+        wanted = ours.transfer()
+        for group in GROUPS[model].values():
+            with write_in_flight(ours, group):
+                ours.call("decode", "abort", ours.number)
+                ours.wait("prefill", "Failed")
+                assert not pages_free()
+            assert until(pages_free, LIMIT_S)
+            ours.call("prefill", "clear", ours.number)
+
+            with write_in_flight(ours, group):
+                ours.kill("prefill")
+            ours.wait("decode", "Failed")
+            assert "prefill_lost" in ours.call("decode", "cause", ours.number)[0]
+            assert until(pages_free, LIMIT_S)
+
+            ours.start("prefill")
+            assert ours.transfer() == wanted
+
+
+def test_the_state_of_a_cached_prefix_is_not_written(servers):
+    """SGLang lists the whole prompt for this component, but other requests share the prefix."""
+    with servers("kvpoll", models.minimax_m3) as ours:
+        ours.transfer(cached=1)
+        [sent] = ours.call("prefill", "prompt_pages", "minimax_dense_kv")
+        [received] = ours.call("decode", "prompt_pages", "minimax_dense_kv")
+    assert not any(received[0])
+    assert received[1:] == sent[1:]
+
+
+def test_mooncake_does_not_serve_deepseek_v4_with_mtp_on_decode_only(servers):
+    def arrives(model):
+        with servers("mooncake", model) as built_in:
+            built_in.transfer()
+            sent = built_in.call("prefill", "compressor_rows")
+            return built_in.call("decode", "compressor_rows") == sent
+
+    assert arrives(models.deepseek_v4)
+    if RELEASE == "0.5.21":
+        assert not arrives(models.deepseek_v4_mtp_on_decode)
+    else:
+        with pytest.raises(AssertionError, match=r"state entry mismatch|KVTransferError"):
+            arrives(models.deepseek_v4_mtp_on_decode)
+
+
+def stage_layout(rank, build, layers):
+    """In a rank's process: return the layout of a pipeline stage with these layers."""
+    add_windows()
+    pp_size = len(models.LAYERS) // len(layers)
+    pp_rank = layers[0] // len(layers)
+    sglang_rank.CONTEXT.get_parallel().override_permanently(
+        pp_size=pp_size,
+        pp_rank=pp_rank,
+        pp_group=sglang_rank._group(pp_rank, pp_size),
+        world_group=sglang_rank._group(pp_rank, pp_size),
     )
-    assert moved(Pools("kvpoll", pools), tokens) == wanted
-    assert moved(Pools("kvpoll", pools, lost), tokens) != wanted
+    model = build(layers)
+    args = describe(rank._kv_args(), *model)
+    server_args = rank.manager
+    is_mla = utils.is_mla_backend(model.pool) or args.is_hybrid_mla_backend
+    pool, _ = caches.adopt(args, server_args, ModelConfig.from_server_args(server_args), {}, is_mla)
+    return pool.layout
 
 
-def test_deepseek_v4_with_mtp_on_decode_only_is_told_to_enable_it_on_prefill(moved, monkeypatch):
-    def pools():
-        context = import_module("sglang.srt.runtime_context")
-        if context.get_disagg().disaggregation_mode == "prefill":
-            return deepseek_v4()[:1]
-        context.get_spec()._set("speculative_algorithm", "EAGLE")
-        context.get_spec()._set("speculative_num_draft_tokens", 4)
-        return deepseek_v4()
+@pytest.mark.skipif(RELEASE < "1", reason="it lacks some of the pools, and MiniMax's layer ids")
+@pytest.mark.parametrize(
+    "model",
+    [
+        models.qwen3_8,
+        models.glm_next,
+        models.minimax_m3,
+        models.minimax_nvfp4,
+        models.mxfp8_windows,
+        models.fp4,
+        models.dflash_mla,
+    ],
+)
+def test_two_prefill_stages_together_fill_every_buffer_of_decode(tmp_path, monkeypatch, model):
+    monkeypatch.setattr(sglang_rank.Rank, "stage_layout", stage_layout, raising=False)
+    process = Process(NoBackend(), "prefill", 0, tmp_path)
+    try:
+        first = process.call("stage_layout", model, range(2))
+        second = process.call("stage_layout", model, range(2, 4))
+        decode = process.call("stage_layout", model, range(4))
+    finally:
+        process.kill()
+    assert mismatch(first, decode) is None
+    assert mismatch(second, decode) is None
+    assert {*first.all_layers, *second.all_layers} == set(decode.all_layers)
+    # Every stage of Qwen3.8 has the same RoPE positions.
+    shared = set(first.all_layers) & set(second.all_layers)
+    assert len(shared) == (1 if model is models.qwen3_8 else 0)
 
-    monkeypatch.setattr(sglang_rank.Rank, "cause", cause, raising=False)
-    assert "enable MTP on prefill too" in moved(Pools("kvpoll", pools), 700, fails=True)
 
-
-def cause(rank, number):
-    """In a rank's process: why a request has failed."""
-    return rank.requests[number].transfer.transfer.failure
-
-
-class Slices:
+class NoBackend:
     """Runs in a rank's process, because SGLang's pools need its context."""
 
     limit_s = 120.0
@@ -281,7 +244,7 @@ class Slices:
         return None
 
     def make_manager(self, args, mode, server_args):
-        return None
+        return server_args
 
 
 def slices(rank, sizes, blocks):
@@ -324,7 +287,7 @@ def test_a_linear_attention_is_resharded_as_by_the_built_in_backend_and_mamba_2_
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(sglang_rank.Rank, "slices", slices, raising=False)
-    process = Process(Slices(), "prefill", 0, tmp_path)
+    process = Process(NoBackend(), "prefill", 0, tmp_path)
     try:
         for sizes in ((1, 2), (2, 1), (4, 2), (1, 4)):
             found = process.call("slices", sizes, (64, 64, 128))

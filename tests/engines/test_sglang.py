@@ -254,7 +254,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     states = [
         StateType.SWA,
         StateType.MAMBA,
-        StateType.BLOCK_SCALE,
+        StateType.SWA_RING,
         SimpleNamespace(value="of_tomorrow"),
     ]
     buffers = {
@@ -271,7 +271,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     for name in (
         "--dcp-size 2",
         "Mamba state (use --attn-cp-size 1)",
-        "'block_scale' (use a --kv-cache-dtype",
+        "'swa_ring' (DeepSeek-V4's unified cache on ROCm; unset",
         "'of_tomorrow'",
         "or --disable-hybrid-swa-memory",
         "--enable-dsa-cache-layer-split",

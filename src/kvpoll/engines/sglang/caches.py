@@ -10,6 +10,7 @@ with the trait's name and both values.
 from __future__ import annotations
 
 import ctypes
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
@@ -32,8 +33,10 @@ from kvpoll.engines.sglang.groups import (
     Pages,
     Source,
     State,
+    buffer_ids,
     buffers,
     check_complete,
+    has_state,
     order_traits,
     paged,
     segmented,
@@ -62,6 +65,14 @@ hold copies.
 
 PLACEHOLDER_BYTES: Final = 64
 """The size of the hidden state in the metadata row of a server without a draft model."""
+
+STATE_GETTERS: Final = (
+    "get_state_buf_infos",
+    "get_compress_tail_buf_infos",
+    "get_qsa_pending_state_buf_infos",
+    "get_qsa_compressed_state_buf_infos",
+)
+"""The methods that list those state buffers of a draft which SGLang appends to the target's."""
 
 Planes = dict[tuple[int, str], torch.Tensor]
 """A pool's buffers, by layer and part (such as the keys or the values)."""
@@ -94,20 +105,29 @@ def adopt(
 ) -> tuple[KVPool, Pages]:
     """Return this rank's buffers as a pool, and the mapping of its page lists. Raises BadInput."""
     weights, traits = _identity(given, model, server_args)
-    kv_source = Source(component=None)
     planes: Planes = {}
     if args.mla_compression_ratios:
         # DeepSeek-V4 has buffers of several sizes, and none per layer.
-        groups = list(_paged(KV, _target_buffers(args), heads=None, args=args, source=kv_source))
+        groups = list(_paged(KV, _target_buffers(args), heads=None, args=args))
         traits += (
             ("KV byte layout", str(getattr(args, "kv_layout", None))),
             speculation_trait(get_spec().speculative_algorithm),
         )
+    elif _has_page_rows(args.kvpoll_pool):
+        found = _target_buffers(args, _layers(args, _target_count(args)))
+        heads = _heads(args.kvpoll_pool, model.get_total_num_kv_heads())
+        groups = list(_page_row_parts(KV, found, heads, args, args.kvpoll_pool))
+    elif has_state(args, "block_scale") or has_state(args, "block_scale_swa"):
+        # ``Layout`` has no dtype for these elements, so the pages are opaque.
+        keys_and_values = _attention_layers(args, model, is_mla) * 2
+        found = _target_buffers(args, buffer_ids(keys_and_values))
+        groups = list(_paged(KV._replace(split="ranks"), found, heads=None, args=args))
+        traits += (("--kv-cache-dtype", args.kv_cache_dtype_str),)
     else:
         # Attention backends share a few cache layouts, so only the layouts have to be equal.
         order = _cache_order(args.kvpoll_pool)
         attention, planes = _attention(args, model, is_mla, "HND" if order == "hnd" else "NHD")
-        groups = [Group(layout=attention, addresses={}, source=kv_source)]
+        groups = [Group(layout=attention, addresses={}, source=Source(component=None))]
         traits += order_traits(order, get_parallel().attn_tp_size)
     groups.extend(_states(args, model, is_mla))
     groups.extend(_draft(args, server_args, given))
@@ -115,7 +135,7 @@ def adopt(
 
     for group in groups:
         for layer, address in group.addresses.items():
-            planes[layer, group.layout.parts[0]] = memory(address, group.layout.plane_bytes)
+            planes[layer, group.layout.parts[0]] = _plane(group, address)
     row_bytes = ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens) + identity.STAMP_BYTES
     layout = replace(
         groups[0].layout,
@@ -124,11 +144,20 @@ def adopt(
         row_bytes=row_bytes,
         weights=weights,
         model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
-        traits=traits,
+        traits=traits + groups[0].layout.traits,
         stamped=identity.STAMPED,
     )
     pool = KVPool.adopt(layout, planes)
     return pool, Pages(layout, [group.source for group in groups])
+
+
+def _plane(group: Group, address: int) -> torch.Tensor:
+    """Return a group's bytes in the buffer at this address."""
+    layout = group.layout
+    whole = memory(address, layout.plane_bytes)
+    if not layout.stride:
+        return whole
+    return whole.view(-1, layout.stride)[:, group.offset : group.offset + layout.page_bytes]
 
 
 def _identity(
@@ -139,7 +168,9 @@ def _identity(
 
 
 def _attention_pool(pool: KVCache) -> KVCache:
-    """Return the full-attention part of a hybrid pool, or else the pool itself."""
+    """Return the full-attention part of a hybrid or MiniMax pool, or else the pool itself."""
+    if hasattr(pool, "main_pool"):
+        return pool.main_pool
     return getattr(pool, "full_kv_pool", pool)
 
 
@@ -147,11 +178,16 @@ def _cache_order(pool: KVCache) -> str:
     return str(getattr(_attention_pool(pool), "kv_cache_layout", "nhd"))
 
 
-def _target_buffers(args: KVArgs) -> list[Buffer]:
-    """Return the buffers in ``kv_data_ptrs`` that are not the draft's, numbered by position."""
-    count = len(args.kv_data_ptrs) - args.num_draft_entries
+def _target_count(args: KVArgs) -> int:
+    """Return how many buffers in ``kv_data_ptrs`` are the target's. The draft's follow them."""
+    return int(len(args.kv_data_ptrs) - args.num_draft_entries)
+
+
+def _target_buffers(args: KVArgs, ids: Sequence[int] = ()) -> list[Buffer]:
+    """Return the target's buffers in ``kv_data_ptrs``, by default numbered by position."""
+    count = _target_count(args)
     return buffers(
-        range(count),
+        ids or range(count),
         args.kv_data_ptrs[:count],
         args.kv_data_lens[:count],
         args.kv_item_lens[:count],
@@ -161,6 +197,16 @@ def _target_buffers(args: KVArgs) -> list[Buffer]:
 def _layers(args: KVArgs, count: int) -> list[int]:
     """Return the ids of this stage's layers, if the model has only one kind."""
     return [*range(args.kvpoll_pool.start_layer, args.kvpoll_pool.start_layer + count)]
+
+
+def _attention_layers(args: KVArgs, model: ModelConfig, is_mla: bool) -> list[int]:
+    """Return the ids of this stage's layers that have buffers in ``kv_data_ptrs``."""
+    count = _target_count(args) if is_mla else _target_count(args) // 2
+    if args.kv_layer_ids:
+        return list(args.kv_layer_ids[:count])
+    if has_state(args, "swa"):
+        return _in_stage(model, model.full_attention_layer_ids)
+    return _layers(args, count)
 
 
 def _in_stage(model: ModelConfig, layers: Sequence[int]) -> list[int]:
@@ -179,12 +225,64 @@ def _in_stage(model: ModelConfig, layers: Sequence[int]) -> list[int]:
 
 
 def _paged(
-    state: State, found: list[Buffer], heads: Heads | None, args: KVArgs, source: Source
+    state: State,
+    found: list[Buffer],
+    heads: Heads | None,
+    args: KVArgs,
+    component: int | None = None,
 ) -> Iterator[Group]:
-    tp = (get_parallel().attn_tp_rank, get_parallel().attn_tp_size)
-    if state.split != "heads":
+    """Yield the groups of a list of buffers.
+
+    heads: applies only to a state that is split by heads.
+    component: the list's position in ``state_types``, or None for ``kv_data_ptrs``.
+    """
+    parallel = get_parallel()
+    if state.split == "ranks":
+        # Each rank's share counts as one head, in an order that needs equal TP sizes.
+        heads = Heads(total=parallel.attn_tp_size, order="a block-scaled cache or draft ring")
+    elif state.split == "copies":
         heads = None
-    return paged(state.name, found, heads, args.page_size, tp, source)
+    if state.indexing == "ring spans":
+        pool = _attention_pool(args.kvpoll_pool)
+        ring_size = pool.index_kpool + pool.tail_extra_slots
+        found = [buffer._replace(page_bytes=buffer.page_bytes // ring_size) for buffer in found]
+    page_tokens = 1 if state.indexing == "request" else args.page_size
+    tp = (parallel.attn_tp_rank, parallel.attn_tp_size)
+    source = Source(component=component, indexing=state.indexing)
+    for group in paged(state.name, found, heads, page_tokens, tp, source):
+        layout = group.layout
+        if state.sized_by:
+            size = (f"size in bytes (set by {state.sized_by})", str(layout.page_bytes))
+            layout = replace(layout, traits=(*layout.traits, size))
+        yield group._replace(layout=layout)
+
+
+def _has_page_rows(pool: KVCache) -> bool:
+    """Return whether a page holds keys, values and their scales, as in MiniMax's NVFP4 cache."""
+    return hasattr(_attention_pool(pool), "is_minimax_m3_nvfp4_main")
+
+
+def _page_row_parts(
+    state: State, found: list[Buffer], heads: Heads | None, args: KVArgs, pool: KVCache
+) -> Iterator[Group]:
+    """Yield a group for each of the four parts of such a page, so that each is split by heads."""
+    main_pool = _attention_pool(pool)
+    first_layer = {
+        "keys": main_pool.k_buffer[0],
+        "key scales": main_pool.k_scale_buffer[0],
+        "values": main_pool.v_buffer[0],
+        "value scales": main_pool.v_scale_buffer[0],
+    }
+    if heads is not None:
+        heads = heads._replace(order="hnd")
+    for name, view in first_layer.items():
+        part = state._replace(name=f"{state.name} {name}")
+        sized = [buffer._replace(nbytes=view.nbytes, page_bytes=view[0].nbytes) for buffer in found]
+        [group] = _paged(part, sized, heads, args)
+        yield group._replace(
+            layout=replace(group.layout, stride=found[0].page_bytes),
+            offset=view.data_ptr() - found[0].address,
+        )
 
 
 def _heads(pool: KVCache, configured: int) -> Heads | None:
@@ -206,25 +304,67 @@ def _states(args: KVArgs, model: ModelConfig, is_mla: bool) -> Iterator[Group]:
     """Yield the groups of the state components, without the buffers of a draft model."""
     tp = (get_parallel().attn_tp_rank, get_parallel().attn_tp_size)
     draft_addresses = _draft_state_addresses(args)
+    occurrences = Counter[str]()
     for component, kind in enumerate(args.state_types):
-        state = STATES[kind.value]
+        state = _state_of(kind.value, args, is_mla)
+        # A draft ring and a corrector ring each have a request row.
+        occurrences[state.name] += 1
+        if occurrences[state.name] > 1:
+            state = state._replace(name=f"{state.name} #{occurrences[state.name]}")
         if state.split == "segments":
             yield from segmented(state.name, args, component, tp)
             continue
-        heads = None
-        layers = _layers(args, len(args.state_data_ptrs[component]))
-        if state.split == "heads" and not args.mla_compression_ratios:
-            layers = _in_stage(model, model.swa_attention_layer_ids)
-            if not is_mla:
-                window_heads = getattr(model.hf_text_config, "swa_num_key_value_heads", None)
-                configured = window_heads or model.get_total_num_kv_heads()
-                heads = _heads(args.kvpoll_pool.swa_kv_pool, configured)
-                # SGLang lists all keys, then all values. Keys get even ids, and values odd ones.
-                layers = [2 * layer + part for part in (0, 1) for layer in layers]
-        listed = _state_buffers(args, component, layers)
+        ids = buffer_ids(_state_layers(state, args, component, model, is_mla))
+        if draft_addresses:
+            # The draft's buffers come last, and ``_draft`` numbers them.
+            ids += [0] * (len(args.state_data_ptrs[component]) - len(ids))
+        listed = _state_buffers(args, component, ids)
         of_target = [buffer for buffer in listed if buffer.address not in draft_addresses]
-        source = Source(component=component, is_tail=state.is_tail)
-        yield from _paged(state, of_target, heads, args, source)
+        yield from _paged(state, of_target, _state_heads(state, args, model), args, component)
+
+
+def _state_of(state_type: str, args: KVArgs, is_mla: bool) -> State:
+    """Return a row of ``STATES``, adjusted where SGLang uses one type for different layouts."""
+    state = STATES[state_type]
+    if state_type == "swa" and args.mla_compression_ratios:
+        # DeepSeek-V4 also lists its compressors' rings here.
+        return state._replace(split="copies", layers="stage")
+    if state_type == "swa" and is_mla:
+        return state._replace(split="copies", per_layer=1)
+    if state_type == "dsa" and has_state(args, "dsa_tail"):
+        # Such a model can have linear attention between the layers with an index.
+        return state._replace(layers="attention")
+    if state_type == "draft_ring" and args.draft_kv_ring_paged:
+        # A paged ring belongs to a draft without MLA, so each rank has other heads.
+        return state._replace(split="ranks")
+    return state
+
+
+def _state_layers(
+    state: State, args: KVArgs, component: int, model: ModelConfig, is_mla: bool
+) -> list[int]:
+    """Return the layer of each buffer of a state component."""
+    count = len(args.state_data_ptrs[component])
+    if args.state_layer_ids[component]:
+        return list(args.state_layer_ids[component])
+    if state.layers == "attention":
+        return _attention_layers(args, model, is_mla) * state.per_layer
+    if state.layers == "window":
+        return _in_stage(model, model.swa_attention_layer_ids) * state.per_layer
+    if state.layers == "stage":
+        return _layers(args, count)
+    return list(range(count))
+
+
+def _state_heads(state: State, args: KVArgs, model: ModelConfig) -> Heads | None:
+    """Return the KV heads of a state component, or None if it is not split by heads."""
+    if state.split != "heads":
+        return None
+    configured = model.get_total_num_kv_heads()
+    if state.layers == "window":
+        window_heads = getattr(model.hf_text_config, "swa_num_key_value_heads", None)
+        return _heads(args.kvpoll_pool.swa_kv_pool, window_heads or configured)
+    return _heads(args.kvpoll_pool, configured)
 
 
 def _state_buffers(args: KVArgs, component: int, layers: Sequence[int]) -> list[Buffer]:
@@ -243,9 +383,11 @@ def _draft_state_addresses(args: KVArgs) -> set[int]:
 
 
 def _state_addresses(pool: KVCache | None) -> set[int]:
-    if pool is None or not hasattr(pool, "get_state_buf_infos"):
-        return set()
-    return set(pool.get_state_buf_infos()[0])
+    addresses: set[int] = set()
+    for name in STATE_GETTERS:
+        if hasattr(pool, name):
+            addresses.update(getattr(pool, name)()[0])
+    return addresses
 
 
 def _draft_model(server_args: ServerArgs) -> ModelConfig:
@@ -274,8 +416,7 @@ def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iter
     )
     heads = None if args.mla_compression_ratios else _heads(pool, model.get_total_num_kv_heads())
 
-    # SGLang lists the draft's buffers after the target's.
-    first = len(args.kv_data_ptrs) - args.num_draft_entries
+    first = _target_count(args)
     kv_buffers = buffers(
         range(args.num_draft_entries),
         args.kv_data_ptrs[first:],
@@ -283,7 +424,10 @@ def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iter
         args.kv_item_lens[first:],
     )
     draft_kv = KV._replace(name="draft")
-    groups = list(_paged(draft_kv, kv_buffers, heads, args, Source(component=None)))
+    if _has_page_rows(pool):
+        groups = list(_page_row_parts(draft_kv, kv_buffers, heads, args, pool))
+    else:
+        groups = list(_paged(draft_kv, kv_buffers, heads, args))
 
     draft_addresses = _draft_state_addresses(args)
     for component, kind in enumerate(args.state_types):
@@ -292,7 +436,7 @@ def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iter
         listed = _state_buffers(args, component, range(len(args.state_data_ptrs[component])))
         of_draft = [buffer for buffer in listed if buffer.address in draft_addresses]
         renumbered = [buffer._replace(layer=layer) for layer, buffer in enumerate(of_draft)]
-        groups.extend(_paged(draft_state, renumbered, heads, args, Source(component=component)))
+        groups.extend(_paged(draft_state, renumbered, heads, args, component))
 
     for group in groups:
         layout = replace(
@@ -309,7 +453,8 @@ def _kv_dtype(args: KVArgs, model: ModelConfig) -> str:
     dtype = DTYPES.get(dtype, dtype)
     if dtype not in ELEMENT_BYTES:
         raise BadInput(
-            f"--disaggregation-transfer-backend kvpoll does not support: --kv-cache-dtype {dtype}"
+            f"--disaggregation-transfer-backend kvpoll does not support: --kv-cache-dtype {dtype} "
+            "(SGLang lists no block scales for this model's cache; use fp8_e4m3 or bf16)"
         )
     return dtype
 

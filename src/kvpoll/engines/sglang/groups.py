@@ -1,5 +1,4 @@
-"""The cache groups of an SGLang server beside its attention cache: a draft model's cache, and the
-state components.
+"""Describes SGLang's state components as cache groups, and maps their page lists.
 
 SGLang lists buffers in ``KVArgs``, and gives each request one list of page numbers for
 ``kv_data_ptrs`` and one for each state component. The buffers of one list that have the same page
@@ -34,6 +33,16 @@ StateIndices: TypeAlias = "Sequence[PageIndices | None] | None"
 """A list with the ``PageIndices`` of each state component, or None if there are none to pass."""
 
 
+Indexing = Literal["prompt", "window", "request", "ring spans"]
+"""What the indices of a list of buffers stand for.
+
+"prompt": one page for each page of the prompt. Decode needs only those that it has not cached.
+"window": the prompt's last pages. Decode may need fewer than prefill has.
+"request": rows that belong to the request. Both sides list equally many.
+"ring spans": no indices, but the bounds of the live rows in the request's ring (``_ring_rows``).
+"""
+
+
 class State(NamedTuple):
     """Describes how a list of buffers is transferred.
 
@@ -42,22 +51,64 @@ class State(NamedTuple):
         "heads": like the model's attention cache, so by KV head, or not at all for MLA.
         "copies": every rank has the same bytes.
         "segments": as SGLang describes it for each tensor.
-    is_tail: its page list ends at the last token, and decode may want only the end of it.
+        "ranks": in a way that SGLang does not describe, so the TP sizes must be equal.
+    indexing: see ``Indexing``.
+    layers: the layers that have its buffers, if SGLang lists no ids. Pipeline stages need them.
+        "attention", "window": this stage's layers with full attention, or with a window.
+        "stage": consecutive layers from the stage's first one.
+        "none": the buffers belong to no layer, and only one stage has them.
+    per_layer: the number of buffers of an "attention" or "window" layer, such as key and value.
+    sized_by: the setting that decides its page size. An error names it if the servers differ.
     """
 
     name: str
-    split: Literal["heads", "copies", "segments"]
-    is_tail: bool = True
+    split: Literal["heads", "copies", "segments", "ranks"]
+    indexing: Indexing
+    layers: Literal["attention", "window", "stage", "none"] = "stage"
+    per_layer: int = 1
+    sized_by: str = ""
 
 
-KV: Final = State(name="kv", split="heads")
+KV: Final = State(name="kv", split="heads", indexing="prompt")
 STATES: Final = {
-    "swa": State(name="window", split="heads"),
-    "dsa": State(name="index", split="copies"),
-    "c128_state": State(name="compressor", split="copies", is_tail=False),
-    "mamba": State(name="mamba", split="segments", is_tail=False),
+    "mamba": State(name="mamba", split="segments", indexing="request"),
+    "swa": State(name="window", split="heads", indexing="window", layers="window", per_layer=2),
+    # DeepSeek's sparse attention has an index. GLM's variant pools its keys, and keeps the keys
+    # and scores of the unfinished pool in a ring.
+    "dsa": State(name="index", split="copies", indexing="prompt"),
+    "dsa_tail": State(
+        name="pooling tail", split="copies", indexing="ring spans", layers="attention", per_layer=2
+    ),
+    # Qwen's sparse attention has the same two parts.
+    "qsa_compressed": State(
+        name="compressed keys", split="copies", indexing="prompt", sized_by="--qsa-indexer-dtype"
+    ),
+    "qsa_pending": State(
+        name="pending keys",
+        split="copies",
+        indexing="request",
+        sized_by="--speculative-num-draft-tokens",
+    ),
+    # MiniMax-M3 lists only its sparse layers in ``kv_data_ptrs``.
+    "minimax_index_k": State(name="index keys", split="copies", indexing="prompt"),
+    "minimax_dense_kv": State(name="dense layers", split="heads", indexing="prompt"),
+    # DeepSeek-V4 keeps the tokens that it has not compressed yet.
+    "c128_state": State(name="compressor", split="copies", indexing="request"),
+    # An MXFP8 or FP4 cache has scales beside its keys and values.
+    "block_scale": State(
+        name="full scales", split="ranks", indexing="prompt", layers="attention", per_layer=2
+    ),
+    "block_scale_swa": State(
+        name="window scales", split="ranks", indexing="window", layers="window", per_layer=2
+    ),
+    # DFlash and DSpark drafts keep a window, and its first valid position in a request row.
+    "draft_ring": State(name="draft ring", split="copies", indexing="request", layers="none"),
+    "corrector_ring": State(
+        name="corrector ring", split="copies", indexing="request", layers="none"
+    ),
+    "request_row": State(name="request row", split="copies", indexing="request", layers="none"),
 }
-"""The supported state components, by the values of SGLang's ``StateType``."""
+"""The state components that SGLang has on CUDA, by the values of its ``StateType``."""
 
 
 class Buffer(NamedTuple):
@@ -87,19 +138,24 @@ class Source(NamedTuple):
     """Identifies the list in which SGLang passes the pages of a group.
 
     component: the position in ``state_indices``, or None for ``kv_indices``.
-    is_tail: as in ``State``.
+    indexing: see ``Indexing``.
     """
 
     component: int | None
-    is_tail: bool = True
+    indexing: Indexing = "prompt"
 
 
 class Group(NamedTuple):
-    """Holds a cache group's layout, and the address of each of its layers."""
+    """Holds a cache group's layout, and the address of each of its layers.
+
+    offset: where the group's bytes begin in a page that it shares with other groups. The size of
+        that page is the layout's ``stride``.
+    """
 
     layout: Layout
     addresses: dict[int, int]
     source: Source
+    offset: int = 0
 
 
 def has_state(args: KVArgs, name: str) -> bool:
@@ -119,6 +175,25 @@ def buffers(
     listed = map(Buffer._make, zip(layers, addresses, sizes, page_sizes, strict=True))
     # A layer that shares another layer's buffer is listed with a size of 0.
     return [buffer for buffer in listed if buffer.page_bytes]
+
+
+def buffer_ids(layers: Sequence[int]) -> list[int]:
+    """Give each buffer an id of its own, given its layer.
+
+    If SGLang lists all keys and then all values, keys get even ids and values odd ones.
+    """
+    per_layer = max(Counter(layers).values(), default=1)
+    listed = Counter[int]()
+    ids = []
+    for layer in layers:
+        ids.append(per_layer * _bounded(layer) + listed[layer])
+        listed[layer] += 1
+    return ids
+
+
+def _bounded(layer: int) -> int:
+    """Fit a layer id into a layout. SGLang gives ids just below 2^32 to buffers of no layer."""
+    return layer % LAYERS_MAX
 
 
 def paged(
@@ -229,10 +304,10 @@ def segmented(name: str, args: KVArgs, component: int, tp: tuple[int, int]) -> I
         slot_bytes = args.state_item_lens[component][entry]
         entries_by_group.setdefault((tensors_seen[layer], nbytes, slot_bytes), []).append(entry)
 
-    source = Source(component=component, is_tail=False)
+    source = Source(component=component, indexing="request")
     for number, ((tensor, nbytes, slot_bytes), entries) in enumerate(entries_by_group.items(), 1):
         addresses = {
-            tensor * LAYERS_MAX + layers[entry]: args.state_data_ptrs[component][entry]
+            tensor * LAYERS_MAX + _bounded(layers[entry]): args.state_data_ptrs[component][entry]
             for entry in entries
         }
         # Each rank's share of a slot counts as one head.
@@ -264,7 +339,7 @@ def segmented(name: str, args: KVArgs, component: int, tp: tuple[int, int]) -> I
 
 def check_complete(args: KVArgs, groups: Sequence[Group]) -> None:
     """Raise BadInput if a state buffer is in no group. Decode would run on an unsent state."""
-    sent = {address for _, addresses, _ in groups for address in addresses.values()}
+    sent = {address for group in groups for address in group.addresses.values()}
     for component, kind in enumerate(args.state_types):
         listed = zip(args.state_data_ptrs[component], args.state_item_lens[component], strict=True)
         if any(size and address not in sent for address, size in listed):
@@ -306,7 +381,11 @@ class Pages:
             if source.component is None:
                 indices = kv_indices
             else:
-                indices = _indices_of(source.component, state_indices)
+                indices = _indices_of(source, state_indices)
+                if source.indexing == "prompt":
+                    # For some components, SGLang also lists the pages of decode's cached prefix.
+                    # Other requests share those, so they must not be written.
+                    indices = _last(len(kv_indices), indices)
             page_lists.append(self._layout.page_list_of(name, indices))
         return joined(*page_lists)
 
@@ -331,10 +410,9 @@ class Pages:
                 skipped = max(0, left - wanted[name])
                 indices = kv_indices[skipped:]
             else:
-                indices = _indices_of(source.component, state_indices)
-                if source.is_tail:
-                    skipped = max(0, len(indices) - wanted[name])
-                    indices = indices[skipped:]
+                indices = _indices_of(source, state_indices)
+                if source.indexing in ("prompt", "window"):
+                    indices = _last(wanted[name], indices)
             page_lists.append(self._layout.page_list_of(name, indices))
         return joined(*page_lists)
 
@@ -346,11 +424,29 @@ class Pages:
         )
 
 
-def _indices_of(component: int, state_indices: StateIndices) -> PageIndices:
-    """Return one component's indices as a flat list. Mamba's slot comes as an array in a list."""
-    indices = None if state_indices is None else state_indices[component]
-    if indices is None:
+def _last(count: int, indices: PageIndices) -> PageIndices:
+    return indices[max(0, len(indices) - count) :]
+
+
+def _indices_of(source: Source, state_indices: StateIndices) -> PageIndices:
+    """Return the page numbers of a state component as a flat list."""
+    if state_indices is None or source.component is None:
         return ()
-    if isinstance(indices, Sequence):
+    indices = state_indices[source.component]
+    if indices is None or not len(indices):
+        return ()
+    if source.indexing == "ring spans":
+        return _ring_rows(indices)
+    if isinstance(indices, Sequence):  # Mamba's slot comes as an array in a list.
         return tuple(map(int, indices))
     return indices.reshape(-1)
+
+
+def _ring_rows(spans: PageIndices) -> Sequence[int]:
+    """Return the live rows of a request's ring, oldest first. They may wrap around its end.
+
+    Each row is a page, because speculative decoding lengthens the ring, possibly on only one side.
+    """
+    request, start, count, wrapped_start, wrapped_count, ring_size = map(int, spans)
+    rows = [*range(start, start + count), *range(wrapped_start, wrapped_start + wrapped_count)]
+    return tuple(request * ring_size + row for row in rows)

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 WORKAROUNDS: Final = {
-    "block_scale": " (use a --kv-cache-dtype without block scales, such as fp8_e4m3)",
-    "draft_ring": " (leave out --speculative-dflash-draft-kv-ring)",
+    "swa_ring": " (DeepSeek-V4's unified cache on ROCm; unset SGLANG_HACK_FLASHMLA_BACKEND)",
+    "dsv4_c128": " (DeepSeek-V4 on an Ascend NPU; use the transfer backend ascend)",
 }
-"""How to avoid some of the state components that are refused."""
+"""The state components that do not exist on CUDA, and how to avoid them."""
 
 
 def check_features(
@@ -71,7 +71,10 @@ def _unsupported(args: KVArgs) -> Iterator[str]:
             yield f"the state component {state!r}{WORKAROUNDS.get(state, '')}"
 
     is_deepseek_v4 = bool(args.mla_compression_ratios)
-    has_all_kinds = len(args.kv_data_ptrs) > args.num_draft_entries and all(args.state_data_ptrs)
+    # Other components may be empty, such as a draft's ring in a stage without the draft.
+    components = zip(args.state_types, args.state_data_ptrs, strict=True)
+    of_other_layers = [listed for kind, listed in components if kind.value in ("swa", "mamba")]
+    has_all_kinds = len(args.kv_data_ptrs) > args.num_draft_entries and all(of_other_layers)
     if not has_all_kinds and not is_deepseek_v4:
         remedy = "use fewer stages"
         if has_state(args, "swa"):
