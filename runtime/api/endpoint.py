@@ -127,6 +127,8 @@ class PrefillEndpoint(Endpoint):
         pending = transfer.pending
         wanted = self.rank.wanted_by_group(pending.pair)
         pending.wanted = wanted
+        if self.settings.layout.block_pages:
+            self._note_block_sizes(transfer)
         if sum(wanted) != 1:
             return
         # A decode that has the whole prompt cached publishes one placeholder, so that it still gets
@@ -136,6 +138,14 @@ class PrefillEndpoint(Endpoint):
             group = self.settings.layout.outline[wanted.index(1)]
             pending.wanted = (0,) * len(wanted)
             pending.filler = (group.first,)
+
+    def _note_block_sizes(self, transfer: Transfer) -> None:
+        pending = transfer.pending
+        for destination in self.rank.decodes.of(Incarnation(*pending.pair, self.epoch)):
+            if destination.pages:  # All ranks of an engine have the same sizes.
+                sizes = self.host.writes.size_differences(destination.memory.layout)
+                pending.decode_block_pages = sizes.block_pages
+                return
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
         """Trace the pages as computed, and copy them to the transport's mirror, if it has one."""

@@ -30,7 +30,8 @@ class PrefillTransfer(Transfer):
         """Return how many pages decode has asked for, or None before WaitingForInput.
 
         It is 0 if decode has the whole prompt cached, or needs no pages from this rank (MLA). An
-        engine that sees a number may ``send``.
+        engine that sees a number may ``send``. If decode's pages are larger, this still counts
+        prefill's, and each ``send`` must fill whole pages of decode.
         """
         wanted = self._shown.wanted
         return None if wanted is None else sum(wanted)
@@ -48,6 +49,15 @@ class PrefillTransfer(Transfer):
         for group, count in zip(self.endpoint.settings.layout.outline, wanted, strict=True):
             by_name[group.name] = by_name.get(group.name, 0) + count
         return by_name
+
+    @property
+    def decode_block_pages(self) -> dict[str, int]:
+        """Return how many of this rank's pages fill a block of decode, by the group's name.
+
+        It has only the groups whose blocks differ in size, and only from WaitingForInput on. Both
+        layouts must have ``block_pages``.
+        """
+        return dict(self.pending.decode_block_pages or ())
 
     def send(
         self,

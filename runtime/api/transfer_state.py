@@ -74,6 +74,7 @@ class Pending:
     * new_polls: the poll states for which ``on_poll`` is due.
     * filler: on prefill, what the rank sends in place of ``NO_PAGES``, if decode has published
       that.
+    * decode_block_pages: see ``PrefillTransfer``.
     """
 
     pair: tuple[int, int]
@@ -86,3 +87,4 @@ class Pending:
     is_refused: bool = False
     new_polls: list[KVPoll] = field(default_factory=list)
     filler: tuple[int, ...] = ()
+    decode_block_pages: dict[str, int] | None = None

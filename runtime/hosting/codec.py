@@ -316,6 +316,9 @@ class Codec:
         # A list that is too long is refused later, and one page beyond the limit shows that.
         pages_max = self._writes.most_pages(groups) + 1
         pages = unpack_pages(message.pages[: PACKED_PAGE_BYTES * pages_max])
+        sizes = self._writes.size_differences(message.layout)
+        if sizes.ratios:
+            pages = sizes.repeated(pages, pages_max)
         page_bytes = TUPLE_PAGE_BYTES if type(pages) is tuple else PACKED_PAGE_BYTES
         return Destination(
             node=node,

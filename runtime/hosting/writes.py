@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvpoll.runtime.hosting import silences
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.outages import Outages
+from kvpoll.runtime.pools import page_sizes
 from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
@@ -134,6 +135,7 @@ class Writes:
             lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded))
         )
         self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
+        self.size_differences = lru_cache(PEERS_KEPT)(partial(page_sizes.differences, pool.layout))
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
         self._poll_again: list[int] = []
         self._given_up: set[int] = set()

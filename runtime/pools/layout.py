@@ -60,6 +60,12 @@ DISTINCT_HEADS: Final = "distinct KV heads"
 group of vLLM the model's number instead of the layers', and its peers still compare that.
 """
 
+BLOCK_SIZE: Final = "block size (--block-size)"
+"""A trait that is compared only if one side has no ``block_pages``, as in release 0.5.0."""
+
+PAGE_RATIO_MAX: Final = 512
+"""The most pages of prefill that may fill one of decode. Each adds to the size of a plan."""
+
 
 PARTS: Final = {"mha": ("k", "v"), "kv": ("kv",), "mla": ("latent",)}
 """Planes of one layer, by kind of layout."""
@@ -121,6 +127,14 @@ class Layout:
     * segments: for a state that is not made of heads, the sizes in bytes of the pieces at the start
       of a page. Each is this rank's even share of a tensor that is split over the TP ranks, and the
       rest of the page is padding. Such a group has kind "kv" and ``heads = tp_size``.
+
+    Unequal sizes on prefill and decode:
+    * token_strips: where a head keeps its tokens. If both sides give the same, decode's
+      ``page_tokens`` may be a multiple of prefill's. A *strip* has some bytes of each token of the
+      page, in their order. Each entry is a number of strips, and their bytes per token. Plain pages
+      have ``((1, head_bytes),)``, and anything else needs the order "HND".
+    * block_pages: how many pages the engine allocates together, if it can serve a peer with another
+      number. See ``PrefillTransfer.decode_block_pages``.
     """
 
     layers: tuple[int, ...]
@@ -150,6 +164,8 @@ class Layout:
     stamped: tuple[str, ...] = ()
     tensor_shape: tuple[int, ...] = ()
     widened_to: int = 0
+    token_strips: tuple[tuple[int, int], ...] = ()
+    block_pages: int = 0
 
     def __post_init__(self) -> None:
         # also of a list, a range, an array
@@ -440,7 +456,8 @@ def _contradiction(layout: Layout) -> str | None:
         for each in layout.more
     ):
         return "further groups are of the same TP rank, and have none of their own"
-    if (problem := _group_contradiction(layout)) is not None:
+    problem = _group_contradiction(layout) or _size_contradiction(layout)
+    if problem is not None:
         return problem
     planes = [plane for group in (layout, *layout.more) for plane in group.planes]
     if len(set(planes)) < len(planes):
@@ -477,6 +494,21 @@ def _group_contradiction(layout: Layout) -> str | None:
             f"segments of {sum(layout.segments)} bytes do not fit into a page of "
             f"{layout.page_bytes}"
         )
+    return None
+
+
+def _size_contradiction(layout: Layout) -> str | None:
+    if not 0 <= layout.block_pages <= layout.pages:
+        return f"block_pages is {layout.block_pages}; it must be from 0 to the number of pages"
+    strips = layout.token_strips
+    if not strips:
+        return None
+    is_positive = all(count > 0 and width > 0 for count, width in strips)
+    if not is_positive or sum(count * width for count, width in strips) != layout.head_bytes:
+        return f"token_strips must add up to the {layout.head_bytes} bytes of a head"
+    is_plain = strips[0][1] == layout.head_bytes
+    if layout.segments or not (is_plain or layout.order == "HND"):
+        return 'token_strips need a group without segments, and several need the order "HND"'
     return None
 
 
@@ -579,6 +611,8 @@ def _without_weights(layout: Layout, stamped: tuple[str, ...]) -> Layout:
 
 def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
     skipped = prefill.per_rank_traits if prefill.tp_size != decode.tp_size else ()
+    if prefill.block_pages and decode.block_pages:
+        skipped = (*skipped, BLOCK_SIZE)
     traits = {
         name: value for name, value in decode.traits if name not in (*skipped, DISTINCT_HEADS)
     }
@@ -594,11 +628,20 @@ def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
 def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
     if (problem := _differing_trait(prefill, decode)) is not None:
         return problem
-    per_rank = ("heads", "head_dim") if is_resharded(prefill, decode) else ()
+    may_differ = ["heads", "head_dim"] if is_resharded(prefill, decode) else []
+    if prefill.token_strips and prefill.token_strips == decode.token_strips:
+        may_differ.append("page_tokens")
     for name, what, fix in _MUST_AGREE:
         ours, theirs = getattr(prefill, name), getattr(decode, name)
-        if ours != theirs and "" not in (ours, theirs) and name not in per_rank:
+        if ours != theirs and "" not in (ours, theirs) and name not in may_differ:
             return f"{what} differs: prefill has {ours}, decode has {theirs}; {fix}"
+    ratio, remainder = divmod(decode.page_tokens, prefill.page_tokens)
+    if remainder or ratio > PAGE_RATIO_MAX:
+        return (
+            f"page size (tokens) differs: prefill has {prefill.page_tokens}, decode has "
+            f"{decode.page_tokens}; give decode the same size (vLLM: --block-size), or a multiple "
+            f"of up to {PAGE_RATIO_MAX} times"
+        )
     ours, theirs = ([size * each.tp_size for size in each.segments] for each in (prefill, decode))
     if ours and theirs and ours != theirs:
         text = (

@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.runtime.pools import page_sizes
 from kvpoll.runtime.pools.axes import partial_pages, run_of
 from kvpoll.runtime.pools.layout import Layout, Plane, is_resharded, mismatch, paired
 from kvpoll.runtime.pools.page_list import BATCH_PAGES, NO_PAGE
@@ -53,9 +54,10 @@ class Copier:
         self.source, self.target = source, target
         self.row_bytes = min(source.row_bytes, target.row_bytes)
         self._groups = [
-            (here, there, _GroupCopier(ours, theirs, *pieces))
+            (here, there, _GroupCopier(ours, theirs, *pieces, position=position))
             for (here, ours), (there, theirs) in paired(source, target)
-            for pieces in _all_pieces(ours, theirs)
+            for position in range(page_sizes.ratio_of(ours, theirs))
+            for pieces in _all_pieces(ours, theirs, position)
         ]
         self._is_single = len(self._groups) == 1 and not source.more and not target.more
 
@@ -69,7 +71,8 @@ class Copier:
         Offsets are those of the two layouts. Ranges do not overlap in the target and never cross
         from one page into the next. Without pages when ``source`` has no share. Pages are paired
         within each group; those of a group that only one side has are left out. Of two aux rows of
-        different sizes, the shorter length is copied.
+        different sizes, the shorter length is copied. A larger page of decode is listed once for
+        each page of prefill that fills it (``page_sizes``).
 
         Raises BadInput when a page or row is outside its pool, a target page is named twice, or the
         two lists have different lengths.
@@ -113,23 +116,37 @@ class Copier:
             return [self._groups[0][2].short_grid(source_pages, target_pages)]
         ours = _numbers("prefill", source_pages, self.source.page_count)
         theirs = _numbers("decode", target_pages, self.target.page_count)
-        found = [
-            (
-                group,
-                _within(ours, here, group.source.pages),
-                _within(theirs, there, group.target.pages),
-            )
-            for here, there, group in self._groups
-        ]
-        return [group.grid(here, there) for group, here, there in found if len(here) or len(there)]
+        grids = []
+        by_group: dict[int, tuple[Integers, Integers]] = {}
+        for here, there, group in self._groups:
+            if here not in by_group:  # A group can have many copiers.
+                by_group[here] = (
+                    _within(ours, here, group.source.pages),
+                    _within(theirs, there, group.target.pages),
+                )
+            sources, targets = by_group[here]
+            if len(sources) or len(targets):
+                grids.append(group.grid(sources, targets))
+        return grids
 
 
 class _GroupCopier:
-    """What ``Copier`` does for the equally long pieces of one group, whose pages count from 0."""
+    """What ``Copier`` does for the equally long pieces of one group, whose pages count from 0.
+
+    * position: if several of prefill's pages fill one of decode, this copies only the n-th of them.
+    """
 
     def __init__(
-        self, source: Layout, target: Layout, ours: Offsets, theirs: Offsets, nbytes: int
+        self,
+        source: Layout,
+        target: Layout,
+        ours: Offsets,
+        theirs: Offsets,
+        nbytes: int,
+        position: int,
     ) -> None:
+        self._position = position
+        self._ratio = page_sizes.ratio_of(source, target)
         self.source, self.target, self.nbytes = source, target, nbytes
         self._scattered = max(source.geometry, target.geometry, key=run_of)
         self._run = run_of(self._scattered)
@@ -146,6 +163,10 @@ class _GroupCopier:
 
     def grid(self, source_pages: Integers, target_pages: Integers) -> Grid:
         """The ranges of pages that are inside their pools. Raises BadInput."""
+        if self._ratio > 1:
+            _check_pairs(len(source_pages), len(target_pages), twice=[])
+            source_pages = source_pages[self._position :: self._ratio].copy()
+            target_pages = page_sizes.without_repetitions(target_pages, self._ratio)
         ordered = target_pages.astype(np.int32)
         ordered.sort()
         _check_pairs(
@@ -277,7 +298,9 @@ def _planes(layout: Layout, layers: Sequence[int]) -> Offsets:
     return np.array([layout.starts[each] for each in index], dtype=np.int64)
 
 
-def _all_pieces(source: Layout, target: Layout) -> list[tuple[Offsets, Offsets, int]]:
+def _all_pieces(
+    source: Layout, target: Layout, position: int
+) -> list[tuple[Offsets, Offsets, int]]:
     """What ``source`` writes of one page, as ``_pieces`` of each size; one without any if it has no
     share.
     """
@@ -288,7 +311,12 @@ def _all_pieces(source: Layout, target: Layout) -> list[tuple[Offsets, Offsets, 
         ]
     else:
         part = share(source, target)
-        found = [] if part is None else [_pieces(source, target, part)]
+        if part is None:
+            found = []
+        elif source.page_tokens == target.page_tokens:
+            found = [_pieces(source, target, part)]
+        else:
+            found = page_sizes.pieces(source, target, part, position)
     return found or [(np.empty(0, np.int64), np.empty(0, np.int64), 0)]
 
 

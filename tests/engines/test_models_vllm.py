@@ -93,23 +93,11 @@ def metric(server: Any, name: str) -> float:
     )
 
 
-@pytest.fixture(scope="class")
-def gpt_oss(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    folder = tmp_path_factory.mktemp("gpt-oss")
-    decode = [*TP2, *eagle(folder / "eagle"), "--num-gpu-blocks-override", "400"]
-    with deployed("gpt-oss", folder, [], decode) as pair:
-        asyncio.run(pair.decode.complete(prompt(5, "compiles kernels in its first pass"), 2))
-        yield pair
+class WithFaults:
+    """Tests a ``pair`` with several groups and TP 2 on decode. The last test kills prefill."""
 
-
-class TestGptOssFromTp1ToTp2WithEagleOnDecode:
-    """The last test kills prefill."""
-
-    def test_tokens_and_bytes(self, gpt_oss: Any) -> None:
-        assert_serves(gpt_oss, 6)
-        assert metric(gpt_oss.decode, "spec_decode_num_drafts") and metric(
-            gpt_oss.decode, "prefix_cache_hits"
-        )
+    def test_serving(self, pair: Any) -> None:
+        self.assert_serves(pair)
 
     def between_two_groups(self, pair: Any, tokens: list[int], fault: Callable[[Any], Any]) -> Any:
         """What a request gets, or raises, if the fault comes when prefill has written one group of
@@ -133,24 +121,73 @@ class TestGptOssFromTp1ToTp2WithEagleOnDecode:
         until(lambda: all(each.exists() for each in answers), limit_s=60)
         return [each.read_text() for each in answers]
 
-    def test_an_abort_leaves_no_block_held_or_overwritten(self, gpt_oss: Any) -> None:
+    def test_an_abort_leaves_no_block_held_or_overwritten(self, pair: Any) -> None:
         asked = prompt(300, "aborted")
-        self.between_two_groups(gpt_oss, asked, lambda request: request.cancel())
-        assert is_free(gpt_oss.decode, 20) and gpt_oss.prefill.held()
-        before = self.memory(gpt_oss, "before")
-        (gpt_oss.folder / "hold").unlink()
-        assert is_free(gpt_oss.prefill) and self.memory(gpt_oss, "after") == before
-        assert answered(gpt_oss, asked, COUNT) == alone(gpt_oss, asked, COUNT)
-        assert self.memory(gpt_oss, "used") != before
+        self.between_two_groups(pair, asked, lambda request: request.cancel())
+        assert is_free(pair.decode, 20) and pair.prefill.held()
+        before = self.memory(pair, "before")
+        (pair.folder / "hold").unlink()
+        assert is_free(pair.prefill) and self.memory(pair, "after") == before
+        assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
+        assert self.memory(pair, "used") != before
 
-    def test_a_killed_prefill_leaves_no_block_held_or_cached(self, gpt_oss: Any) -> None:
+    def test_a_killed_prefill_leaves_no_block_held_or_cached(self, pair: Any) -> None:
         asked = prompt(300, "killed")
-        wanted = alone(gpt_oss, asked, COUNT)
+        wanted = alone(pair, asked, COUNT)
         got = self.between_two_groups(
-            gpt_oss, asked, lambda request: gpt_oss.prefill.signal(signal.SIGKILL)
+            pair, asked, lambda request: pair.prefill.signal(signal.SIGKILL)
         )
-        assert isinstance(got, Refused) and is_free(gpt_oss.decode)
-        assert gpt_oss.tokens(asyncio.run(gpt_oss.decode.complete(asked, COUNT))) == wanted
+        assert isinstance(got, Refused) and is_free(pair.decode)
+        assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT))) == wanted
+
+
+class TestGptOssFromTp1ToTp2WithEagleOnDecode(WithFaults):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def pair(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+        folder = tmp_path_factory.mktemp("gpt-oss")
+        decode = [*TP2, *eagle(folder / "eagle"), "--num-gpu-blocks-override", "400"]
+        with deployed("gpt-oss", folder, [], decode) as pair:
+            asyncio.run(pair.decode.complete(prompt(5, "compiles kernels in its first pass"), 2))
+            yield pair
+
+    def assert_serves(self, pair: Any) -> None:
+        assert_serves(pair, 6)
+        assert metric(pair.decode, "spec_decode_num_drafts")
+        assert metric(pair.decode, "prefix_cache_hits")
+
+
+def assert_same_tokens(pair: Any, decode_ranks: int = 1) -> None:
+    """Compare tokens only, with cold and warm caches. Unequal pages have no common digest."""
+    wanted = [alone(pair, tokens, COUNT) for tokens in PROMPTS]
+    with counting(pair.decode, {"ok": 2 * len(PROMPTS) * decode_ranks}):
+        for _ in range(2):
+            assert [answered(pair, tokens, COUNT) for tokens in PROMPTS] == wanted
+    control = prompt(200, "control")
+    (pair.folder / "unsent").write_text("1")
+    got = answered(pair, control, COUNT)
+    (pair.folder / "unsent").unlink()
+    assert isinstance(got, list) and got != alone(pair, control, COUNT)
+
+
+class TestWindowsWithLargerBlocksOnDecode(WithFaults):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def pair(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+        folder = tmp_path_factory.mktemp("larger-blocks")
+        decode = [*TP2, "--block-size", "128", "--num-gpu-blocks-override", "100"]
+        with deployed("some-windows", folder, [], decode) as pair:
+            yield pair
+
+    def assert_serves(self, pair: Any) -> None:
+        assert_same_tokens(pair, decode_ranks=2)
+
+
+def test_mamba2_with_larger_blocks_on_decode(tmp_path: Path) -> None:
+    prefill = [*UNCACHED, "--block-size", "128"]
+    decode = [*UNCACHED, "--block-size", "384"]
+    with deployed("granite", tmp_path, prefill, decode) as pair:
+        assert_same_tokens(pair)
 
 
 def test_eagle_on_both_sides_from_tp2_to_tp1(tmp_path: Path) -> None:

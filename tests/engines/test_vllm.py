@@ -255,6 +255,7 @@ def gpu_caches():
                 decode_context_parallel_size=1, pipeline_parallel_size=1
             ),
             num_prefill_lookahead_tokens=0,
+            compilation_config=SimpleNamespace(static_forward_context={}),
         )
         order = resolve_kv_cache_layout(config, any_layout).layer_view_order
         memory = {
@@ -297,9 +298,8 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
 
     assert differs(caches(), caches("fp8_e4m3")) == ""
     assert "fp8_e5m2 KV" in differs(caches(), caches("fp8_e5m2"))
-    assert caches(block=32).pages([[3]]) == [6, 7] and "--block-size" in differs(
-        caches(block=32), caches()
-    )
+    assert caches(block=32).pages([[3]]) == [6, 7]
+    assert differs(caches(block=32), caches()) == "", "the kernels' blocks are equal"
     assert "packed KV cannot be resharded" in differs(
         caches(num_head_slots=2), caches(tp=2, num_head_slots=2)
     )

@@ -173,9 +173,9 @@ def minimax_m3(config: Any) -> None:
             index(128, f"{layer}.self_attn.attn.index_cache", config.cache_config)
 
 
-def kimi_k2(config: Any) -> None:
+def kimi_k2(config: Any, block_size: int = 64) -> None:
     """Latent caches, and the heads of an EAGLE draft."""
-    config.cache_config.block_size = 64
+    config.cache_config.block_size = block_size
     for at, layer in enumerate(_layers(config)):
         name = f"{layer}.self_attn.attn"
         _latent(config, name, TritonMLABackend) if at < LAYERS else _attention(config, name, 8)
@@ -215,8 +215,10 @@ def index_and_draft_window(config: Any) -> None:
     layer.get_attn_backend = lambda: TritonMLABackend
 
 
-def _hybrid(config: Any, kind: str, shapes: Any, projections: tuple[int, ...]) -> None:
-    config.cache_config.block_size = 128
+def _hybrid(
+    config: Any, kind: str, shapes: Any, projections: tuple[int, ...], block_size: int = 128
+) -> None:
+    config.cache_config.block_size = block_size
     _pad_states(config, 2 // config.parallel_config.tensor_parallel_size * 128 * 2 * 2)
     for layer in _layers(config)[: LAYERS - 1]:
         _state(config, f"{layer}.mixer", kind, shapes, projections)
@@ -224,11 +226,11 @@ def _hybrid(config: Any, kind: str, shapes: Any, projections: tuple[int, ...]) -
         _attention(config, f"{layer}.self_attn.attn", 2)
 
 
-def qwen3_5(config: Any) -> None:
+def qwen3_5(config: Any, block_size: int = 128) -> None:
     """Attention after three layers of a gated delta network."""
     size = config.parallel_config.tensor_parallel_size
     shapes = MambaStateShapeCalculator.gated_delta_net_state_shape(size, 2, 4, 64, 64, 4)
-    _hybrid(config, "GDN_ATTN", shapes, (128, 128, 256))
+    _hybrid(config, "GDN_ATTN", shapes, (128, 128, 256), block_size)
 
 
 def mamba2(config: Any) -> None:

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import torch
 
 from kvpoll.engines import identity
-from kvpoll.engines.vllm import kinds, releases
+from kvpoll.engines.vllm import block_sizes, kinds, releases
 from kvpoll.engines.vllm.heads import Heads
 from kvpoll.engines.vllm.kinds import Blocks, Kind
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.layout import DISTINCT_HEADS, LAYERS_MAX
+from kvpoll.runtime.pools.layout import BLOCK_SIZE, DISTINCT_HEADS, LAYERS_MAX
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.spec.source import BadInput
 
@@ -122,6 +122,8 @@ class Caches:
         self._distinct_heads: dict[str, int] = {}
         self._side = SideStream(next(iter(tensors.values()), None))
         self._groups = releases.groups(config, vllm_config)
+        self._may_blocks_differ = block_sizes.may_differ(vllm_config, self._groups, worker)
+        self.has_windows = bool(block_sizes.of_windows(self._groups))
         self._parts: list[_Part] = []
         self._planes: dict[tuple[int, str], torch.Tensor] = {}
         self._traits = self._block_traits()
@@ -146,6 +148,9 @@ class Caches:
             )
             layout = replace(layout, traits=self._head_traits(views, layout.heads))
             pages_per_block = max(1, layout.pages // num_blocks)
+            if self._may_blocks_differ:
+                strips = block_sizes.token_strips(self._config, list(views), layout)
+                layout = replace(layout, token_strips=strips, block_pages=pages_per_block)
             self._parts.append(
                 _Part(
                     layout=layout,
@@ -179,14 +184,30 @@ class Caches:
         """Wrap vLLM's own tensors as a pool, with new aux rows."""
         return KVPool.adopt(self._layout, self._planes)
 
-    def pages(self, blocks: Blocks, wanted: Mapping[str, int] | None = None) -> list[int]:
+    def pages(
+        self,
+        blocks: Blocks,
+        wanted: Mapping[str, int] | None = None,
+        decode_block_pages: Mapping[str, int] | None = None,
+        tokens: int = 0,
+    ) -> list[int]:
         """Return the pool's pages for these blocks.
 
         * wanted: how many of each group's last pages to keep. Decode has the others cached.
+        * decode_block_pages: the size of decode's blocks, in the groups where it is another one.
+        * tokens: how many tokens the KV covers. Only those groups need it.
         """
         found = []
         for part in self._parts:
             own = part.pages(blocks)
+            if decode_block_pages and part.layout.name in decode_block_pages:
+                own = block_sizes.fit_to_decode(
+                    own,
+                    group=self._groups[part.group],
+                    tokens=tokens,
+                    own_block_pages=part.pages_per_block,
+                    decode_block_pages=decode_block_pages[part.layout.name],
+                )
             skipped = 0 if wanted is None else max(0, len(own) - wanted[part.layout.name])
             if part.first:
                 found += [part.first + page for page in own[skipped:]]
@@ -217,7 +238,7 @@ class Caches:
         shards = parallel.decode_context_parallel_size
         runs = f", in runs of {parallel.cp_kv_cache_interleave_size} tokens" if shards > 1 else ""
         found = {
-            "block size (--block-size)": str(config.cache_config.block_size),
+            BLOCK_SIZE: str(config.cache_config.block_size),
             "--decode-context-parallel-size": f"{shards}{runs}",
             "tokens left to decode (--speculative-config)": str(
                 kinds.held_back(config, self._groups)

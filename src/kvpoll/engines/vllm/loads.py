@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
+from kvpoll.engines.vllm import block_sizes, checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.overtaking import Overtaking
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import StepMetadata
@@ -56,6 +56,7 @@ class Load:
       cache.
     * fallback_cause: the failure cause to count when the request computes its prompt instead.
     * adapter: what stands for the LoRA adapter in prefill's digest of the prompt.
+    * may_be_padded: prefill may fill the start of a window's first block with padding.
     """
 
     room: int
@@ -64,6 +65,7 @@ class Load:
     first_sample: Load | None = None
     fallback_cause: str = ""
     adapter: str = ""
+    may_be_padded: bool = False
 
 
 class Claimant(NamedTuple):
@@ -105,6 +107,7 @@ class Loads:
         self._groups = releases.groups(kv_cache_config, vllm_config)
         self._held_back = kinds.held_back(vllm_config, self._groups)
         self._prompt_blocks = kinds.PromptBlocks(self._groups)
+        self._window_blocks = block_sizes.of_windows(self._groups)
         self.pool: BlockPool  # vLLM binds it after the connector is created.
         self.loads: dict[str, Load] = {}
         self.lacking_media: dict[str, tuple[Request, prompts.Inputs]] = {}
@@ -126,7 +129,12 @@ class Loads:
         rid = request.request_id
         prompt = request.prompt_token_ids or []
         tokens = asked.covered(len(prompt), self._held_back)
-        load = Load(room=asked.room, tokens=tokens, adapter=asked.adapter)
+        load = Load(
+            room=asked.room,
+            tokens=tokens,
+            adapter=asked.adapter,
+            may_be_padded=self._may_be_padded(asked),
+        )
         self.loads[rid] = load
         self._claim_room(request, asked, load)
         has_extra_token = len(prompt) == asked.tokens + self._held_back + 1
@@ -136,6 +144,13 @@ class Loads:
                 "so its token does not continue it"
             )
             self.refuse(rid, f"first_token_appended: {why}; have the proxy discard that token")
+
+    def _may_be_padded(self, asked: params.Params) -> bool:
+        if asked.window_blocks:
+            return asked.window_blocks != self._window_blocks
+        # A prefill that reports only its tokens is an older one, and refuses another block size.
+        # Parameters without them may be the client's own, and tell nothing about prefill.
+        return not asked.tokens
 
     def _claim_room(self, request: Request, asked: params.Params, load: Load) -> None:
         """Give a load the first free room that it may use. Without one, it stays ``OVER``."""
@@ -210,6 +225,8 @@ class Loads:
         # vLLM's own connectors mark a request in this way once its transfer is decided.
         request.kv_transfer_params["do_remote_prefill"] = False
         if external > 0 and self.awaits_blocks(load):
+            if load.may_be_padded:
+                self._keep_padding_uncached(rid, blocks)
             # A block with a hash is a hit in the prefix cache, and needs no load.
             new = [
                 [block.block_id for block in group if not (block.is_null or block.block_hash)]
@@ -229,6 +246,17 @@ class Loads:
             load.fallback_cause = ""
         else:
             self._decline(rid, load)
+
+    def _keep_padding_uncached(self, rid: str, blocks: KVCacheBlocks) -> None:
+        """Keep the first block of each window out of the prefix cache.
+
+        Prefill may have dropped its first tokens. This request does not attend to them, but one
+        that continues from a shorter prefix would.
+        """
+        for index, group in enumerate(self._groups):
+            if kinds.keeps(group) == "window":
+                dropped = sum(block.is_null for block in blocks.blocks[index])
+                self._scheduler.skip_caching(rid, group=index, blocks=dropped + 1)
 
     @property
     def needs_scheduled_tokens(self) -> bool:

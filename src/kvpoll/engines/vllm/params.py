@@ -13,7 +13,8 @@ From 0.3.0 on, prefill also describes what it has computed. An older decode igno
 * ``more_room_ids``: the rooms of further samples of the prompt;
 * ``more_kv_checksums``: vLLM's checksums of their KV, if it computes any (``checksums``);
 * ``early_token``: what prefill has generated, if it had shortened the prompt;
-* ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest.
+* ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest;
+* ``kv_window_blocks``, from 0.6.0 on: the block sizes of the sliding windows, if there are any.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ DRAWN_BELOW: Final = 10**14
 
 FLOAT_EXACT_MAX: Final = 2**53
 
+WINDOW_BLOCKS: Final = "kv_window_blocks"
+
 ADDRESS_MAX: Final = 300
 """The longest HOST:PORT that is accepted, in characters."""
 
@@ -45,7 +48,7 @@ class Params(NamedTuple):
     * loads: ``do_remote_prefill`` is set, so this server is its decode.
     * room: the room, or 0 if the request names none.
     * bootstrap: the address of prefill's bootstrap server.
-    * tokens, more_rooms, early_token, adapter: the keys that the module describes, if given.
+    * tokens, more_rooms, early_token, adapter, window_blocks: the keys that the module describes.
     """
 
     sends: bool = False
@@ -56,6 +59,7 @@ class Params(NamedTuple):
     more_rooms: tuple[int, ...] = ()
     early_token: int | None = None
     adapter: str = ""
+    window_blocks: str = ""
 
     def covered(self, prompt_tokens: int, held_back: int) -> int:
         """Return how many tokens the KV covers.
@@ -162,6 +166,7 @@ def read(given: object, role: str) -> Params:
         more_rooms=more_rooms,
         early_token=early_token,
         adapter=adapter,
+        window_blocks=str(given.get(WINDOW_BLOCKS) or ""),
     )
 
 

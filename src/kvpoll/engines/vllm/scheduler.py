@@ -147,6 +147,12 @@ class Scheduler:
             {number for group in self.blocks(rid) for number in group}
         )
 
+    def skip_caching(self, rid: str, group: int, blocks: int) -> None:
+        """Keep vLLM from adding a request's first blocks of one group to the prefix cache."""
+        manager = self.wrapped.kv_cache_manager.coordinator.single_type_managers[group]
+        # vLLM caches only the blocks behind those that it counts as cached already.
+        manager.num_cached_block[rid] = max(manager.num_cached_block.get(rid, 0), blocks)
+
     def unreserve(self, request: Request) -> None:
         """Drop the reservation of a request whose load has failed.
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
+from kvpoll.engines.vllm import block_sizes, checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import StepMetadata
 from kvpoll.spec.bounded import put_newest
@@ -104,6 +104,7 @@ class Sends:
         groups = releases.groups(self._kv_cache_config, self._config)
         self._held_back = kinds.held_back(self._config, groups)
         self._prompt_blocks = kinds.PromptBlocks(groups)
+        self._window_blocks = block_sizes.of_windows(groups)
         self.null_block = 0
         self.sends: dict[str, Send] = {}
         self.computing: dict[str, Send] = {}
@@ -153,7 +154,7 @@ class Sends:
         """Have the workers admit a request that starts to run, or resumes after a preemption."""
         send = self.sends.get(rid)
         if send is not None and send.room:
-            self._next_step.admit[rid] = send.room
+            self._next_step.admit[rid] = (send.room, send.tokens)
             self._next_step.add_adapter(send.request)
             if send.is_undisclosed:
                 self.computing[rid] = send
@@ -189,7 +190,7 @@ class Sends:
             if send.may_have_expired or has_moved:
                 # No client knows the old room yet, so a new one can take its place.
                 send.room = self._choice.offer(0, params.draw_room)
-                self._next_step.admit[rid] = send.room
+                self._next_step.admit[rid] = (send.room, send.tokens)
                 self._next_step.add_adapter(request)
             self._next_step.send[rid] = blocks, samples.digest
             rooms = [*rooms, send.room]
@@ -200,6 +201,8 @@ class Sends:
             response = params.for_decode(rooms[0], bootstrap)
             response |= params.of_prompt(send.tokens, prompts.media_items(request), samples.adapter)
             response |= params.of_samples(rooms[1:], samples.early_token)
+            if self._window_blocks:
+                response[params.WINDOW_BLOCKS] = self._window_blocks
             amend = partial(samples.exchange_checksums, own_room=send.room, named_rooms=rooms)
             self._scheduler.amend_response(rid, amend)
         samples.rooms = rooms

@@ -103,6 +103,14 @@ USES: Final[dict[str, list[Use]]] = {
             since="0.34",
         ),
     ],
+    "serving a peer with another block size": [
+        Use("model_executor.layers.attention_layer_base:AttentionLayerBase", "get_attn_backend"),
+        Mention("v1.attention.backends.cpu_attn", "isa vec vec16"),
+        Use("v1.core.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
+        Use("v1.core.kv_cache_manager:KVCacheManager", "coordinator"),
+        Use("v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager", "num_cached_block"),
+        Use("v1.worker.worker_base:WorkerBase", "vllm_config"),
+    ],
     "counting each layer's KV heads": [
         Use("config.model:ModelConfig", "model_arch_config"),
         Use("config.model_arch:ModelArchitectureConfig", "per_layer_overrides total_num_kv_heads"),

@@ -50,7 +50,7 @@ class StepMetadata(KVConnectorMetadata):
 
     For prefill:
 
-    * admit: the rooms of requests that are being computed.
+    * admit: the room of each request that is being computed, and the tokens that its KV covers.
     * send_early: the blocks whose KV this step completes, and the prompt's digest.
     * send: the same for requests that have ended. vLLM keeps their blocks until they are reported.
 
@@ -71,7 +71,7 @@ class StepMetadata(KVConnectorMetadata):
     * takes_snapshot: the workers report their metrics in this step.
     """
 
-    admit: dict[str, int] = field(default_factory=dict)
+    admit: dict[str, tuple[int, int]] = field(default_factory=dict)
     send_early: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
@@ -233,12 +233,15 @@ class Worker(ABC, Generic[TransferT]):
         That is in a step of vLLM or in the endpoint's thread.
         """
         transfer = self.live.get(rid)
-        if transfer is None or transfer.poll() != KVPoll.WaitingForInput:
+        if transfer is None or not self._is_ready(transfer):
             return
         # Both threads can get here. The pop is atomic, so only one of them gets the blocks.
         ready = self.unsubmitted.pop(rid, None)
         if ready is not None:
             self._submit(transfer, *ready)
+
+    def _is_ready(self, transfer: TransferT) -> bool:
+        return transfer.poll() == KVPoll.WaitingForInput
 
     @abstractmethod
     def _submit(self, transfer: TransferT, blocks: Blocks, digest: bytes) -> None:
@@ -283,6 +286,7 @@ class PrefillWorker(Worker[PrefillTransfer]):
     * event: records an event behind the device's work so far, or returns None on a CPU. Sends wait
       for it, because vLLM can answer a request before the draft model's kernels have run.
     * step: the metadata of the current step.
+    * tokens: how many tokens each request's KV covers.
     * first_weights: the weights with which each request's first pass has run.
     * send_arguments: the event and the stamp of each request that has its blocks.
     """
@@ -303,13 +307,15 @@ class PrefillWorker(Worker[PrefillTransfer]):
         self.step = EMPTY_STEP
         # All requests of a hook share one event, so that the endpoint polls only one.
         self._recorded: torch.cuda.Event | None = None
+        self.tokens: dict[str, int] = {}
         self.first_weights: dict[str, Mark] = {}
         self.send_arguments: dict[str, tuple[torch.cuda.Event | None, Stamp]] = {}
 
     def start_step(self, step: StepMetadata) -> None:
         self.step = step
         self._recorded = None
-        for rid, room in step.admit.items():
+        for rid, (room, tokens) in step.admit.items():
+            self.tokens[rid] = tokens
             self.adapters[rid] = step.adapters.get(rid)
             if rid in self.live and self.live[rid].room != room:
                 # ``Sends.finish`` has replaced the room, so the old transfer is of no use.
@@ -324,6 +330,8 @@ class PrefillWorker(Worker[PrefillTransfer]):
             self._computed(rid)
             if rid in self.live and rid not in self.send_arguments:
                 self._queue_send(rid, blocks)
+            elif self.caches.has_windows:
+                self._submit_if_ready(rid)  # It may have waited for these blocks.
 
     def _admit(self, rid: str, room: int, bootstrap: str) -> PrefillTransfer:
         return self.endpoint.admit(
@@ -360,9 +368,29 @@ class PrefillWorker(Worker[PrefillTransfer]):
         if rid in self.live:
             self.live[rid].computed()
 
+    def _is_ready(self, transfer: PrefillTransfer) -> bool:
+        if not super()._is_ready(transfer):
+            return False
+        return transfer.rid in self.awaited or not self._needs_final_blocks(transfer)
+
+    def _needs_final_blocks(self, transfer: PrefillTransfer) -> bool:
+        """Return whether the blocks of ``send_early`` will not do for a transfer.
+
+        They include those that leave a window, which vLLM frees when the request ends. A decode
+        with equal blocks never asks for them, but a larger block can begin in one.
+        """
+        return self.caches.has_windows and bool(transfer.decode_block_pages)
+
     def _submit(self, transfer: PrefillTransfer, blocks: Blocks, digest: bytes) -> None:
         """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
-        pages = self.caches.pages(blocks, transfer.wanted_by_group)
+        if self._needs_final_blocks(transfer):
+            blocks, _ = self.awaited[transfer.rid]
+        pages = self.caches.pages(
+            blocks,
+            wanted=transfer.wanted_by_group,
+            decode_block_pages=transfer.decode_block_pages,
+            tokens=self.tokens[transfer.rid],
+        )
         event, stamp = self.send_arguments[transfer.rid]
         transfer.send(pages, last=True, payload=digest, after=event, stamp=stamp)
 
@@ -373,7 +401,13 @@ class PrefillWorker(Worker[PrefillTransfer]):
             self.give_up(rid, 0, "aborted")
         done = self._take_finished()
         for rid in aborted | done:
-            for table in (self.unsubmitted, self.adapters, self.first_weights, self.send_arguments):
+            for table in (
+                self.unsubmitted,
+                self.adapters,
+                self.tokens,
+                self.first_weights,
+                self.send_arguments,
+            ):
                 table.pop(rid, None)
         return done
 
