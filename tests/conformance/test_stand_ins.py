@@ -5,7 +5,9 @@ and must give the same results. The stand-in's faults are compared with what a s
 link does to the real library.
 """
 
+import ast
 import contextlib
+import inspect
 import mmap
 import os
 import signal
@@ -15,12 +17,13 @@ import time
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 
 from kvpoll.testing.fuzzing.case import Case, Fault
-from kvpoll.testing.fuzzing.libraries import modules, mooncake_store
+from kvpoll.testing.fuzzing.libraries import interface, modules, mooncake, mooncake_store, nixl
 from kvpoll.testing.fuzzing.libraries.fabric import Armed
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.system.forks import Child
@@ -424,3 +427,39 @@ def test_the_stand_in_for_the_store_gives_the_results_of_a_real_master():
         return store_calls(pair)
 
     assert list(isolated(partial(on_stand_in, Mooncake, story))) == list(isolated(on_real_store))
+
+
+def nixl_differences():
+    """Yield the calls whose declaration does not fit the source of NIXL's ``nixl_agent``."""
+    real = import_module("nixl._api").nixl_agent
+    (source,) = ast.parse(inspect.getsource(real)).body
+    bodies = {node.name: ast.unparse(node) for node in source.body if hasattr(node, "name")}
+    bindings = inspect.getmodule(real).nixlBind
+    assert bindings.nixlNoTelemetryError
+    for name, behavior in nixl.agent_calls(bindings).items():
+        is_native = "self.agent." in bodies[name] or "handle.release()" in bodies[name]
+        if is_native != behavior.can_block:
+            yield name
+
+
+def mooncake_differences():
+    """Yield the calls that Mooncake's bindings lack, or whose failure has another type there."""
+    classes = {
+        mooncake.TransferEngine: import_module("mooncake.engine").TransferEngine,
+        mooncake_store.MooncakeDistributedStore: import_module(
+            "mooncake.store"
+        ).MooncakeDistributedStore,
+    }
+    for stand_in, real in classes.items():
+        for name, behavior in interface.INTERFACES[stand_in].items():
+            signature = getattr(real, name).__doc__.lower()
+            if behavior.failure:
+                result = behavior.failure(mock.Mock(), ["key"])
+                if f"-> {type(result).__name__}" not in signature:
+                    yield name
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("differences", [nixl_differences, mooncake_differences])
+def test_the_declared_calls_fit_the_real_library(differences):
+    assert list(isolated(differences)) == []

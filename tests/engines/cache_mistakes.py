@@ -101,3 +101,22 @@ class BlindAfterReset(Offloading):
     def match(match, own, *given):
         found = match(own, *given)
         return (0, False) if hasattr(own, "is_blind") else found
+
+
+class PinsLoadedChunks(Offloading):
+    def prepare(self):
+        super().prepare()
+        manager = import_module("vllm.v1.kv_offload.cpu.manager").CPUOffloadingManager
+        manager.complete_load = lambda *arguments, **keywords: None
+
+
+class PinsHostBlocks(SimpleOffload):
+    def prepare(self):
+        super().prepare()
+
+        def never_free(construct, scheduler, *arguments, **keywords):
+            construct(scheduler, *arguments, **keywords)
+            scheduler.cpu_block_pool.free_blocks = lambda *arguments, **keywords: None
+
+        manager = import_module("vllm.v1.simple_kv_offload.manager")
+        around(manager.SimpleCPUOffloadScheduler, "__init__", never_free)

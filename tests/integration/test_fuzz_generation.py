@@ -22,7 +22,7 @@ from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.guidance.corpus import Entry, Parent
 from kvpoll.testing.fuzzing.guidance.tracer import Moment
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_paths
-from kvpoll.testing.fuzzing.playing.runner import obstacle
+from kvpoll.testing.fuzzing.playing.refusals import obstacle
 
 DECLARED = {
     "options": (kvpoll_paths({}),),

@@ -162,6 +162,38 @@ def test_a_hicache_that_never_loads_is_reported_with_the_requests_that_evict(pla
         assert report(found, "").count("which evicts") == evicting
 
 
+class LosesHostSlots(Kvpoll):
+    def make_manager(self, *arguments):
+        pool = import_module("sglang.srt.mem_cache.pool_host.base").HostKVCache
+        pool.free = lambda self, indices: len(indices)
+        return super().make_manager(*arguments)
+
+
+def test_a_leak_is_reported_in_each_host_pool(played):
+    """The requests outgrow decode's pool, which by default retracts one into a host pool."""
+    steps = tuple(Request(room, tokens=30, answer=36) for room in (1, 2, 3))
+    leaks = {
+        (): "D: host_kv_slots",
+        ("decode_offload",): "D: offload_kv_slots",
+        ("prefix_cache", "hicache", "tensor_backups"): "P: host_kv_slots",
+    }
+    cases = [Case(steps=steps, setup=Setup(decode_pages=10, options=options)) for options in leaks]
+    for found, leak in zip(played(LosesHostSlots, cases), leaks.values(), strict=True):
+        assert [cause.key for cause in found.causes] == [("R1", leak)]
+    # All ranks have to evict in the same step.
+    writes_back = Setup(10, options=("prefix_cache", "hicache", "write_back"))
+    cases.append(Case(Topology(Engine(tp=2, pp=2)), steps, setup=writes_back, interleaving=735))
+    assert [found.broken for found in played("kvpoll", cases)] == [[]] * len(cases)
+
+
+def test_a_mamba_state_comes_from_the_prefix_cache_with_pages_and_overlap(played):
+    steps = Request(1, tokens=70, shared=70), Wait(until="answer"), Request(2, tokens=90, shared=70)
+    setup = Setup(options=("mamba", "prefix_cache", "async_scheduling"))
+    (found,) = played("kvpoll", [Case(steps=steps, setup=setup)])
+    first_chunks = [event.chunk for event in found.events if isinstance(event, Computed)]
+    assert (found.broken, first_chunks[:2]) == ([], [0, 2])
+
+
 class IgnoresEvents(Mooncake):
     """Sends the first two prompts without the event that SGLang has left in the sender."""
 

@@ -8,10 +8,11 @@ import secrets
 import threading
 from concurrent.futures import Future
 from importlib import import_module
+from types import SimpleNamespace
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PROMPT_MAX, START_FAULTS
+from kvpoll.testing.fuzzing.case import CALL_FAULTS, LIBRARY_FAULTS, PROMPT_MAX, START_FAULTS
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 
@@ -118,6 +119,64 @@ class SmallBatches(Correct):
     """Has no mistake. A short search has several batches."""
 
     batch = 3
+
+
+class AnyCall(Correct):
+    """Has no mistake."""
+
+    faults = CALL_FAULTS
+
+
+class TrustsTelemetry(AnyCall):
+    """Makes one call outside its error handling."""
+
+    def decode(self, agent, pool, job):
+        yield from super().decode(agent, pool, job)
+        agent.get_xfer_telemetry(SimpleNamespace(ranges=[]))
+
+
+class Impatient(Correct):
+    """Prefill keeps a request for 15 s, although its timeout is 30 s."""
+
+    def decode(self, agent, pool, job):
+        if job.request.late_s > 15:
+            self.ended.append(("decode", job, "expired"))
+        else:
+            yield from super().decode(agent, pool, job)
+
+
+class HasShortTimeout(Impatient):
+    """Has no mistake."""
+
+    def leg_timeout_s(self, side):
+        return 15
+
+
+class Choosy(Correct):
+    """Refuses "a" with "b" in advance, with "c" at its start, and with "d" at the first transfer.
+
+    With "e", it has a mistake.
+    """
+
+    options = (("a", "other"), ("b",), ("c",), ("d",), ("e",), ("harmless",))
+
+    @classmethod
+    def accepts_setup(cls, topology, setup):
+        return not {"a", "b"}.issubset(setup.options)
+
+    def start(self, node):
+        assert not {"a", "c"}.issubset(self.case.setup.options), "no kernel"
+        return super().start(node)
+
+    def forward(self, job, kv):
+        if {"a", "d"}.issubset(self.case.setup.options):
+            raise NotImplementedError("no layout")
+        if "e" in self.case.setup.options:
+            raise TypeError("'<' not supported between instances")
+        super().forward(job, kv)
+
+    def failed(self, error):
+        raise NotImplementedError("a missing error path")
 
 
 class Restarts(Correct):

@@ -320,6 +320,11 @@ def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) ->
         screen.say(
             f"not tested, because {plural(count, 'deployment')} did not {verb}: {reason}", "yellow"
         )
+    if report.shrinking_cpu_s:
+        screen.say(
+            f"CPU time: {report.exploring_cpu_s:,.0f} s for new cases, "
+            f"{report.shrinking_cpu_s:,.0f} s for shrinking"
+        )
     tested = f"{report.tested}: " * bool(report.tested)
     screen.say(
         f"{tested}{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)",
@@ -364,6 +369,8 @@ def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
         screen.json(_as_json(finding, path))
     else:
         screen.say(repr(finding) if finding.violations else f"every invariant holds\n{finding!r}")
+        for outcome in finding.requests:
+            screen.say(str(outcome))
         if path:
             screen.say(shlex.join(["kvpoll", "view", str(path)]))
     return VIOLATED if finding.violations else HOLDS

@@ -9,13 +9,10 @@ import os
 import sys
 from importlib import import_module
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvpoll.engines import identity
 from kvpoll.testing.backend import BackendClasses, BackendConformance
-
-if TYPE_CHECKING:
-    from kvpoll.testing.fuzzing.case import Topology
 
 MOONCAKE_ENGINE: Final = "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
 LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
@@ -108,10 +105,6 @@ class Mori(BackendConformance):
 
     def classes(self) -> BackendClasses:
         return _built_in("mori", "Mori")
-
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        """It refuses a window at unequal TP sizes, but only at the first transfer."""
-        return "window" not in options or topology.prefill.tp == topology.decode.tp
 
 
 class Kvpoll(BackendConformance):

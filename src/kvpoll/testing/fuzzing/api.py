@@ -31,6 +31,7 @@ from kvpoll.testing.fuzzing.playing.cluster import Job as Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster as EngineCluster
 from kvpoll.testing.fuzzing.playing.own_engine import OwnEngine as OwnEngine
 from kvpoll.testing.fuzzing.playing.own_engine import Server as Server
+from kvpoll.testing.fuzzing.playing.refusals import Explainer
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
 from kvpoll.testing.fuzzing.searching.search import Report as Report
 from kvpoll.testing.fuzzing.searching.search import Search
@@ -174,7 +175,14 @@ def replay_all(
     def run() -> Iterator[Finding]:
         prepare(driver, real_time)
         runner = Runner(driver, real_time, cases=len(read))
-        return (finding_of(driver, case, runner.play(case)) for case in read)
+        for case in read:
+            try:
+                played = runner.play(case)
+            except BadInput as error:
+                raise BadInput(
+                    Explainer(driver, runner.refusal).explain(case, str(error))
+                ) from None
+            yield finding_of(driver, case, played)
 
     return isolated(run, log)
 

@@ -6,6 +6,7 @@ case.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import shlex
 from typing import Annotated, Final, Literal, NamedTuple
@@ -36,7 +37,7 @@ PROMPT_MAX, ANSWER_MAX = 100, 36
 """In tokens. The longest request fits into a pool of ten pages."""
 
 LATE_S: Final = 8.0
-"""A request with a leg that is later than this need not succeed."""
+"""A leg that is later than this counts among the ``ingredients`` of its case."""
 
 ALIASES: Final[dict[str, str]] = {
     name: kind.fuzz.get("alias", name) for name, kind in table().items() if "fuzz" in kind.tools
@@ -47,16 +48,30 @@ KINDS: Final = {alias: table()[name] for name, alias in ALIASES.items()}
 """The table's entries, by those released names."""
 
 FAULTS: Final[dict[str, str]] = {alias: kind.fuzz["step"] for alias, kind in KINDS.items()}
-COMMANDS: Final = tuple(ALIASES[name] for name in kinds_with("command"))
+
+
+@functools.cache
+def faults_with(trait: str) -> tuple[str, ...]:
+    """Return the fuzzer's names of the faults that have a trait in ``spec/faults.toml``."""
+    return tuple(dict.fromkeys(ALIASES[name] for name in kinds_with(trait) if name in ALIASES))
+
+
+COMMANDS: Final = faults_with("command")
 """The faults that are an operator's commands to a whole engine."""
 
-LIBRARY_FAULTS: Final = tuple(ALIASES[name] for name in kinds_with("in_library"))
+LIBRARY_FAULTS: Final = faults_with("in_library")
 """The faults that wait for a call of the transfer library, at either end of which their rank is."""
 
-START_FAULTS: Final = tuple(ALIASES[name] for name in kinds_with("in_setup"))
+START_FAULTS: Final = faults_with("in_setup")
 """The faults that restart an engine, and then wait for a call with which their rank sets up its
 library.
 """
+
+CALL_FAULTS: Final = faults_with("in_call")
+"""The faults that wait for any call that their rank makes into a library."""
+
+ARMED_FAULTS: Final = (*LIBRARY_FAULTS, *START_FAULTS, *CALL_FAULTS)
+"""All faults that wait for a call, and so may never fire."""
 
 ROUTES: Final = {
     "both": "",
@@ -242,6 +257,9 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     once more.
     part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of a
     cache.
+    call: the library call that one of ``CALL_FAULTS`` or ``START_FAULTS`` waits for. It is a name,
+    or the position among the different calls that the rank makes from now on. A position lets the
+    generator aim at every call of a connector without knowing them.
     """
 
     kind: FaultKind
@@ -250,6 +268,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     rank: Annotated[int, Meta(ge=0)] = 0
     spared: Annotated[int, Meta(ge=0, le=1000)] = 0
     part: Literal["aux", "window", "mamba", "cache"] | None = None
+    call: str | Annotated[int, Meta(ge=0)] | None = None
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "kind", ALIASES.get(self.kind, self.kind))
@@ -257,6 +276,18 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
             raise ValueError(
                 f"the fuzzer has no fault {self.kind!r}{nearest(self.kind, {*ALIASES, *FAULTS})}"
             )
+
+        if self.call is not None and self.kind not in (*CALL_FAULTS, *START_FAULTS):
+            raise ValueError(f"{self.kind} takes no `call`; use {' or '.join(CALL_FAULTS)}")
+
+    def has(self, trait: str) -> bool:
+        """Return whether its kind has a trait in ``spec/faults.toml``."""
+        return self.kind in faults_with(trait)
+
+    @property
+    def aims_at_call(self) -> bool:
+        """Whether it waits for a call of a declared interface, and not for an act of a ``Port``."""
+        return self.kind in CALL_FAULTS or self.call is not None
 
     @property
     def name(self) -> str:
@@ -325,7 +356,7 @@ def ingredients(case: Case) -> frozenset[str]:
         if isinstance(step, Fault) and step.kind in START_FAULTS:
             names |= {step.kind, f"{step.target} crash"}
         elif isinstance(step, Fault):
-            names.add(step.kind if step.kind in LIBRARY_FAULTS else f"{step.target} {step.kind}")
+            names.add(step.kind if step.kind in ARMED_FAULTS else f"{step.target} {step.kind}")
         elif isinstance(step, Abort | Retry | Reset):
             names.add(f"{step.side} {type(step).__name__.lower()}")
         elif isinstance(step, Request):
@@ -349,6 +380,7 @@ def circumstances(case: Case) -> frozenset[str]:
         "tp 4": max(prefill, decode) == 4,
     }
     found |= {f"{each.part} transfer": True for each in faults if each.part}
+    found |= {f"{fault.call} call": True for fault in faults if isinstance(fault.call, str)}
     for name, rest in (
         ("prompt just short of a page", PAGE_TOKENS - 1),
         ("whole pages", 0),
@@ -420,21 +452,23 @@ def _describe_step(step: Step, topology: Topology) -> str:
         parts = [until[step.until]] if step.until else []
         parts += [f"{step.turns} scheduler step{'s' * (step.turns > 1)}"] * bool(step.turns)
         return "wait " + " and ".join(parts + [f"{step.for_s:g} s"] * bool(step.for_s or not parts))
-    name = node_of(step, topology).name
-    what = (
-        "the bootstrap server"
-        if name == SERVER
-        else step.target
-        if step.kind in ("late_start", *COMMANDS)
-        else name
-    )
-    spared = (
-        f", {'not counting' if step.kind in LIBRARY_FAULTS + START_FAULTS else 'except'} the "
-        f"first {step.spared}"
-    )
-    text = (
-        FAULTS[step.kind].replace("next transfer", f"next {step.part} transfer")
-        if step.part
-        else FAULTS[step.kind]
-    )
-    return text.format(what=what, s=f"{step.for_s:g}") + spared * bool(step.spared)
+    return _describe_fault(step, topology)
+
+
+def _describe_fault(fault: Fault, topology: Topology) -> str:
+    target = node_of(fault, topology).name
+    if target == SERVER:
+        target = "the bootstrap server"
+    elif fault.kind == "late_start" or fault.has("command"):
+        target = fault.target
+    text = FAULTS[fault.kind].format(what=target, s=f"{fault.for_s:g}")
+    if fault.part:
+        text = text.replace("next transfer", f"next {fault.part} transfer")
+    if isinstance(fault.call, str):
+        text += f": {fault.call}"
+    elif fault.call is not None:
+        text += f": number {fault.call + 1} of the different calls that it makes"
+    if fault.spared:
+        exception = "not counting" if fault.kind in ARMED_FAULTS else "except"
+        text += f", {exception} the first {fault.spared}"
+    return text

@@ -8,7 +8,7 @@ import argparse
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -20,8 +20,12 @@ Flags = str | Sequence[str]
 SIZES: Final = {
     "tp": ("--tensor-parallel-size", "-tp", "--tp-size", "--tp"),
     "pp": ("--pipeline-parallel-size", "-pp", "--pp-size", "--pp"),
+    "dp": ("--data-parallel-size", "-dp", "--dp-size", "--dp", "--attn-dp-size"),
 }
 """The flags of both engines that fix a size of the generated topologies."""
+
+DP_ATTENTION: Final = frozenset({"--enable-dp-attention", "--attn-dp-size"})
+"""With one of these, SGLang's TP size counts the ranks of all DP groups."""
 
 CONTEXT: Final = ("--max-model-len", "--context-length")
 CONTEXT_MIN: Final = 64
@@ -64,7 +68,7 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         flags = [
             each
             for each in self.flags(side).items()
-            if not any(each[0] in names for names in SIZES.values())
+            if not any(each[0] in names for names in (*SIZES.values(), DP_ATTENTION))
         ]
         return tuple(word for name, values in flags for word in (name, *values))
 
@@ -79,11 +83,18 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     def sizes(self, side: str) -> dict[str, int]:
         """The parallel sizes that a side's flags fix."""
-        return {
+        sizes = {
             axis: size
             for axis, names in SIZES.items()
             if (size := self.number(side, names)) is not None
         }
+        if DP_ATTENTION.intersection(self.flags(side)) and "tp" in sizes and sizes.get("dp"):
+            if sizes["tp"] % sizes["dp"]:
+                raise BadInput(
+                    "with DP attention, give a TP size that is a multiple of the DP size"
+                )
+            sizes["tp"] //= sizes["dp"]
+        return sizes
 
     def body(self) -> dict[str, Any]:
         """The request fields. Raises BadInput."""
@@ -159,12 +170,13 @@ def given_of(
 def parse_flags(
     parser: argparse.ArgumentParser,
     words: Sequence[str],
-    refused: Sequence[str],
+    why_refused: Callable[[str], str | None],
     required: Sequence[str] = (),
 ) -> dict[str, Any]:
     """What an engine's parser makes of the user's flags, by destination. Raises BadInput.
 
-    refused: patterns of destinations. required: words that the parser needs besides.
+    why_refused: returns why the flag with a destination cannot run, if so.
+    required: words that the parser needs besides.
     """
 
     def fail(message: str) -> NoReturn:
@@ -177,10 +189,10 @@ def parse_flags(
     for name in names:
         if name not in actions:
             raise BadInput(f"the engine's scheduler has no flag {name}{nearest(name, actions)}")
-        if re.match("|".join(["help", "config$", *refused]), actions[name].dest):
-            raise BadInput(
-                f"the fuzzer sets {name} itself, or its model cannot follow it; leave it out"
-            )
+        if actions[name].dest in ("help", "config"):
+            raise BadInput(f"the fuzzer does not take {name}; give the engine's flags themselves")
+        if why := why_refused(actions[name].dest):
+            raise BadInput(f"the fuzzer cannot run {name}: {why}; leave it out")
     vars(parser)["error"] = fail
     found = vars(parser.parse_args([*required, *words]))
     return {actions[name].dest: found.get(actions[name].dest) for name in names}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from kvpoll.testing.fuzzing.case import Fault
 from kvpoll.testing.fuzzing.checks.sources import Raised
 
 
@@ -44,6 +45,8 @@ class Evidence:
     rule of the engine's contract, the connector's code that broke it. requests: all but the
     retries. preempted: their rooms, in vLLM.
     flushes_before_probes: decode's prefix cache was flushed before the probe requests.
+    hit_calls: the name of the library call that each fault has hit.
+    logged_errors: the exceptions that the tested code has caught and logged, one for each place.
     """
 
     commands: dict[str, list[str]] = field(default_factory=dict)
@@ -54,3 +57,5 @@ class Evidence:
     preempted: set[int] = field(default_factory=set)
     flushes_before_probes: bool = False
     missed: Missed | None = None
+    hit_calls: dict[Fault, str] = field(default_factory=dict)
+    logged_errors: list[Raised] = field(default_factory=list)

@@ -87,6 +87,8 @@ def describe_error(error: BaseException | None) -> Raised:
     text = str(error).strip() or "".join(
         linecache.getline(each.f_code.co_filename, line) for each, line in frames[:1]
     )
+    # pydantic, which checks vLLM's configuration, gives the reason in its second line.
+    text = re.sub(r"^\d+ validation errors? for \w+\s+| \[type=.*", "", text)
     where = f" in {innermost(frames)}" if frames else ""
     raised = Raised(f"{type(error).__name__}{where}: {text.strip().partition(chr(10))[0][:200]}")
     if error is not None:

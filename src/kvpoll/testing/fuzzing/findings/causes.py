@@ -14,14 +14,15 @@ from typing import Final
 
 from kvpoll.moved import forward
 from kvpoll.spec import trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Violated
 from kvpoll.testing.fuzzing.case import (
-    LIBRARY_FAULTS,
-    START_FAULTS,
+    ARMED_FAULTS,
     Case,
     Data,
     Request,
     circumstances,
+    faults_with,
     ingredients,
 )
 from kvpoll.testing.fuzzing.checks.calls import STORE
@@ -30,15 +31,21 @@ from kvpoll.testing.fuzzing.checks.sources import without_line
 from kvpoll.testing.fuzzing.checks.tags import FROM_FREED
 from kvpoll.testing.fuzzing.playing.player import Run
 
+
+def any_of(trait: str, *others: str) -> str:
+    """Return a pattern for the faults that have a trait, and for these other ingredients."""
+    return f"({'|'.join((*faults_with(trait), *others))})"
+
+
 FAMILIES: Final = {
     "bootstrap": "^bootstrap ",
-    "error": "_(fail|partial|late)$",
+    "error": any_of("errs") + "$",
     "abort": "(abort|rejects)$",
-    "delay": "(slow|block|pause|starve|delay|busy)$",
-    "loss": "(lost|drop|very late|late_start|override)$",
+    "delay": any_of("delays", "delay") + "$",
+    "loss": any_of("loses", "lost", "very late", "override") + "$",
     "repeat": "retry$|^room ",
-    "crash": "crash$",
-    "command": "(retract|flush|reset)$",
+    "crash": any_of("kills") + "$",
+    "command": any_of("command", "reset") + "$",
 }
 """Disturbances that often reach the same mistake, as patterns of ingredients."""
 
@@ -69,6 +76,9 @@ write has hit, and what became of a request whose pages went to the wrong rank.
 
 SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
 
+_SIDE_LABELS: Final = {"prefill": "P", "decode": "D", "bootstrap": "B", "router": "R", None: ""}
+"""How a symptom names the role of its node. Files of known findings store these."""
+
 Symptom = tuple[str, str]
 
 
@@ -94,6 +104,11 @@ class Cause(Data, frozen=True):
     @property
     def key(self) -> Symptom:
         return self.invariant, self.symptom
+
+    @property
+    def side(self) -> str:
+        """The label with which the symptom begins."""
+        return self.symptom.partition(":")[0]
 
     def is_same(self, other: Cause) -> bool:
         """Whether the other has this rule, side and code."""
@@ -180,10 +195,8 @@ class Cause(Data, frozen=True):
             return self.is_same(other) and (
                 self.names_its_place or has_the_trigger or self._is_reached_by(other)
             )
-        is_of_memory = {self.invariant, other.invariant} <= {"S1", "S5"} and self.symptom[
-            0
-        ] == other.symptom[0]
-        return is_of_memory and has_the_trigger
+        is_of_memory = {self.invariant, other.invariant} <= {"S1", "S5"}
+        return is_of_memory and self.side == other.side and has_the_trigger
 
     def shares_trigger(self, other: Cause) -> bool:
         """Whether both have this symptom after the same disturbances, and differ only by delays or
@@ -248,7 +261,10 @@ def symptoms(violated: Violated) -> list[Symptom]:
     """A leak has one symptom for each table, so that a known leak hides no other. Other violations
     have one.
     """
-    invariant, side, text = violated.invariant, violated.node[0], without_line(violated.text)
+    invariant = violated.invariant
+    role = NodeName.parse(violated.node).role
+    side = _SIDE_LABELS[role]
+    text = without_line(violated.text)
     if invariant == "R1" and (tables := re.findall(r"\d+ in ([^,]+)", text)):
         return [(invariant, f"{side}: {table}") for table in tables]
     if rule := broken_rule(violated):
@@ -258,7 +274,7 @@ def symptoms(violated: Violated) -> list[Symptom]:
             (invariant, re.sub(r"(\): [^\d\[{]{0,60}).*", r"\1", text.partition(": ")[2]).strip())
         ]
     if invariant in ("L1", "L4", "L8", "L10", "S7"):  # the text depends on which rank is first
-        return [(invariant, side.strip("R"))]
+        return [(invariant, "" if role == "router" else side)]
     if text.endswith(FROM_FREED):
         return [(invariant, f"{side}: {FROM_FREED}")]
     text = re.sub(r"\b([PD])\d(/\w+)*(, \1\d(/\w+)*)*", r"\1", text)
@@ -292,9 +308,8 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
     ``is_shrunk``.
     """
     has, violations = ingredients(case) | circumstances(case), run.violations
-    needs = has - ({*LIBRARY_FAULTS, *START_FAULTS} - run.fired) | (
-        set() if is_shrunk else run.fired
-    )
+    needs = has - ({*ARMED_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)
+    needs |= {f"{call} call" for call in run.evidence.hit_calls.values()}
     needs |= {SEVERAL} if sum(isinstance(step, Request) for step in case.steps) > 1 else set()
     if any(isinstance(each, trace.Stepped) and each.cause == "rejected" for each in run.events):
         needs |= {"a scheduler rejects"}  # also a prompt that is too long for a small pool

@@ -18,14 +18,15 @@ from kvpoll.spec.trace import WITH_CALLS, Violated, encode
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of, symptoms
+from kvpoll.testing.fuzzing.findings.outcomes import Outcome, outcomes_in
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.player import Run, bounds_of
 
-FORMATS: Final = (1, 2, 3, 4)
+FORMATS: Final = (1, 2, 3, 4, 5)
 """The second adds the set-up, the second engine, lengths, routes, retries and the faults of the
 transfer library. The third adds the connector's calls, tracebacks, the engines' flags, request
 fields, and the cases of cache connectors. The fourth adds faults at startup, HiCache and further
-models.
+models. The fifth adds faults of any library call, and further options.
 """
 
 HEADER_BYTES_MAX: Final = 1 << 20
@@ -68,6 +69,11 @@ class Finding:
     def broken(self) -> list[str]:
         """The ids of the violated invariants."""
         return list(dict.fromkeys(violated.invariant for violated in self.violations))
+
+    @property
+    def requests(self) -> list[Outcome]:
+        """What became of each request, including the probes."""
+        return outcomes_in(self.events)
 
     @property
     def follows_preemption(self) -> bool:
@@ -128,6 +134,7 @@ class Finding:
             "tested",
             "logged",
             "held_before",
+            "requests",
         )
         return {name: msgspec.to_builtins(getattr(self, name)) for name in shown}
 

@@ -22,7 +22,7 @@ from kvpoll.testing.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe, ingr
 from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.checks.sources import without_line
 from kvpoll.testing.fuzzing.findings import http_steps
-from kvpoll.testing.fuzzing.findings.causes import broken_rule, symptoms
+from kvpoll.testing.fuzzing.findings.causes import any_of, broken_rule, symptoms
 from kvpoll.testing.fuzzing.findings.finding import FORMATS, Finding
 from kvpoll.testing.fuzzing.playing.player import PROBE_ROOMS
 
@@ -55,12 +55,13 @@ TRIGGERS: Final = {
     "init_fail;": "a failed initialisation",
     "register_fail;": "a failed memory registration",
     "crash;": "a restart",
-    "(transfer|notify|connect)_(fail|partial|late);": "a transfer error",
+    "call_fail;": "a failed library call",
+    f"(?={any_of('in_library')};){any_of('errs')};": "a transfer error",
     "(lost|drop);": "a lost message",
     "retry;|room reuse": "a retry",
     "retract;": "a preemption",
     "(flush|reset);": "a cache reset",
-    "(slow|block|pause|starve|delay|busy|very late|late_start);": "a delay",
+    any_of("delays", "very late", "late_start") + ";": "a delay",
 }
 """The disturbances that a title names, by patterns of ingredients."""
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from kvpoll.testing.fuzzing.case import (
+    CALL_FAULTS,
     LIBRARY_FAULTS,
     PAGE_TOKENS,
     PROMPT_MAX,
@@ -114,7 +115,7 @@ class CacheDraw(Draw):
 
     def _fault(self, kind: Any, whom: Any) -> Fault:
         fault = replace(super()._fault(kind, whom), for_s=self._duration() * (kind != "flush"))
-        return replace(fault, part="cache") if kind in LIBRARY_FAULTS else fault
+        return replace(fault, part="cache") if kind in (*LIBRARY_FAULTS, *CALL_FAULTS) else fault
 
     def _duration(self, count: int = 0) -> float:
         return float(self._pick(*DELAYS_S))

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Setup, Topology
+from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.limits import Handling
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 
 Card = TypeVar("Card")
@@ -61,6 +63,12 @@ SHARING: Final = (
 
 CANDIDATES, DRAWS_MAX = 6, 1000
 
+DOUBTFUL: Final = 0.05
+"""The chance that a drawn deployment is kept although known releases refuse it."""
+
+COMBINED: Final = 0.25
+"""The share of the deployments that get one more of the driver's ``combinable`` options."""
+
 TIGHT_PAGES, TIGHT = (5, 6), 0.15
 """Pools that the longest prompts do not fit into, and the share of the deployments in which one
 side has such.
@@ -89,6 +97,9 @@ class Deployments:
         kinds: tuple[Sequence[Topology], ...] = SMALL, VARIED
         if driver.is_cache:
             kinds = ALONE, (*ALONE, *LARGE_ALONE, *SHARING * driver.is_cache_shared)
+        elif not getattr(driver, "has_rooms", True):
+            # Without rooms, a DP rank is only one more engine, and brings no race of its own.
+            kinds = [topology for topology in SMALL if topology.prefill.dp == 1], VARIED
         small, varied = (
             [each for each in map(self._sized, kind) if self._least(each)] for kind in kinds
         )
@@ -142,27 +153,35 @@ class Deployments:
             **{side: replace(topology.engine(side), **given.sizes(side)) for side in sides},
         )
 
-    def _case(self, topology: Topology, setup: Setup, cards: Sequence[str]) -> Case | None:
+    def _case(
+        self, topology: Topology, setup: Setup, cards: Sequence[str], tries_conflicts: bool = False
+    ) -> Case | None:
         """A deployment with these options, if the driver accepts it."""
         setup = replace(
             setup, options=tuple(sorted(self._implied.union(*(each.split("+") for each in cards))))
         )
+        conflicts = self._driver.conflicts(topology, setup).values()
+        allowed = (Handling.LIFTED, Handling.TRIED) if tries_conflicts else (Handling.LIFTED,)
+        if not all(conflict.handling in allowed for conflict in conflicts):
+            return None
         is_accepted = self._driver.accepts(topology) and self._driver.accepts_setup(topology, setup)
         return Case(topology, setup=setup, given=self._driver.given) if is_accepted else None
 
     def _least(self, topology: Topology) -> list[Case]:
         """The first accepted deployment of a topology with at most one option, if there is one."""
         choices = [(), *((each,) for group in self._driver.options for each in group)]
-        return list(
-            itertools.islice(
-                filter(None, (self._case(topology, Setup(), each) for each in choices)), 1
-            )
-        )
+        # The user's flags may leave only such deployments, and then the engine has to decide.
+        for tries_conflicts in (False, self._driver.given != Given()):
+            for cards in choices:
+                if case := self._case(topology, Setup(), cards, tries_conflicts):
+                    return [case]
+        return []
 
     def _draw(self, topology: Topology, single: float, several: float) -> Case:
         """single, several: the chance that a group with so many options is used."""
         pick, chance = self._random.choice, self._random.random
         groups = [each for each in self._driver.options if self._implied.isdisjoint(each)]
+        combinable = sorted(self._driver.combinable.intersection(itertools.chain(*groups)))
         for _ in range(DRAWS_MAX):
             cards = [pick(each) for each in groups if chance() < (several if each[2:] else single)]
             setup = Setup(pick((10, 14, 24, 40)), pick((10, 10, 14, 24)), pick((1, 2, 4, 4, 8)))
@@ -170,7 +189,13 @@ class Deployments:
                 setup = replace(
                     setup, **{f"{pick(SIDES[topology.alone :])}_pages": pick(TIGHT_PAGES)}
                 )
-            if case := self._case(topology, setup, cards):
+            if combinable and chance() < COMBINED:
+                cards.append(pick(combinable))
+            case = self._case(topology, setup, cards)
+            doubtful = not case and self._case(topology, setup, cards, tries_conflicts=True)
+            if doubtful and chance() < DOUBTFUL:
+                return doubtful
+            if case:
                 return case
         return self._least(topology)[0]
 

@@ -6,13 +6,15 @@ Hypothesis's shrinker would take hundreds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from msgspec.structs import fields, replace
 
 from kvpoll.testing.fuzzing.case import (
+    CALL_FAULTS,
     KINDS,
+    LIBRARY_FAULTS,
     PAGE_TOKENS,
     ROOM_BASE,
     SIDES,
@@ -61,6 +63,24 @@ def shrink(case: Case, fails: Callable[[Case], bool], room: int | None = None) -
                 True,
                 {what for what in rejected if what[0] not in ("step", "deployment")},
             )
+
+
+def as_it_ran(case: Case, fired: Collection[str], hit_calls: Mapping[Fault, str]) -> Case:
+    """Return a case without the faults that never fired, and with the names of the calls they hit.
+
+    A call's position would change when other steps are removed.
+    """
+    steps: list[Step] = []
+    for step in case.steps:
+        if not isinstance(step, Fault):
+            steps.append(step)
+        elif step in hit_calls:
+            steps.append(replace(step, call=hit_calls[step]))
+        elif step.kind not in CALL_FAULTS and (
+            step.kind in fired or step.kind not in LIBRARY_FAULTS
+        ):
+            steps.append(step)
+    return replace(case, steps=tuple(steps))
 
 
 def _simpler(case: Case, room: int | None) -> Candidates:
@@ -177,9 +197,11 @@ def _simpler_values(
         yield from [{"turns": TURNS[-1], "for_s": 0.0}] * bool(step.for_s)
         yield {"turns": min(step.turns, 0 if step.until else 1)}
     elif isinstance(step, Fault):
-        yield from [{"for_s": 0.0}] * step.kind.endswith(("_fail", "_partial"))
+        if step.has("errs"):
+            yield {"for_s": 0.0}
         # An ordinary fault can often replace a special one, so that their findings become one.
-        yield from ({"kind": kind} for kind in KINDS[step.kind].fuzz.get("simpler", ()))
+        for kind in KINDS[step.kind].fuzz.get("simpler", ()):
+            yield {"kind": kind, "call": step.call if kind in CALL_FAULTS else None}
         yield from ({"rank": 0}, {"spared": 0}, {"part": None})
     elif isinstance(step, Reset):
         yield {"preempts": False}

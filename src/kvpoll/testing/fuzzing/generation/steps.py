@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvpoll.testing.fuzzing.case import (
     ANSWER_MAX,
+    CALL_FAULTS,
     COMMANDS,
     FAULTS,
     LIBRARY_FAULTS,
@@ -28,6 +29,7 @@ from kvpoll.testing.fuzzing.case import (
     Step,
     Topology,
     Wait,
+    faults_with,
 )
 from kvpoll.testing.fuzzing.generation.deployments import deck
 from kvpoll.testing.fuzzing.given import CONTEXT
@@ -53,13 +55,16 @@ LENGTHS: Final = (
 REQUESTS_ENOUGH: Final = 3
 """A case with more gets no further episode."""
 
-SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
+CALL_POSITIONS: Final = (0, 0, 0, 1, 1, 2, 2, 3, 3, 4, 5, 6, 7)
+"""For ``Fault.call``. A request takes one or two different calls of Mooncake, and many of NIXL."""
 
 WEIGHTS: Final = {
     "abort": 4,
     "burst": 2,
     "load": 4,
     "transfer_fail": 4,
+    "call_fail": 6,
+    "call_block": 2,
     "crash": 4,
     "retract": 2,
     "late": 2,
@@ -115,7 +120,9 @@ class Draw:
     def _disturbances(self) -> list[Kind]:
         driver = self._driver
         kinds: list[Kind] = [
-            (kind, "bootstrap") for kind in SERVER_FAULTS if "bootstrap" in driver.targets
+            (kind, "bootstrap")
+            for kind in driver.faults
+            if kind in faults_with("on_server") and "bootstrap" in driver.targets
         ]
         kinds += [
             ("message_drop", "bootstrap" if "bootstrap" in driver.targets else None),
@@ -179,6 +186,7 @@ class Draw:
         kinds = [next(self._leads.setdefault(shape, deck(self._kinds, self._random)))]
         if (
             topology.prefill.dp > 1
+            and getattr(self._driver, "has_rooms", True)
             and topology.balance == Topology().balance
             and self._chance(0.25)
         ):
@@ -370,13 +378,20 @@ class Draw:
                 request = replace(
                     request, **{kind: {"route": whom, "room": pick(1, 2), "dp_shift": 1}[kind]}
                 )
+            elif kind in CALL_FAULTS:
+                # Only one side makes most of the calls, and the generator does not know which.
+                before[:0] = [self._fault(kind, side) for side in self._sides]
             elif kind in LIBRARY_FAULTS or (
                 kind not in (*COMMANDS, "load") and self._chance(0.2 if kind == "crash" else 0.5)
             ):
                 before.insert(0, self._fault(kind, whom))
             elif kind != "load":
                 after += [self._moment(request), self._fault(kind, whom)]
-        if names & {"connect_fail", "notify_fail"} and self._driver.routes and self._chance(0.4):
+        if (
+            names.intersection(faults_with("on_cleanup"))
+            and self._driver.routes
+            and self._chance(0.4)
+        ):
             request = replace(request, route=pick(*self._driver.routes))  # its calls only clean up
         if self._is_engine and self._chance(0.45) and (delay := self._delay()):
             before.insert(pick(0, int(bool(before))), delay)
@@ -425,26 +440,35 @@ class Draw:
         return [*steps, Abort(whom) if kind == "abort" else self._fault(kind, "prefill")]
 
     def _fault(self, kind: Any, whom: Any) -> Fault:
-        pick, is_transfer = self._pick, "transfer" in kind
-        starts = [each for each in START_FAULTS if each in self._driver.faults]
-        # they restart the engine too
+        pick = self._pick
+        starts = [start for start in START_FAULTS if start in self._driver.faults]
+        # These restart the engine too.
         if kind == "crash" and whom != "bootstrap" and starts and self._chance(0.5):
             kind = pick(*starts)
-        part = pick(None, None, *self._parts) if is_transfer else None
-        spared = (
-            pick(0, 1, 2)
-            if "message" in kind
-            else pick(0, 0, 0, 0, 1, 2)
-            if is_transfer and not part
-            else 0
+        part = None
+        call = None
+        spared = 0
+        has_calls = any(fault in self._driver.faults for fault in CALL_FAULTS)
+        if kind in CALL_FAULTS or (kind == "init_fail" and has_calls and self._chance(0.5)):
+            call = pick(*CALL_POSITIONS)
+            spared = pick(0, 0, 0, 1, 1, 2) if kind in CALL_FAULTS else 0
+        elif kind in faults_with("on_transfer"):
+            part = pick(None, None, *self._parts)
+            spared = 0 if part else pick(0, 0, 0, 0, 1, 2)
+        elif kind in faults_with("on_messages"):
+            spared = pick(0, 1, 2)
+        elif kind in starts and kind != "init_fail":
+            spared = pick(0, 0, 1, 1, 2, 9)
+        is_instant = kind == "flush" or (kind in faults_with("errs_cleanly") and pick(True, False))
+        return Fault(
+            kind=kind,
+            for_s=0.0 if is_instant else self._duration(),
+            target=whom or pick(*self._sides),
+            rank=pick(0, 1, 2, 3),
+            spared=spared,
+            part=part,
+            call=call,
         )
-        spared = pick(0, 0, 1, 1, 2, 9) if kind in starts and kind != "init_fail" else spared
-        for_s = (
-            0.0
-            if kind == "flush" or (kind.endswith("_fail") and pick(True, False))
-            else self._duration()
-        )
-        return Fault(kind, whom or pick(*self._sides), for_s, pick(0, 1, 2, 3), spared, part)
 
     def _request(self, is_long: bool = False) -> Request:
         pick, request = self._pick, Request(next(self._rooms))

@@ -16,7 +16,9 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case, Data
 from kvpoll.testing.fuzzing.given import Given
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""The second has the cases of the fifth format of findings."""
+
 FILE_BYTES_MAX: Final = 32 << 20
 
 
@@ -55,7 +57,7 @@ def load_corpus(path: Path) -> Stored:
         if len(data) > FILE_BYTES_MAX:
             raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
         found = json.loads(data) if data.strip() else {"kvpoll_corpus": FORMAT}
-        if not isinstance(found, dict) or found.get("kvpoll_corpus", FORMAT) == FORMAT:
+        if not isinstance(found, dict) or found.get("kvpoll_corpus", FORMAT) in (1, FORMAT):
             return msgspec.convert(found, Stored)
     except OSError as error:
         raise BadInput(
@@ -64,7 +66,7 @@ def load_corpus(path: Path) -> Stored:
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise BadInput(f"{path}: not a corpus ({error}); fix that, or name a new file") from None
     raise BadInput(
-        f"{path}: has format {found['kvpoll_corpus']!r}, but only {FORMAT} can be read; "
+        f"{path}: has format {found['kvpoll_corpus']!r}, but only 1 and {FORMAT} can be read; "
         "upgrade kvpoll"
     )
 

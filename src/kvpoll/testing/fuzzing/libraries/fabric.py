@@ -13,12 +13,12 @@ import math
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Literal
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import KINDS, START_FAULTS, Fault
+from kvpoll.testing.fuzzing.case import KINDS, Fault
 from kvpoll.testing.fuzzing.checks import sources
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.virtual.kernel import (
@@ -43,12 +43,17 @@ Move = Callable[[], bool]
 
 @dataclass
 class Armed:
-    """A fault that waits for a call. begin: records that it has fired."""
+    """A fault that waits for a call.
+
+    begin: records that it has fired.
+    calls: the different calls that it could have hit so far, in order.
+    """
 
     fault: Fault
     node: str
     spared: int
     begin: Callable[[], None]
+    calls: list[str] = field(default_factory=list)
 
 
 class Port:
@@ -89,8 +94,8 @@ class Port:
         """
         if (fault := self.fabric.fire((call, "start"), self)) is None:
             return True
-        sleep(math.inf if fault.kind == "start_crash" else fault.for_s)
-        return fault.kind == "start_block"
+        sleep(math.inf if fault.has("kills") else fault.for_s)
+        return not fault.has("errs")
 
     def connect(self, peer: Port) -> bool:
         """Set up a connection. A fault makes this block, and return False."""
@@ -200,6 +205,7 @@ class Fabric:
         self.ports: dict[str, Port] = {}
         self.flying: list[Transfer] = []
         self.armed: list[Armed] = []
+        self.hit_calls: dict[Fault, str] = {}
 
     def fire(
         self, call: str | tuple[str, ...], *ports: Port, pools: Collection[str] = ()
@@ -211,16 +217,43 @@ class Fabric:
         """
         parts = ("cache",) if ports[0].is_cache else (None, *pools)
         for armed in self.armed:
-            is_meant = armed.fault.kind.startswith(call) and (
-                armed.fault.part in parts or armed.fault.kind in START_FAULTS
-            )
-            if is_meant and any(each.process.name == armed.node for each in ports):
-                armed.spared -= 1
-                if armed.spared < 0:
-                    self.armed.remove(armed)
-                    armed.begin()
-                    return armed.fault
+            fault = armed.fault
+            if fault.aims_at_call or not fault.kind.startswith(call):
+                continue
+            has_part = fault.part in parts or fault.has("in_setup")
+            has_rank = any(port.process.name == armed.node for port in ports)
+            if has_part and has_rank and self._count_down(armed):
+                return fault
         return None
+
+    def fire_at_call(self, name: str, can_fail: bool, is_cache: bool) -> Fault | None:
+        """Fire and return the fault that is due at this call of the calling process, if any."""
+        process = current()
+        for armed in self.armed:
+            fault = armed.fault
+            if not fault.aims_at_call or armed.node != process.name:
+                continue
+            if fault.has("errs") and not can_fail:
+                continue
+            # Only a fault of the start allows an engine to exit, so the others wait until it is up.
+            has_part = is_cache == (fault.part == "cache") or fault.call == name
+            if fault.has("in_call") and not (process.is_ready and has_part):
+                continue
+            if name not in armed.calls:
+                armed.calls.append(name)
+            if fault.call in (None, name, armed.calls.index(name)) and self._count_down(armed):
+                self.hit_calls[fault] = name
+                return fault
+        return None
+
+    def _count_down(self, armed: Armed) -> bool:
+        """Count a call that a fault waits for, and begin the fault unless it spares this one."""
+        armed.spared -= 1
+        if armed.spared >= 0:
+            return False
+        self.armed.remove(armed)
+        armed.begin()
+        return True
 
     def connects(self, own: Port, peer: Port) -> bool:
         """Set up a connection, which a fault makes block and fail."""

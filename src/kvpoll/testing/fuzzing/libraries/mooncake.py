@@ -11,6 +11,13 @@ from typing import Any, Final
 import numpy as np
 
 from kvpoll.testing.fuzzing.libraries.fabric import Port, Ranges, Transfer, is_registered
+from kvpoll.testing.fuzzing.libraries.interface import (
+    BLOCKS,
+    LOCAL,
+    Behavior,
+    interface,
+    returns,
+)
 from kvpoll.testing.fuzzing.virtual.kernel import polled, running, wait
 
 FAILED, NOT_REGISTERED, OVERLAPPED = -1, -3, -7
@@ -22,18 +29,54 @@ def ranges_of(rows: Any, is_read: bool) -> Ranges:
     return list((rows[:, [1, 0, 2]] if is_read else rows).tolist())
 
 
+# As in Mooncake's transfer_engine_py.cpp. A call that submits a batch first opens the peer's
+# segment, and returns the batch number 0 if it fails.
+_FAILS: Final = Behavior(failure=returns(FAILED))
+_ASKS_PEER: Final = Behavior(failure=returns(FAILED), waits_for_peer=True)
+_SUBMITS: Final = Behavior(failure=returns(0), waits_for_peer=True)
+
+
+def _fail_to_initialize(engine: TransferEngine, *arguments: object) -> int:
+    """Leave an engine that can still be called, because a caller may ignore the result."""
+    engine._open(*arguments)
+    engine._port.close()
+    return FAILED
+
+
+@interface(
+    {
+        "initialize": Behavior(failure=_fail_to_initialize),
+        "get_rpc_port": LOCAL,
+        "register_memory": _FAILS,
+        "unregister_memory": _FAILS,
+        "batch_register_memory": _FAILS,
+        "batch_unregister_memory": _FAILS,
+        "send_probe": _ASKS_PEER,
+        "transfer_sync_write": _ASKS_PEER,
+        "transfer_sync_read": _ASKS_PEER,
+        "batch_transfer_sync_write": _ASKS_PEER,
+        "batch_transfer_sync_read": _ASKS_PEER,
+        "batch_transfer_async_write": _SUBMITS,
+        "batch_transfer_async_read": _SUBMITS,
+        "get_batch_transfer_status": Behavior(waits_for_peer=True),
+        "transfer_check_status": BLOCKS,
+    }
+)
 class TransferEngine:
     """One engine. As in Mooncake, failures are return values, and a transfer goes on after its call
     has timed out.
     """
 
-    def initialize(self, *arguments: Any) -> int:
+    def _open(self, *arguments: Any) -> None:
         self._port = Port(str(self._listen(*arguments)))
         self._timeout_s = max(5, int(os.environ.get("MC_TRANSFER_TIMEOUT", TIMEOUT_S)))
         self._connected: set[Port] = set()
         self._batches: dict[int, Transfer] = {}
         self._numbers = itertools.count(1)
         weakref.finalize(self, self._port.close)
+
+    def initialize(self, *arguments: Any) -> int:
+        self._open(*arguments)
         if not self._port.set_up("init"):
             self._port.close()
             return FAILED
@@ -62,6 +105,9 @@ class TransferEngine:
         return 0
 
     def unregister_memory(self, address: int) -> int:
+        return self._unregister(address)
+
+    def _unregister(self, address: int) -> int:
         return NOT_REGISTERED if self._port.regions.pop(address, None) is None else 0
 
     def batch_register_memory(

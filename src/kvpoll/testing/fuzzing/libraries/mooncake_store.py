@@ -19,6 +19,11 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric, Port, Ranges, is_registered
+from kvpoll.testing.fuzzing.libraries.interface import (
+    Behavior,
+    interface,
+    returns,
+)
 from kvpoll.testing.fuzzing.virtual.kernel import running, switch_point
 
 NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = (
@@ -28,6 +33,7 @@ NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = (
     -704,
     -800,
 )
+RPC_FAIL: Final = -900
 LEASE_S: Final = 10.0
 EVICTION_RATIO: Final = 0.05
 
@@ -95,6 +101,30 @@ class ReplicateConfig:
     """No setting changes what the stand-in does."""
 
 
+def _fail_each_key(
+    store: object, keys: Sequence[str], *arguments: object, **keywords: object
+) -> list[int]:
+    return [RPC_FAIL] * len(keys)
+
+
+# As in Mooncake's real_client.cpp. These calls need an answer from the master.
+_ASKS_MASTER: Final = Behavior(failure=returns(RPC_FAIL), waits_for_peer=True)
+_ASKS_FOR_KEYS: Final = Behavior(failure=_fail_each_key, waits_for_peer=True)
+
+
+@interface(
+    {
+        "setup": _ASKS_MASTER,
+        "close": Behavior(waits_for_peer=True),
+        "register_buffer": Behavior(failure=returns(INVALID_PARAMS)),
+        "unregister_buffer": Behavior(failure=returns(INVALID_PARAMS)),
+        "remove_all": _ASKS_MASTER,
+        "batch_is_exist": _ASKS_FOR_KEYS,
+        "batch_put_from_multi_buffers": _ASKS_FOR_KEYS,
+        "batch_get_into_multi_buffers": _ASKS_FOR_KEYS,
+    },
+    is_cache=True,
+)
 class MooncakeDistributedStore:
     """One client. As in Mooncake, calls block, and a failure is a negative number for each key."""
 

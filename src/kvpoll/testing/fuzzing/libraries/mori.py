@@ -20,6 +20,14 @@ from typing import Any, Final, Self
 import msgspec
 
 from kvpoll.testing.fuzzing.libraries.fabric import Port, Transfer
+from kvpoll.testing.fuzzing.libraries.interface import (
+    BLOCKS,
+    LOCAL,
+    Behavior,
+    interface,
+    raises,
+    returns,
+)
 from kvpoll.testing.fuzzing.virtual.kernel import running
 
 LIBRARIES: Final = dict.fromkeys(("mori", "mori.cpp", "mori.io"), sys.modules[__name__])
@@ -62,6 +70,7 @@ class RdmaBackendConfig:
 XgmiBackendConfig = RdmaBackendConfig
 
 
+@interface({"pack": LOCAL, "unpack": LOCAL})
 class _Packed(msgspec.Struct, frozen=True):
     def pack(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -91,6 +100,16 @@ class MemoryDesc(_Packed, frozen=True):
     loc: MemoryLocationType
 
 
+_WAITS: Final = Behavior(waits_for_peer=True)
+
+
+@interface(
+    {
+        "Wait": _WAITS,
+        "WaitFor": _WAITS,
+        **dict.fromkeys(("Code", "Message", "Init", "InProgress", "Succeeded", "Failed"), LOCAL),
+    }
+)
 class TransferStatus:
     """The outcome of one batch: a posted transfer, or the code with which its call has ended."""
 
@@ -98,6 +117,9 @@ class TransferStatus:
         self._outcome, self._message = outcome, message
 
     def WaitFor(self, timeout_ms: float = -1) -> StatusCode:  # noqa: N802
+        return self._code(timeout_ms)
+
+    def _code(self, timeout_ms: float) -> StatusCode:
         if isinstance(transfer := self._outcome, StatusCode):
             return transfer
         is_ok = (
@@ -118,16 +140,20 @@ class TransferStatus:
         return "transport retry counter exceeded" if self._is("ERR_RDMA_OP") else self._message
 
     def _is(self, prefix: str) -> bool:
-        return self.WaitFor(0).name.startswith(prefix)
+        return self._code(0).name.startswith(prefix)
 
     Code, Init, InProgress = (
-        partialmethod(WaitFor, 0),
+        partialmethod(_code, 0),
         partialmethod(_is, "INIT"),
         partialmethod(_is, "IN_PROGRESS"),
     )
     Succeeded, Failed = partialmethod(_is, "SUCCESS"), partialmethod(_is, "ERR_")
 
 
+_POSTS: Final = Behavior(failure=returns(TransferStatus(StatusCode.ERR_RDMA_OP)))
+
+
+@interface(dict.fromkeys(("read", "write", "batch_read", "batch_write"), _POSTS))
 class IOEngineSession:
     """A connection between two registered ranges. Offsets count from their starts."""
 
@@ -162,6 +188,29 @@ class IOEngineSession:
     read, write = partialmethod(_single, "read"), partialmethod(_single, "write")
 
 
+# A session asks the peer for its memory region, and an engine's own batches create sessions.
+_CONNECTS: Final = Behavior(
+    failure=raises(RuntimeError, "RdmaBackend::CreateSession failed"), waits_for_peer=True
+)
+
+
+@interface(
+    {
+        "create_backend": Behavior(failure=raises(RuntimeError, "the backend cannot be created")),
+        "get_engine_desc": LOCAL,
+        "allocate_transfer_uid": LOCAL,
+        "register_remote_engine": BLOCKS,
+        "deregister_remote_engine": BLOCKS,
+        # mori registers memory with the NIC only when a session needs it.
+        "register_memory": BLOCKS,
+        "register_torch_tensor": BLOCKS,
+        "deregister_memory": BLOCKS,
+        "create_session": _CONNECTS,
+        "batch_read": _CONNECTS,
+        "batch_write": _CONNECTS,
+        "wait_all": _WAITS,
+    }
+)
 class IOEngine:
     """One engine. As in mori, a connection is kept by the peer's key, even if that
     peer restarts.

@@ -9,14 +9,22 @@ from __future__ import annotations
 import enum
 import json
 import pickle
+import sys
 import weakref
 from dataclasses import dataclass
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any, Literal
 
 import numpy as np
 
 from kvpoll.testing.fuzzing.libraries.fabric import Port, Transfer, is_registered
+from kvpoll.testing.fuzzing.libraries.interface import (
+    BLOCKS,
+    LOCAL,
+    Behavior,
+    interface,
+    raises,
+)
 from kvpoll.testing.fuzzing.virtual.kernel import Message, polled
 
 
@@ -46,6 +54,10 @@ class nixlNotPostedError(Exception):
     """The transfer has not been posted."""
 
 
+class nixlNoTelemetryError(Exception):
+    """The agent has recorded no telemetry."""
+
+
 class nixlCancelledError(Exception):
     """Never raised here."""
 
@@ -64,6 +76,7 @@ class nixl_agent_config:
         vars(self).update(settings)
 
 
+@interface({"trim": LOCAL, "release": BLOCKS})
 class _Descriptors:
     """rows: int64 [n, 2], of address and length. agent: whose they are, once they are prepared."""
 
@@ -93,6 +106,62 @@ class _Native:
     """The native agent, which is destroyed with its last reference."""
 
 
+def _is_in_progress(handle: nixl_xfer_handle) -> bool:
+    return not handle.is_released and handle.posted is not None and handle.posted.is_ok is None
+
+
+def agent_calls(bindings: ModuleType) -> dict[str, Behavior]:
+    """Return the interface of ``nixl_agent``, with the exceptions of these bindings.
+
+    The errors are those of NIXL's ``src/core/nixl_agent.cpp`` over any backend. Its bindings turn
+    each into an exception, except in ``invalidateRemoteMD`` and ``checkRemoteMD``.
+    """
+    backend_error = raises(bindings.nixlBackendError, "NIXL_ERR_BACKEND")
+    in_backend = Behavior(failure=backend_error)
+    connects = Behavior(failure=backend_error, waits_for_peer=True)
+    not_found = Behavior(failure=raises(bindings.nixlNotFoundError, "NIXL_ERR_NOT_FOUND"))
+    # Older releases of NIXL have no telemetry.
+    no_telemetry = getattr(bindings, "nixlNoTelemetryError", bindings.nixlBackendError)
+    return {
+        "__init__": in_backend,
+        "get_plugin_list": LOCAL,
+        "create_backend": in_backend,
+        "get_xfer_descs": LOCAL,
+        "get_reg_descs": LOCAL,
+        "get_serialized_descs": LOCAL,
+        "deserialize_descs": LOCAL,
+        "register_memory": in_backend,
+        "deregister_memory": not_found,
+        "prep_xfer_dlist": not_found,
+        "get_agent_metadata": in_backend,
+        "add_remote_agent": connects,
+        "remove_remote_agent": BLOCKS,
+        "check_remote_metadata": BLOCKS,
+        "make_connection": connects,
+        "make_prepped_xfer": in_backend,
+        "initialize_xfer": in_backend,
+        "transfer": in_backend,
+        "check_xfer_state": BLOCKS,
+        "get_xfer_telemetry": Behavior(failure=raises(no_telemetry, "NIXL_ERR_NO_TELEMETRY")),
+        "release_xfer_handle": Behavior(
+            failure=raises(bindings.nixlRepostActiveError, "NIXL_ERR_REPOST_ACTIVE"),
+            fails_only_if=lambda agent, handle: _is_in_progress(handle),
+        ),
+        "release_dlist_handle": BLOCKS,
+        "send_notif": in_backend,
+        "get_new_notifs": in_backend,
+        "update_notifs": in_backend,
+    }
+
+
+@interface(
+    {
+        "release": Behavior(
+            failure=raises(nixlRepostActiveError, "NIXL_ERR_REPOST_ACTIVE"),
+            fails_only_if=_is_in_progress,
+        )
+    }
+)
 class nixl_xfer_handle:
     """Releasing a handle does not stop its transfer."""
 
@@ -118,6 +187,7 @@ class nixl_xfer_handle:
         self.is_released = True
 
 
+@interface(agent_calls(sys.modules[__name__]))
 class nixl_agent:
     """One agent. As in NIXL, failures are exceptions, and a notification follows the bytes of its
     transfer.

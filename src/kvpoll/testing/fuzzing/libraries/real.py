@@ -19,6 +19,9 @@ import numpy as np
 
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl
 from kvpoll.testing.fuzzing.libraries.fabric import Port
+from kvpoll.testing.fuzzing.libraries.interface import (
+    interface,
+)
 from kvpoll.testing.fuzzing.virtual.kernel import REAL, polled
 
 TRANSFER_LIMIT_S: Final = 20.0
@@ -38,7 +41,9 @@ def classes() -> list[tuple[Any, Any]]:
         bindings.nixlAgent = partial(_sleeping, bindings.nixlAgent)
         # leads to the bindings
         members = {"error": bindings.nixlBackendError, "__module__": agent.__module__}
-        found.append((agent, type("nixl_agent", (_Nixl, agent), members)))
+        calls = nixl.agent_calls(bindings)
+        add_faults = interface({name: calls[name] for name in calls if hasattr(agent, name)})
+        found.append((agent, add_faults(type("nixl_agent", (_Nixl, agent), members))))
     with contextlib.suppress(ImportError):
         engine = import_module("mooncake.engine").TransferEngine
         found.append((engine, type("TransferEngine", (_Mooncake,), {"real": [engine]})))
@@ -163,7 +168,7 @@ class _Mooncake(mooncake.TransferEngine):
     def _register(self, address: int, size: int) -> int:
         return int(self._engine.register_memory(address, size))
 
-    def unregister_memory(self, address: int) -> int:
+    def _unregister(self, address: int) -> int:
         return int(self._engine.unregister_memory(address))
 
     def _post(self, peer: Port, rows: Any, is_read: bool) -> Any:

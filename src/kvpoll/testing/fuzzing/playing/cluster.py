@@ -16,6 +16,7 @@ from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.sources import Raised
 from kvpoll.testing.fuzzing.checks.tables import Entries
 from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.limits import Conflict
 from kvpoll.testing.fuzzing.system.processes import Processes
 
 
@@ -77,7 +78,7 @@ class Cluster(ABC):
     title: names the tested code and its release, after ``prepare``. targets, faults, routes: what
     steps may name.
     options: what ``Setup.options`` may name, in groups of which a case has at most one each; "a+b"
-    is both.
+    is both. combinable: options that are in a group only to be drawn less often, and go with any.
     libraries: stand-ins, by module name. fields: what ``Request.fields`` may name, as in an HTTP
     request.
     given: the user's flags and fields. implied: the option that each flag turns on.
@@ -104,6 +105,7 @@ class Cluster(ABC):
     )
     routes: ClassVar[tuple[str, ...]] = ()
     options: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    combinable: ClassVar[frozenset[str]] = frozenset()
     libraries: ClassVar[Mapping[str, object]] = {}
     fields: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     given: ClassVar[Given] = Given()
@@ -147,6 +149,11 @@ class Cluster(ABC):
         return setup == Setup() and topology.second is None
 
     @classmethod
+    def conflicts(cls, topology: Topology, setup: Setup) -> dict[str, Conflict]:
+        """Return the declared conflicts of a deployment, as ``limits.conflicts_in`` does."""
+        return {}
+
+    @classmethod
     def check(cls, given: Given) -> None:
         """Raise BadInput unless it can run with these flags and request fields."""
         raise BadInput(
@@ -187,6 +194,10 @@ class Cluster(ABC):
     @abstractmethod
     def forget(self, side: str) -> None:
         """An engine has been killed. The player fails its requests."""
+
+    def leg_timeout_s(self, side: str) -> float:
+        """Return how long this side's connector waits for the other leg of a request."""
+        return self.case.timeout_s
 
     def survey(self) -> None:  # noqa: B027
         """All requests have ended: emit ``Surveyed`` for each rank."""

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final
 from kvpoll.spec import trace
 from kvpoll.spec.node_name import NodeName
 from kvpoll.testing.fuzzing.case import (
+    CALL_FAULTS,
     COMMANDS,
     LIBRARY_FAULTS,
     START_FAULTS,
@@ -76,6 +77,7 @@ class EngineCluster(Cluster):
         *COMMANDS,
         *LIBRARY_FAULTS,
         *START_FAULTS,
+        *CALL_FAULTS,
     )
     warm_up: ClassVar[tuple[Case, ...]] = (Case(steps=(Request(),)),)
     batch: ClassVar[int] = 12
@@ -89,6 +91,7 @@ class EngineCluster(Cluster):
         self.kernel: Kernel = processes
         self.memory = Memory(self)
         self.fabric = Fabric(self.kernel, self.memory)
+        self.evidence.hit_calls = self.fabric.hit_calls
         self.folder = tempfile.mkdtemp()
         self.calls = Calls(self)
         self.unread = Unread(self, self.calls)
@@ -157,6 +160,12 @@ class EngineCluster(Cluster):
     def held(self) -> dict[str, dict[str, int]]:
         """By rank: the size of each pool, queue and table that must be empty when no request is
         left.
+        """
+
+    def survey_caches(self, run: Callable[[Callable[[], bool], float], None]) -> None:
+        """Report what the host caches cannot evict. This ends a case, so it may empty them.
+
+        run: lets the engines run until a condition holds, for at most so many seconds.
         """
 
     def name_message(self, frames: tuple[bytes, ...]) -> str | None:
@@ -339,6 +348,10 @@ class _Log:
                 task.process.errors.append(("adapter", sources.describe_error(record.exc_info[1])))
             elif task.process.is_ready:
                 where = sources.place(record.pathname, record.lineno, record.funcName)
+                if record.exc_info and record.exc_info[1] and where not in cluster.logged:
+                    cluster.evidence.logged_errors.append(
+                        sources.describe_error(record.exc_info[1])
+                    )
                 cluster.logged.setdefault(where, f"{task.process.name}: {_first_line(record)}")
         return record
 

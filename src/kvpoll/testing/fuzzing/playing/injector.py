@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import (
+    ARMED_FAULTS,
+    CALL_FAULTS,
     COMMANDS,
     LIBRARY_FAULTS,
     SIDES,
@@ -61,18 +63,17 @@ class Injector:
     def begin(self, fault: Fault) -> None:
         """Begin a fault, which ends by itself."""
         cluster, node = self._cluster, node_of(fault, self._cluster.case.topology)
-        is_down, is_engine = (
-            fault.kind in ("late_start", "crash"),
-            isinstance(cluster, EngineCluster),
-        )
+        is_down = fault.has("keeps_down")
+        is_engine = isinstance(cluster, EngineCluster)
         sides = (
             {fault.target, "bootstrap"} if fault.target == "prefill" and is_down else {fault.target}
         )
         engine = [each for each in self._nodes if each.side in sides and not each.engine]
-        if isinstance(cluster, EngineCluster) and fault.kind in LIBRARY_FAULTS:
-            cluster.fabric.armed.append(
-                Armed(fault, node.name, fault.spared, partial(self._record, fault, node, []))
-            )
+        if isinstance(cluster, EngineCluster) and fault.kind in (*LIBRARY_FAULTS, *CALL_FAULTS):
+            # A blocked call may hold the thread through which a failure would reach the peer.
+            severed = engine if fault.has("in_call") and fault.for_s else []
+            record = partial(self._record, fault, node, severed)
+            cluster.fabric.armed.append(Armed(fault, node.name, fault.spared, record))
             return
         if isinstance(cluster, EngineCluster) and fault.kind in START_FAULTS:
             self._restart(fault.target)
@@ -139,12 +140,12 @@ class Injector:
 
     def _hit_start(self, fault: Fault, node: Node, engine: list[Node]) -> None:
         self._record(fault, node, engine)
-        if fault.kind == "start_crash":
+        if fault.has("kills"):
             self._later(fault.for_s, partial(self._restart, fault.target))
 
     def _record(self, fault: Fault, node: Node, severed: list[Node]) -> None:
         name, kind = f"f{next(self._numbers)}", fault.name
-        self._cluster.fired |= {fault.kind}.intersection(LIBRARY_FAULTS + START_FAULTS)
+        self._cluster.fired |= {fault.kind}.intersection(ARMED_FAULTS)
         self._emit(trace.FaultBegan, node.name, name, kind, tuple(each.name for each in severed))
         self._later(fault.for_s, partial(self._emit, trace.FaultEnded, node.name, name, kind))
 

@@ -116,7 +116,7 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
         end_s=end_s,
         isolates=True,
         heartbeat_s=GRACE_S - PROMPT_S,
-        stall_s=2 * PROMPT_S,
+        stall_s=max(2 * PROMPT_S, late_s + PROMPT_S),
         limit_s=0.9 * case.timeout_s,
     )
 
@@ -190,6 +190,7 @@ class Player:
                 cluster.survey()
             if engines and not cluster.is_broken:
                 HitProbe(engines, self._router, self._run).check()
+                engines.survey_caches(self._run)
         self._emit(trace.Marked, router.NAME, "end")
         if engines:
             engines.unread.report()

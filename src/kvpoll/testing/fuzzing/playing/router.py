@@ -11,12 +11,15 @@ from functools import partial
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import LATE_S, PAGE_TOKENS, ROOM_BASE, SIDES, Abort, Request, Retry
+from kvpoll.testing.fuzzing.case import PAGE_TOKENS, ROOM_BASE, SIDES, Abort, Request, Retry
 from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 
 NAME: Final = "R"
 SKIPPED: Final = {"prefill_lost": "prefill", "decode_lost": "decode", "local": "prefill"}
 """The routes that leave out a side."""
+
+HANDSHAKE_S: Final = 1.0
+"""A late leg needs this much of the other side's timeout to get in touch."""
 
 
 @dataclass
@@ -61,8 +64,8 @@ class Router:
         routed = self._open(
             job, [side for side in SIDES[topology.alone :] if side != SKIPPED.get(request.route)]
         )
-        if request.route not in ("both", "local") or (request.late and request.late_s > LATE_S):
-            self._emit(trace.GivenUp, NAME, job.pair, request.route.replace("both", "late"))
+        if request.route not in ("both", "local"):
+            self._emit(trace.GivenUp, NAME, job.pair, request.route)
         elif request.tokens + request.answer > self._cluster.token_limit:
             self._emit(trace.GivenUp, NAME, job.pair, "near a limit")
         for side in routed.legs[: 1 if self._cluster.is_prefill_first else None]:
@@ -126,9 +129,19 @@ class Router:
 
     def _dispatch(self, side: str, routed: Routed) -> None:
         if side == routed.job.request.late:
+            self._excuse_at_timeout(side, routed)
             self._later(routed.job.request.late_s, partial(self._deliver, side, routed))
         else:
             self._deliver(side, routed)
+
+    def _excuse_at_timeout(self, late_side: str, routed: Routed) -> None:
+        """Allow a request to fail once the other side has waited as long as its connector does."""
+        if late_side == "prefill" and self._cluster.is_prefill_first:
+            return  # Decode does not have the request yet, so nobody waits.
+        waiting_side = "decode" if late_side == "prefill" else "prefill"
+        wait_s = max(0.0, self._cluster.leg_timeout_s(waiting_side) - HANDSHAKE_S)
+        if routed.job.request.late_s >= wait_s:
+            self._later(wait_s, partial(self._emit, trace.GivenUp, NAME, routed.job.pair, "late"))
 
     def _deliver(self, side: str, routed: Routed) -> None:
         if side in routed.legs and self.is_up(side, routed.job.engine(side)):

@@ -17,28 +17,23 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.protocol import load
-from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.worker import WorkerEnded
 from kvpoll.testing.fuzzing.case import (
-    COMMANDS,
-    LIBRARY_FAULTS,
-    START_FAULTS,
     Case,
-    Fault,
     Request,
-    Reset,
-    Retry,
     deployment,
-    describe,
 )
-from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Player, Run, bounds_of
+from kvpoll.testing.fuzzing.playing.refusals import late_refusal, may_be_refused, obstacle
 from kvpoll.testing.fuzzing.system import clock
 from kvpoll.testing.fuzzing.system.disk import Disk
 from kvpoll.testing.fuzzing.system.forks import Child
@@ -47,6 +42,8 @@ from kvpoll.testing.fuzzing.virtual import patches, watchdog
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel
 
 TEMPLATES_MAX: Final = 8
+HANDSHAKE_END_T: Final = 10.0
+"""By this time, the first request of a case has met its peer."""
 
 _copy_process: Final = ctypes.PyDLL(None).fork
 """Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and
@@ -86,53 +83,6 @@ def _hint(error: Exception) -> str:
     return f" ({frames[-1].filename}:{frames[-1].lineno})"
 
 
-def obstacle(driver: type[Cluster], case: Case) -> str | None:
-    """Why a driver cannot run a case, if it cannot. Raises BadInput for its flags and request
-    fields.
-    """
-    if case.given != Given():
-        case.given.check()
-        driver.check(case.given)
-    groups = [[{*each.split("+")} for each in group] for group in driver.options]
-    options = sorted({option for group in groups for each in group for option in each})
-    for option in set(case.setup.options).difference(options):
-        return f"the option {option!r}{nearest(option, options) if options else ''}"
-    is_exclusive = all(
-        any(set().union(*group) & {*case.setup.options} <= each for each in group)
-        for group in groups
-    )
-    if case.topology.alone and (not driver.is_cache or case.topology.second == "prefill"):
-        return "an engine that runs alone"
-    if case.topology.alone and any(
-        isinstance(each, Fault) and each.target != "decode" for each in case.steps
-    ):
-        return "a fault of prefill where decode runs alone"
-    if not (
-        is_exclusive
-        and driver.accepts(case.topology)
-        and driver.accepts_setup(case.topology, case.setup)
-    ):
-        return describe(case)[0]
-    for number, step in enumerate(case.steps, 1):
-        is_known = not isinstance(step, Retry) or issubclass(driver, EngineCluster)
-        if isinstance(step, Fault):
-            is_known = step.kind in driver.faults and step.target in driver.targets
-            is_known &= step.target != "bootstrap" or step.kind not in (
-                *COMMANDS,
-                *LIBRARY_FAULTS,
-                *START_FAULTS,
-            )
-        elif isinstance(step, Request):
-            is_known = step.route in ("both", *driver.routes) and driver.fields.keys() >= {
-                *step.fields
-            }
-        elif isinstance(step, Reset):
-            is_known = bool(driver.cache_faults and case.topology.ranks(step.side))
-        if not is_known:
-            return f'the step "{describe(case)[number]}"'
-    return None
-
-
 def cpu_s() -> float:
     """The CPU time of this process, and of its children that have ended."""
     return sum(
@@ -154,6 +104,7 @@ class Runner:
         self._driver, self._real_time = driver, real_time
         # with their CPU time; the latest used is last
         self._templates: dict[Case, tuple[Child, float]] = {}
+        self._late_refusals: dict[Case, str | None] = {}
         self._disk = Disk(driver.paths)
         self.warmed: list[tuple[Case, Run]] = []
         if issubclass(driver, EngineCluster):
@@ -183,6 +134,27 @@ class Runner:
         if not is_engine:
             with self._disk.scratch():
                 return self._in_processes(case)
+        run = self._on_engines(case, is_traced, end_t)
+        if may_be_refused(run) and (error := self._late_refusal(case)):
+            raise BadInput(error)
+        return run
+
+    def refusal(self, case: Case) -> str | None:
+        """Return the error with which the engines refuse the deployment of a case, if they do."""
+        try:
+            return obstacle(self._driver, case) or self._late_refusal(case)
+        except BadInput as error:
+            return str(error)
+
+    def _late_refusal(self, case: Case) -> str | None:
+        plain = replace(deployment(case), steps=(Request(tokens=40),))
+        if plain not in self._late_refusals:
+            run = self._on_engines(plain, is_traced=True, end_t=HANDSHAKE_END_T)
+            error = late_refusal(self._driver, plain, run)
+            self._late_refusals[plain] = error and f"the first transfer is refused: {error}"
+        return self._late_refusals[plain]
+
+    def _on_engines(self, case: Case, is_traced: bool, end_t: float) -> Run:
         if self._real_time:  # a fork would lose the threads of the real libraries
             return self._in_copy(None, case, is_traced, end_t)
         key = deployment(case)

@@ -22,7 +22,7 @@ from kvpoll.testing.fuzzing.guidance.corpus import Corpus, Entry
 from kvpoll.testing.fuzzing.guidance.scope import Scope
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.player import Run
-from kvpoll.testing.fuzzing.playing.runner import obstacle
+from kvpoll.testing.fuzzing.playing.refusals import obstacle
 
 LAG_MIN: Final = 4
 MOVED, MUTANTS = 2, 8

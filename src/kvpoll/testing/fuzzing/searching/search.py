@@ -1,7 +1,7 @@
 """The search: run generated cases, put aside the violations that a known cause explains, and shrink
 the others.
 
-Shrinking gets about half of the CPU time, and less for violations that resemble a finding. Symptoms
+Shrinking gets about a third of a budget, and less for violations that resemble a finding. Symptoms
 take turns, so that a frequent one does not hold up the rest, and the worst get more turns.
 """
 
@@ -43,9 +43,11 @@ SEVERITY: Final = {"S5": 4, "S1": 4, "S10": 4, "S7": 4, "L1": 3, "R1": 2, "L2": 
 CASES_PER_LAG: Final = 40
 """In a search with a number of cases, one more batch can run at the same time for each so many."""
 
-NEW, FAMILIAR = 1.25, 0.5
-"""The most CPU time for shrinking, as a multiple of that for generated cases; less for what
-resembles a finding.
+URGENT: Final = 0.6
+NEW: Final = 0.4
+FAMILIAR: Final = 0.15
+"""A violation is shrunk only while shrinking has had less than this multiple of the CPU time of new
+cases: for the first of a severe symptom, for another new one, and for one that resembles a finding.
 """
 
 
@@ -66,6 +68,7 @@ class Report:
     never_ran: those that no case has run, by file. untraced: why these three are empty, if they
     are.
     corpus: the cases to keep, in a search that was given a corpus.
+    exploring_cpu_s, shrinking_cpu_s: the CPU time for new cases, and for shrinking and confirming.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -87,6 +90,8 @@ class Report:
     never_ran: dict[str, list[str]] = field(default_factory=dict, repr=False)
     untraced: str = ""
     corpus: list[Case] = field(default_factory=list, repr=False)
+    exploring_cpu_s: float = 0.0
+    shrinking_cpu_s: float = 0.0
 
 
 def _size(suspect: Suspect) -> int:
@@ -148,7 +153,7 @@ class Search:
         self._outcomes: dict[str, list[str]] = {}
         self._worsened: list[Suspect] = []  # an entry fits, but the case used to hold
         self._main: list[Cause] = []  # what each finding was shrunk for
-        self._exploring_s = self._shrinking_s = 0.0
+        self._refusals = 0
         self._shrinks: Counter[Symptom] = Counter()
         self._shrinking: dict[Child, Symptom] = {}
 
@@ -166,8 +171,10 @@ class Search:
             worker = next(each for each in workers if each.answers in ready)
             answer = worker.receive()
             spent_s, used[worker] = answer.cpu_s - used.get(worker, answer).cpu_s, answer
-            self._shrinking_s += spent_s * (worker in self._shrinking)
-            self._exploring_s += spent_s * (worker not in self._shrinking)
+            if worker in self._shrinking:
+                report.shrinking_cpu_s += spent_s
+            else:
+                report.exploring_cpu_s += spent_s
             report.runs, report.elapsed_s = (
                 sum(each.runs for each in used.values()),
                 time.monotonic() - self._began,
@@ -200,9 +207,8 @@ class Search:
             if each and key not in self._shrinking.values()
         ]
         for rank, is_familiar, key in sorted((*self._rank(key, found), key) for key in waiting):
-            has_time = self._shrinking_s <= self._exploring_s * (FAMILIAR if is_familiar else NEW)
             is_urgent = rank <= 1 / max(SEVERITY.values())
-            if is_urgent or (not self._cases_left if self._is_counted else has_time):
+            if self._may_shrink(is_urgent, is_familiar):
                 self._shrinks[key] += 1
                 self._shrinking[worker] = key
                 return self._suspects[key].pop(0), found, self._known
@@ -211,6 +217,7 @@ class Search:
         ]
         if self._worsened and not (self._is_counted and self._cases_left):
             self._worsened.sort(key=_size)
+            self._shrinking[worker] = self._worsened[0].cause.key
             return self._worsened.pop(0)
         if not (self._cases_left and self._plan.is_ready):
             return None
@@ -218,6 +225,19 @@ class Search:
         del batch[int(min(len(batch), self._cases_left)) :]
         self._cases_left -= len(batch)
         return batch
+
+    def _may_shrink(self, is_urgent: bool, is_familiar: bool) -> bool:
+        """Return whether a violation comes before further new cases."""
+        if self._is_counted:
+            # Such a search examines every violation, and must not depend on the machine's speed.
+            return is_urgent or not self._cases_left
+        # A shrinking is charged when it ends, so without this all jobs could begin one together.
+        if len(self._shrinking) >= math.ceil(self._jobs / 3):
+            return False
+        multiple = FAMILIAR if is_familiar else NEW
+        if is_urgent:
+            multiple = URGENT
+        return self.report.shrinking_cpu_s <= multiple * self.report.exploring_cpu_s
 
     def _rank(self, key: Symptom, found: list[Cause]) -> tuple[float, bool]:
         """Put a symptom's most promising suspect first. Returns its rank, of which the lowest is
@@ -256,15 +276,18 @@ class Search:
         for suspects in self._suspects.values() if what != "ran" else ():
             suspects[:] = [each for each in suspects if not self._is_explained(each)]
 
-    def _refuse(self, error: str, count: int, case: Case) -> None:
+    def _refuse(self, error: str, count: int, case: Case, is_expected: bool) -> None:
         """Replace the cases of a deployment that does not start. It is a finding if it used to
         start.
         """
         refused, reason = self.report.refused, error.partition("does not start: ")[2] or error
-        refused[reason] = refused.get(reason, 0) + 1
+        self._refusals += 1
+        # The manual lists the conflicts that an engine is known to refuse.
+        if not (is_expected and self._refusals < REFUSALS_MAX + self.report.cases):
+            refused[reason] = refused.get(reason, 0) + 1
         name = digest(self._driver.title, case)
         if not self._known or name not in self._known.cases:
-            self._cases_left += count * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
+            self._cases_left += count * (self._refusals < REFUSALS_MAX + self.report.cases)
         elif "S10" not in self._known.cases[name] and not reason.startswith(gaps.LACKS):
             self._outcomes[name], run = (
                 ["S10"],
@@ -357,18 +380,19 @@ class Search:
         return finding
 
     def _finish(self) -> None:
-        """Report one case of each symptom that no finding has. Raises BadInput if nothing has been
-        tested.
+        """Report one case of each symptom and place in the code that no finding has.
+
+        Raises BadInput if nothing has been tested.
         """
         report = self.report
         report.outcomes, report.unexamined = self._outcomes, report.unexamined + len(self._worsened)
         for key in sorted(self._suspects, key=lambda key: -SEVERITY.get(key[0], 1)):
-            suspects = sorted(self._suspects[key], key=_size)
-            if suspects and not any(
-                cause.key == key for finding in report.findings for cause in finding.causes
-            ):
-                self._add(suspects.pop(0), is_shrunk=False)
-            report.unexamined += len(suspects)
+            for suspect in sorted(self._suspects[key], key=_size):
+                causes = (cause for finding in report.findings for cause in finding.causes)
+                if any(cause.key == key and cause.is_same(suspect.cause) for cause in causes):
+                    report.unexamined += 1
+                else:
+                    self._add(suspect, is_shrunk=False)
         if not report.cases and report.refused:
             raise BadInput(
                 f"no case ran, because no deployment started: {next(iter(report.refused))}"

@@ -18,10 +18,11 @@ from kvpoll.testing.fuzzing.findings.causes import Cause, causes_of, symptoms
 from kvpoll.testing.fuzzing.findings.known import Known
 from kvpoll.testing.fuzzing.generation.deployments import plain
 from kvpoll.testing.fuzzing.generation.interleavings import Batch
-from kvpoll.testing.fuzzing.generation.shrinker import shrink
+from kvpoll.testing.fuzzing.generation.shrinker import as_it_ran, shrink
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Run
+from kvpoll.testing.fuzzing.playing.refusals import Explainer, is_expected
 from kvpoll.testing.fuzzing.playing.runner import Runner
 from kvpoll.testing.fuzzing.system import namespace
 
@@ -51,7 +52,8 @@ class Suspect(NamedTuple):
 
 class Answer(NamedTuple):
     """what: "ran" or "warmed" with a case and its run; "refused" with the reason, the number of
-    cases and the first of them; "shrunk", "unshrunk", "unrepeatable" or "worsened" with a suspect;
+    cases, the first of them, and whether a declared conflict explains it;
+    "shrunk", "unshrunk", "unrepeatable" or "worsened" with a suspect;
     or "idle".
     runs, cpu_s: what this worker has used so far.
     """
@@ -78,6 +80,7 @@ class Worker:
         """
         namespace.enter()  # cases use fixed ports
         self._runner = Runner(self._driver, cases=self._cases)
+        self._explainer = Explainer(self._driver, self._runner.refusal)
         for checked in (*self._runner.warmed, self._check_plain_request()):
             yield self._answer("warmed", checked)
         yield self._answer("idle")
@@ -130,7 +133,9 @@ class Worker:
                     batch.overlaps[case] = (run := self._play(case)).overlaps
                     yield self._answer("ran", (case, run))
             except BadInput as error:
-                yield self._answer("refused", (str(error), len(cases) - done, case))
+                is_declared = is_expected(self._driver, case, str(error))
+                reason = self._explainer.explain(case, str(error))
+                yield self._answer("refused", (reason, len(cases) - done, case, is_declared))
                 return
 
     def _confirm(self, suspect: Suspect) -> Iterator[Answer]:
@@ -174,7 +179,9 @@ class Worker:
                 candidate, violated.t + LATER_S if violated.t else math.inf
             )
 
-        smallest = shrink(first.case, fails, violated.pair[0] if violated.pair else None)
+        trimmed = as_it_ran(first.case, first.run.fired, first.run.evidence.hit_calls)
+        start = trimmed if trimmed != first.case and fails(trimmed) else first.case
+        smallest = shrink(start, fails, violated.pair[0] if violated.pair else None)
         outcome = "unshrunk" if is_late() else "shrunk"
         if shows(smallest) or shows(smallest):
             return self._answer(outcome, suspect)

@@ -5,14 +5,13 @@ prefix caches.
 from __future__ import annotations
 
 import os
-import re
 import time
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any, ClassVar, Final
 
-from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.fuzzing import architecture
+from kvpoll.testing.fuzzing import architecture, limits
 from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.checks.hits import Promise
 from kvpoll.testing.fuzzing.given import Given
@@ -31,8 +30,13 @@ iterations.
 QUIET_S: Final = 12.0
 """After so long without an event, the schedulers only wait for timeouts."""
 
+EVICTIONS: Final = 3
+EVICTION_S: Final = 5.0
+"""How often an idle HiCache evicts all that it can, and the wait each time. An eviction can start a
+backup, whose slots only the next one frees.
+"""
+
 JUST_AFTER_S: Final = 1e-4
-UNSUPPORTED: Final = re.compile(r"PD Disaggregation does NOT support [^.]*")
 
 SCHEDULER: Final = (
     "disaggregation.prefill", "disaggregation.decode", "disaggregation.utils", "managers.scheduler",
@@ -67,6 +71,7 @@ class SchedulerCluster(EngineCluster):
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
     pipelines, batch, has_limits = True, 20, True
     fields, implied = options.FIELDS, options.IMPLIED
+    combinable = options.COMBINABLE
     warm_up = (
         *EngineCluster.warm_up,
         Case(
@@ -88,7 +93,7 @@ class SchedulerCluster(EngineCluster):
         lacking = {
             name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)
         }
-        lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp", "late_allocation"}
+        lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp"}
         groups = (
             tuple(each for each in group if lacking.isdisjoint((each, *each.split("+"))))
             for group in options.GROUPS
@@ -105,17 +110,14 @@ class SchedulerCluster(EngineCluster):
         return scope_of(classes, scheduler=(f"sglang.srt.{each}" for each in SCHEDULER))
 
     @classmethod
-    def accepts(cls, topology: Topology) -> bool:
-        return topology.decode.pp in (1, topology.prefill.pp)
+    def conflicts(cls, topology: Topology, setup: Setup) -> dict[str, limits.Conflict]:
+        present = limits.features(topology, setup.options) | {f"the backend {cls.backend}"}
+        return limits.conflicts_in((limits.SGLANG, cls.backend), present)
 
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
         is_described = architecture.agrees(cls.given, setup.options, cls.options)
-        return (
-            is_described
-            and options.fit(topology, setup)
-            and cls.suite.accepts(topology, frozenset(setup.options))
-        )
+        return is_described and cls.suite.accepts(topology, frozenset(setup.options))
 
     @classmethod
     def check(cls, given: Given) -> None:
@@ -142,6 +144,7 @@ class SchedulerCluster(EngineCluster):
 
     def start(self, node: Node) -> Any:
         os.environ.update(options.environment(self.case), **{LAUNCHED: str(time.time_ns() // 1000)})
+        os.environ["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{self.folder}/hicache"
         if node.side == "bootstrap":
             self._servers.append(_part("launch").start_server(self.case, node, self.backend))
             return None
@@ -168,6 +171,29 @@ class SchedulerCluster(EngineCluster):
 
     def held(self) -> dict[str, dict[str, int]]:
         return {name: self._entered(name).held() for name in self.kernel if name in self._ranks}
+
+    def survey_caches(self, run: Callable[[Callable[[], bool], float], None]) -> None:
+        ranks = [rank for rank in self._ranks.values() if rank.host_pools.is_cache]
+        if not ranks:
+            return
+        run(lambda: not self.holds_anything(), EVICTION_S)
+        if self.holds_anything():
+            return  # The survey has reported that, and its request may have host slots too.
+        for rank in ranks:
+            rank.empties_caches = True
+
+        def left() -> dict[str, dict[str, int]]:
+            used = {rank.node.name: rank.host_pools.used(with_cache=True) for rank in ranks}
+            return {name: slots for name, slots in used.items() if any(slots.values())}
+
+        for _ in range(EVICTIONS):
+            for rank in ranks:
+                if rank.front:
+                    self._front(rank.node.side, rank.node.engine).command("flush", True)
+            run(lambda: not left(), EVICTION_S)
+        if not self.is_broken:
+            for name, slots in left().items():
+                self.surveyed(name, slots)
 
     def name_message(self, frames: tuple[bytes, ...]) -> str | None:
         """SGLang's backends name only some of their messages. NIXL's begin with a guard."""
@@ -220,7 +246,6 @@ class SchedulerCluster(EngineCluster):
                 kernel.settle()
         now = kernel.clock.now
         super().turn()
-        self._check_support()
         due = (
             t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values()
         )
@@ -228,12 +253,3 @@ class SchedulerCluster(EngineCluster):
         self.is_only_polling = now > self.events[-1].t + QUIET_S or all(
             each.is_idle for each in self._ranks.values()
         )
-
-    def _check_support(self) -> None:
-        """Raises BadInput if the backend has refused the deployment, which SGLang's do only at the
-        first transfer.
-        """
-        errors = [error for process in self.kernel.values() for _, error in process.errors]
-        for text in (*errors, *(cause for _, _, cause in self.ended if cause)):
-            if refusal := UNSUPPORTED.search(text):
-                raise BadInput(refusal[0])

@@ -57,6 +57,7 @@ CONSTANTS: Final[dict[str, Any]] = {
     "utils.numa_utils:init_threads_binding": "0",
     "utils.numa_utils:get_numa_node_if_available": None,
     "managers.load_snapshot:create_load_snapshot_writer": None,
+    "arg_groups.mamba_hook:_platform_supports_mamba_cache_extra_buffer": True,
 }
 """Functions that concern the real machine or process, and what they return here."""
 
@@ -121,6 +122,9 @@ def install(model: type) -> None:
     }
     for name in ("is_hybrid_swa_model", "get_hybrid_layer_ids"):
         around(next(modules("configs.model_config")), name, _as_gpt_oss)
+    for overrides in map(vars, modules("arg_groups.overrides")):
+        for name in overrides.keys() & {"_MAMBA_RADIX_CACHE_ARCHS", "_MAMBA_EXTRA_BUFFER_ARCHS"}:
+            overrides[name] |= {options.THREE_POOLS}
     pairs = [(found, each) for path, each in replaced.items() if (found := find(path))]
     rebind([*pairs, *collectives.install()])
     _skip_slow_work()
@@ -156,7 +160,7 @@ def _as_gpt_oss(original: Callable[..., Any], architectures: list[str], *rest: A
         count = rest[0].num_hidden_layers
         rest = (SimpleNamespace(layer_types=rest[0].kinds[:count], num_hidden_layers=count),)
     return original(
-        ["GptOssForCausalLM"] if options.WINDOWED in architectures else architectures, *rest
+        ["GptOssForCausalLM"] if options.has_windows(architectures) else architectures, *rest
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendClasses, BackendConformance
+from kvpoll.testing.fuzzing import limits
 from kvpoll.testing.fuzzing.case import Case, Node
 from kvpoll.testing.fuzzing.given import parse_flags
 from kvpoll.testing.fuzzing.sglang import events, hicache, host, options
@@ -82,7 +83,8 @@ def has(feature: options.Feature) -> bool:
 @functools.cache
 def check(words: tuple[str, ...]) -> None:
     """Raises BadInput for flags of the user that SGLang or the fuzzer would not accept."""
-    parse_flags(PARSER, words, options.REFUSED, ["--model-path=tags"])
+    why_refused = functools.partial(limits.why_unsupported, limits.SGLANG)
+    parse_flags(PARSER, words, why_refused, ["--model-path=tags"])
     if options.HICACHE in words and not has(options.FEATURES["hicache"]):
         raise BadInput(
             f"the fuzzer cannot run this release's HiCache; leave out {options.HICACHE}, "

@@ -16,7 +16,7 @@ from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import host  # noqa: F401  # before SGLang
-from kvpoll.testing.fuzzing.sglang.options import WINDOWED
+from kvpoll.testing.fuzzing.sglang.options import MAMBA_CHUNK_TOKENS, has_windows
 
 # isort: split
 import torch
@@ -44,7 +44,7 @@ class Shell(torch.nn.Module):
 
     def get_attention_sliding_window_size(self) -> int | None:
         """How many tokens before the present one a window has."""
-        return self.config.sliding_window - 1 if WINDOWED in self.config.architectures else None
+        return self.config.sliding_window - 1 if has_windows(self.config.architectures) else None
 
     def forward(self, pp_proxy_tensors: Any = None) -> None:
         """Never called. The name of the parameter tells SGLang that the model
@@ -163,6 +163,22 @@ class Model:
                     begin,
                     right,
                 )
+        if self.planes["mamba"] and getattr(batch, "mamba_track_mask", None) is not None:
+            self._track_states(batch, jobs, counts)
+
+    def _track_states(self, batch: Any, jobs: list[Job | None], counts: list[int]) -> None:
+        """Save the states that the scheduler wants for its prefix cache, as a GPU's kernels do."""
+        for index, job in enumerate(jobs):
+            if job is None or not batch.mamba_track_mask[index]:
+                continue
+            end = int(batch.seq_lens[index])
+            if batch.forward_mode.is_extend():
+                # The kernel has a state only at the end of each of its chunks.
+                begin = end - counts[index]
+                chunk = max(MAMBA_CHUNK_TOKENS, self._runner.page_size)
+                end = begin + (int(batch.mamba_track_seqlens[index]) - begin) // chunk * chunk
+            slot = int(batch.mamba_track_indices[index])
+            self._launch(self._recur, job, slot, 0, self._memory.tags(job)[:end, None, None])
 
     def _launch(self, kernel: Callable[..., None], *arguments: Any) -> None:
         current_stream().launch(partial(kernel, *arguments), self.lags)

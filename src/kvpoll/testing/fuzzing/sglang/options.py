@@ -14,13 +14,10 @@ from kvpoll.testing.fuzzing.case import (
     PAGE_TOKENS,
     SIDES,
     Case,
-    Engine,
     Node,
-    Setup,
-    Topology,
 )
 from kvpoll.testing.fuzzing.checks import tags
-from kvpoll.testing.fuzzing.given import Given, merged
+from kvpoll.testing.fuzzing.given import DP_ATTENTION, Given, merged
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000
@@ -28,7 +25,11 @@ CONTEXT_TOKENS: Final = 256
 WINDOWED: Final = "WindowedForCausalLM"
 """Has the layers of gpt-oss, without its demand for GPU kernels."""
 
+THREE_POOLS: Final = "WindowedMambaForCausalLM"
+"""Has Mamba layers besides."""
+
 MAMBA_HEADS, MAMBA_HEAD_DIM = 4, 2
+MAMBA_CHUNK_TOKENS: Final = 16
 
 LLAMA: Final[dict[str, Any]] = {
     "architectures": ["LlamaForCausalLM"],
@@ -53,6 +54,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "architectures": ["Qwen3NextForCausalLM"],
         "model_type": "qwen3_next",
         "full_attention_interval": 2,
+        "mamba_chunk_size": MAMBA_CHUNK_TOKENS,
         "linear_num_key_heads": MAMBA_HEADS,
         "linear_num_value_heads": MAMBA_HEADS,
         "linear_conv_kernel_dim": 5,
@@ -60,7 +62,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "linear_value_head_dim": MAMBA_HEAD_DIM,
     },
     "mamba+window": {
-        "architectures": [WINDOWED],
+        "architectures": [THREE_POOLS],
         "model_type": "qwen3_next",
         "layer_types": None,
         "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"]
@@ -94,7 +96,14 @@ class Feature(NamedTuple):
 
 LATE: Final = "--disaggregation-decode-allocation-policy=prefill_complete"
 HICACHE, HOST_POOLS = "--enable-hierarchical-cache", "mem_cache.pool_host.mha"
+FILE_STORAGE: Final = "--hicache-storage-backend=file"
+BACKUP_IN_TENSORS: Final = "--disaggregation-decode-retraction-backup=cpu_tensor"
 FEATURES: Final = {
+    "file_storage": Feature(prefill=FILE_STORAGE, module=HOST_POOLS),
+    "decode_offload": Feature(
+        decode="--disaggregation-decode-enable-offload-kvcache", module=HOST_POOLS
+    ),
+    "tensor_backups": Feature(decode=BACKUP_IN_TENSORS),
     "hicache": Feature(prefill=HICACHE, module=HOST_POOLS),
     "decode_hicache": Feature(decode=HICACHE, module=HOST_POOLS),
     "write_back": Feature(prefill="--hicache-write-policy=write_back"),
@@ -117,14 +126,34 @@ GROUPS: Final = (
         "window+half_window_pool",
         "window+more_windows",
     ),
-    ("prefix_cache", "prefix_cache", "prefix_cache+hicache", "prefix_cache+hicache+write_back"),
-    ("decode_cache", "decode_cache+decode_hicache"),
+    (
+        "prefix_cache",
+        "prefix_cache",
+        "prefix_cache+hicache",
+        "prefix_cache+hicache+write_back",
+        "prefix_cache+hicache+file_storage",
+    ),
+    (
+        "decode_cache",
+        "decode_cache+decode_hicache",
+        "decode_offload",
+        "tensor_backups",
+    ),
     ("chunks",),
     ("async_scheduling", "async_scheduling+device_lag"),
     ("page_size_1",),
     ("one_kv_head", "logprobs"),
     ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
 )
+COMBINABLE: Final = frozenset(
+    {
+        "one_kv_head", "logprobs", "optimistic_prefill", "late_allocation", "polling_interval",
+        "aux_over_tcp", "query_dp_rank", "decode_offload", "tensor_backups",
+        "file_storage", "small_window_pool", "half_window_pool",
+    }
+)  # fmt: skip
+"""``Cluster.combinable``."""
+
 FLAGS: Final = (
     "--device=cpu", "--dtype=bfloat16", "--host=127.0.0.1", f"--page-size={PAGE_TOKENS}",
     "--load-format=dummy", "--attention-backend=torch_native", "--sampling-backend=pytorch",
@@ -139,31 +168,6 @@ IMPLIED: Final = {
     "--chunked-prefill-size": "chunks",
     HICACHE: "prefix_cache",
 }
-REFUSED: Final = (
-    "model_path",
-    "load_format",
-    "device",
-    "dtype",
-    "kv_cache_dtype",
-    "quantization",
-    "host",
-    "port",
-    ".*attention_backend",
-    ("disaggregation_(mode|transfer_backend|bootstrap_port)"),
-    "max_total_tokens",
-    "nnodes",
-    "(attn_)?(d|c|dc)p_size",
-    "data_parallel",
-    "enable_dp_attention",
-    "load_balance",
-    "speculative",
-    ".*lora",
-    "enable_(hisparse|lmcache|unified_memory)",
-    ".*offload",
-    "hicache_size",
-)
-"""Patterns of the arguments that the fuzzer sets, or that its model would not follow."""
-
 SUPPORTED: Final = {"--hicache-io-backend": "direct", "--hicache-storage-backend": "file"}
 """The only values of these flags that need neither a GPU nor a service."""
 
@@ -201,34 +205,16 @@ def check(given: Given) -> None:
             f"the fuzzer's model for SGLang takes no {kind} in layer_types; leave those layers out"
         )
     for side in SIDES:
+        if given.sizes(side).get("dp", 1) > 1 and DP_ATTENTION.isdisjoint(given.flags(side)):
+            raise BadInput(
+                "the fuzzer runs SGLang's DP only as DP attention; add --enable-dp-attention"
+            )
         for name, value in SUPPORTED.items():
             if given.flags(side).get(name, [value]) != [value]:
                 raise BadInput(
                     f"the fuzzer has a stand-in only for {name} {value}; give that, "
                     "or leave the flag out"
                 )
-
-
-def fit(topology: Topology, setup: Setup) -> bool:
-    """Whether SGLang runs these options together. A prefix cache of Mamba states would otherwise
-    need a GPU.
-    """
-    options = set(setup.options)
-    is_plain = topology.prefill == topology.decode == Engine() and not options & {
-        "window",
-        "mamba",
-        "decode_cache",
-    }
-    if "late_allocation" in options and not is_plain:
-        return False
-    if any(host in options and own not in options for own, host in CACHES.values()):
-        return False
-    if "decode_hicache" in options and (options & {"window", "mamba"} or topology.decode.pp > 1):
-        # SGLang refuses those models, and its pipeline loop never completes HiCache's copies
-        return False
-    if "mamba" in options and options & {"prefix_cache", "decode_cache"}:
-        return "page_size_1" in options and "async_scheduling" not in options
-    return True
 
 
 def model(case: Case) -> str:
@@ -245,6 +231,11 @@ def model(case: Case) -> str:
     if layers := stage.layer_types * case.topology.prefill.pp:
         found |= {"layer_types": layers, "num_hidden_layers": len(layers)}
     return json.dumps(found)
+
+
+def has_windows(architectures: list[str]) -> bool:
+    """Return whether a model's configuration names one of the stubs with a sliding window."""
+    return WINDOWED in architectures or THREE_POOLS in architectures
 
 
 def has_hicache(case: Case, side: str) -> bool:
@@ -282,19 +273,24 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
     }
     if side == "prefill":
         values["load-balance-method"] = BALANCES[case.topology.balance]
-    else:
-        values["disaggregation-decode-retraction-backup"] = "cpu_tensor"
+    elif "decode_offload" in options or {"file_storage", "decode_hicache"}.issubset(options):
+        values["hicache-storage-backend"] = SUPPORTED["--hicache-storage-backend"]
+    # By default, decode also has a host pool for the requests that it retracts.
+    if side == "decode" or has_hicache(case, side):
+        values["hicache-io-backend"] = SUPPORTED["--hicache-io-backend"]
     own = CACHES[side][0]
     if has_hicache(case, side):
-        values["hicache-io-backend"] = SUPPORTED["--hicache-io-backend"]
         options += (own,) * (own not in options)
     has_cache = own in options
     if "mamba" in options:
         values["max-mamba-cache-size"] = setup.slots * engine.dp * (5 if has_cache else 1)
+        values["mamba-track-interval"] = max(
+            CHUNK_TOKENS, case.given.number(side, ["--page-size"]) or 0
+        )
     found = [*FLAGS, *(f"--{name}={value}" for name, value in values.items())]
     found += ["--enable-dp-attention"] * (engine.dp > 1 and not has_attention_dp)
     found += ["--disable-radix-cache"] * (not has_cache)
-    found += ["--disable-overlap-schedule"] * ("async_scheduling" not in options or engine.pp > 1)
+    found += ["--disable-overlap-schedule"] * ("async_scheduling" not in options)
     return found + [flag for each in options if (flag := getattr(FEATURES.get(each), side, ""))]
 
 

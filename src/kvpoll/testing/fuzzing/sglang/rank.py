@@ -24,6 +24,7 @@ from kvpoll.testing.fuzzing.sglang import (
     launch,
     model,
 )
+from kvpoll.testing.fuzzing.sglang.host_pools import HostPools
 from kvpoll.testing.fuzzing.sglang.pools import Pools
 from kvpoll.testing.fuzzing.virtual import private
 
@@ -56,7 +57,7 @@ SETTLING_STEPS: Final = 3
 
 class Rank:
     """own: that of the calling process. timeouts: when those of its requests are due. quiet: steps
-    without a change.
+    without a change. empties_caches: a flush evicts all that it can instead.
     """
 
     own: ClassVar[Any] = None
@@ -90,9 +91,12 @@ class Rank:
             self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp
         )
         self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
+        self.host_pools = HostPools(self._scheduler)
+        self.empties_caches = False
         self._model.lags = (
             "device_lag" in cluster.case.setup.options
             and "--disable-overlap-schedule" not in command
+            and engine.pp == 1
         )
         hicache.Kernels.lag = self._model.lags
         if self._model.lags and node.side == "decode":
@@ -113,7 +117,10 @@ class Rank:
     def held(self) -> dict[str, int]:
         """What the scheduler and the backend's manager hold now."""
         queues = {f"{queue}_queue": len(self._members(queue)) for queue in QUEUES}
-        return self._pools.used() | queues | tables.requests_in(self._manager, tables.is_room)
+        return self._used() | queues | tables.requests_in(self._manager, tables.is_room)
+
+    def _used(self) -> dict[str, int]:
+        return self._pools.used() | self.host_pools.used() | self.host_pools.unfinished()
 
     # -- the event loop
 
@@ -176,6 +183,13 @@ class Rank:
             logits_output=self._model.forward(batch, checked), can_run_graph=False
         )
 
+    def _flush(self, flush: Callable[..., bool], *arguments: Any, **more: Any) -> bool:
+        """Flush, or evict. HiCache asserts that all ranks evict in one step, as they flush."""
+        if not self.empties_caches:
+            return flush(*arguments, **more)
+        self.host_pools.evict()
+        return True
+
     def _is_discarded(self, job: Job) -> bool:
         """With overlap scheduling, a request that has ended is still in one more pass."""
         return all(
@@ -204,7 +218,7 @@ class Rank:
                 if cause and job.number in self._transfers.values():
                     self._polls.dropped(job.number, cause)
         if self._holds_memory and not self._places:
-            self._holds_memory = any(self._pools.used().values())
+            self._holds_memory = any(self._used().values())
 
     def _members(self, queue: str) -> list[Any]:
         found: list[Any] = []
@@ -291,6 +305,7 @@ def install(suite: BackendConformance) -> None:
         (receiver, "recv_requests", Rank._receive),
         (Scheduler, "_add_request_to_queue", Rank._add),
         (Scheduler, "run_batch", Rank._run_batch),
+        (Scheduler, "flush_cache", Rank._flush),
         (ModelRunner, "forward", Rank._forward),
     ]
     for kind in classes[1:3]:

@@ -10,7 +10,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
-from kvpoll.testing.fuzzing.case import Topology
 from kvpoll.testing.fuzzing.libraries import mooncake_store
 from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, NAME, Cache, Config, Site
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import BLOCKS
@@ -27,14 +26,11 @@ def capacity(site: Site) -> int:
     )
 
 
-def _has_equal_sides(topology: Topology) -> bool:
-    return topology.alone or topology.prefill == topology.decode
-
-
 class _HostCache(Cache):
     """A cache in host memory, which the device fills and reads on its copy streams."""
 
     pipelines = lags = True
+    decode_pipelines = data_parallel = context_parallel = True
 
     def prepare(self) -> None:
         import_module("kvpoll.testing.fuzzing.vllm.offloading").install()
@@ -77,14 +73,6 @@ class Offloading(_HostCache):
             self.lacks = f"a stand-in for the service behind its tier {name!r}"
         if "root_dir" in self.extra and "spec_module_path" not in self.extra:
             self.lacks = "GPUDirect Storage, through which this spec reads files"
-
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        has_tiers = "file_tier" in options or "secondary_tiers" in self.extra
-        if ("store_threshold" in options and has_tiers) or (
-            "two_block_chunks" in options and "block_size" in self.extra
-        ):
-            return False
-        return "mamba" not in options or "prefix_cache" in options
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
         """The probe serves its prompt three times."""
@@ -138,9 +126,6 @@ class SharedStorage(Cache):
     config = {NAME: "ExampleConnector"}
     is_shared = True
 
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        return topology.prefill.tp == topology.decode.tp == 1
-
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
         """Any hit will do, for a prompt of several blocks."""
         return int(tokens >= 64)
@@ -163,17 +148,12 @@ class MooncakeStore(Cache):
         "cached text": {"offload_answers": {"save_decode_cache": True}},
     }
     pipelines = lags = is_shared = can_fail = True
+    decode_pipelines = data_parallel = context_parallel = True
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
         for key in filter(self.extra.get, ("custom_mem_pool", "reuse_pd_transfer_engine")):
             self.lacks = f"a stand-in for the part of Mooncake behind {key}"
-
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        fits = _has_equal_sides(topology) or (
-            "store_tp_size" in self.extra and topology.prefill.pp == 1
-        )
-        return fits and ("mamba" not in options or "prefix_cache" in options)
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
         return tokens

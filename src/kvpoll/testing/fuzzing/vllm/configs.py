@@ -18,7 +18,7 @@ from vllm.engine.arg_utils import EngineArgs
 
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.fuzzing.architecture import LINEAR
-from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
+from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, SIDES, Case
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.vllm import flags, layers
 from kvpoll.testing.fuzzing.vllm.declaration import MODULE, NAME, Config, Site
@@ -27,6 +27,7 @@ from kvpoll.testing.fuzzing.vllm.shapes import (
     HEADS,
     architecture,
     groups_max,
+    head_copies,
     kv_heads,
     layer_count,
 )
@@ -71,6 +72,7 @@ def _model_folder() -> str:
         "architectures": ["LlamaForCausalLM"],
         "model_type": "llama",
         "num_hidden_layers": 2,
+        "torch_dtype": "bfloat16",
         **sizes,
     }
     Path(folder, "config.json").write_text(json.dumps(described))
@@ -83,13 +85,12 @@ def _model_folder() -> str:
 @functools.cache
 def _model(words: tuple[str, ...]) -> Any:
     own = {
-        "dtype": "bfloat16",
         "max_model_len": tags.TOKENS_MAX,
         "enforce_eager": True,
         "skip_tokenizer_init": True,
     }
     return EngineArgs(
-        _model_folder(), **flags.parse(words) | own | {"hf_overrides": {}}
+        _model_folder(), **{"dtype": "bfloat16"} | flags.parse(words) | own | {"hf_overrides": {}}
     ).create_model_config()
 
 
@@ -124,8 +125,16 @@ def arguments(case: Case, site: Site) -> Config:
     batch = given.get("max_num_batched_tokens") or (
         CHUNK_TOKENS if is_chunked else 2 * tags.TOKENS_MAX
     )
-    draft = {"method": "eagle", "model": _model_folder(), "num_speculative_tokens": DRAFTS}
+    parallel = {}
+    if (dp := case.topology.engine(site.side).dp) > 1:
+        parallel["data_parallel_size"] = dp
+    if "context_parallel" in options:
+        parallel["decode_context_parallel_size"] = head_copies(site.tp, options)
+    # A flag for one side only leaves the other without a draft model.
+    is_given = any("speculative_config" in flags.parse(case.given.words(side)) for side in SIDES)
+    drafts = given.get("speculative_config") if is_given else "speculation" in options
     return {
+        **parallel,
         "tensor_parallel_size": site.tp,
         "pipeline_parallel_size": site.pp,
         "block_size": block_size,
@@ -136,12 +145,18 @@ def arguments(case: Case, site: Site) -> Config:
         "enable_prefix_caching": "prefix_cache" in options,
         "async_scheduling": "async_scheduling" in options,
         "scheduling_policy": "priority" if "priorities" in options else "fcfs",
-        "speculative_config": draft if "speculation" in options else None,
         **copy.deepcopy(given),
+        "speculative_config": _draft_config(given) if drafts else None,
         "max_model_len": min(
             given.get("max_model_len", tags.TOKENS_MAX), tags.TOKENS_MAX, (pages - 1) * PAGE_TOKENS
         ),
     }
+
+
+def _draft_config(given: Config) -> Config:
+    """Return the user's speculative configuration, with the stub as its draft model."""
+    stub = {"method": "eagle", "model": _model_folder()}
+    return {"num_speculative_tokens": DRAFTS, **given.get("speculative_config", {}), **stub}
 
 
 def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> Any:
@@ -157,4 +172,9 @@ def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> A
     if config.speculative_config is not None:  # the stub drafts without layers, so it has no cache
         draft = config.speculative_config.draft_model_config
         draft.hf_text_config.num_hidden_layers = draft.model_arch_config.total_num_hidden_layers = 0
+    parallel = config.parallel_config
+    if parallel.data_parallel_size > 1:
+        # As vLLM's run_engine_core does for a dense model, whose DP ranks step independently.
+        parallel.data_parallel_index = parallel.data_parallel_rank_local = site.dp_rank
+        parallel.data_parallel_size = parallel.data_parallel_size_local = 1
     return config

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing import limits
 from kvpoll.testing.fuzzing.architecture import WINDOWED
 from kvpoll.testing.fuzzing.case import SIDES, Case, Topology
 from kvpoll.testing.fuzzing.libraries import modules
@@ -34,11 +35,14 @@ PARTNER: Final = {
     "kv_role": "kv_both",
 }
 
-IMPOSSIBLE: Final = (
-    "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba",
-    "hybrid_mla window", "pp speculation",
+COMBINABLE: Final = frozenset(
+    {
+        "no_streaming", "speculation", "priorities", "saving_partner", "host_buffer",
+        "bidirectional", "one_head", "hybrid_mla", "blocks_first", "context_parallel", "arc",
+        "store_threshold", "sync_loads",
+    }
 )  # fmt: skip
-"""The combinations that the model cannot run."""
+"""``Cluster.combinable``."""
 
 
 def members(config: Any) -> Iterator[Config]:
@@ -191,6 +195,8 @@ class Connectors:
                     *(name for name in options if name not in groups.get(group, ())),
                 ]
                 fixed |= {name for name, extra in options.items() if extra.keys() & each.extra}
+        if all(declared.context_parallel for declared in self.all):
+            groups["model"].append("mla+context_parallel")
         shaped = [each.options.get("shape", {}) for each in self.all]
         fixed |= {
             name for each in shaped for name in each if not all(name in other for other in shaped)
@@ -203,25 +209,42 @@ class Connectors:
         )
 
     def accepts(self, topology: Topology, options: Collection[str]) -> bool:
-        """False for what a connector refuses, and for what the model cannot do."""
-        on = self.with_required(options)
-        return not shapes.has_any(IMPOSSIBLE, topology, on) and all(
-            each.accepts(topology, on) for each in self.all
-        )
+        """Return whether all declarations accept a deployment."""
+        return all(declared.accepts(topology, self.with_required(options)) for declared in self.all)
 
-    def site(self, case: Case, side: str, engine: int, restarts: int, folder: str) -> Site:
+    def conflicts(self, topology: Topology, options: Collection[str]) -> dict[str, limits.Conflict]:
+        """Return the conflicts of a deployment. The keys of a configuration are features too."""
+        options = self.with_required(options)
+        present = limits.features(topology, options) | shapes.head_features(topology, options)
+        scopes = {limits.VLLM}
+        for declared in self.all:
+            present.update(f"key {key}" for key, value in declared.extra.items() if value)
+            bases = (base for base in type(declared).__mro__ if issubclass(base, Connector))
+            scopes.update(
+                base.config.get(NAME, "") for base in bases if catalogue.is_built_in(base)
+            )
+        present.update(f"the connector {name}" for name in scopes)
+        return limits.conflicts_in(scopes, present)
+
+    def site(
+        self, case: Case, side: str, engine: int, dp_rank: int, restarts: int, folder: str
+    ) -> Site:
         """Where an engine runs after so many restarts."""
-        name, sizes = (
-            f"{side}{engine}-{self.given[side].get('engine_id') or restarts}",
-            case.topology.engine(side),
-        )
-        port, options = (
-            5600 + 200 * engine + 100 * (side == "decode"),
-            self.with_required(case.setup.options),
-        )
-        pool = case.setup.pages(side), shapes.page_bytes(case, side)
+        sizes = case.topology.engine(side)
+        engine_id = f"{side}{engine}-{self.given[side].get('engine_id') or restarts}"
         return Site(
-            side, name, HOST, port, sizes.tp, sizes.pp, options, case.timeout_s, *pool, folder
+            side=side,
+            engine_id=f"{engine_id}_dp{dp_rank}" if sizes.dp > 1 else engine_id,
+            host=HOST,
+            port=(5700 if side == "decode" else 5600) + 200 * engine,
+            tp=sizes.tp,
+            pp=sizes.pp,
+            options=self.with_required(case.setup.options),
+            timeout_s=case.timeout_s,
+            pages=case.setup.pages(side),
+            page_bytes=shapes.page_bytes(case, side),
+            folder=folder,
+            dp_rank=dp_rank,
         )
 
     def environment(self, site: Site) -> dict[str, str]:
@@ -235,6 +258,13 @@ class Connectors:
         unused = side_channels(site) if self.caches == self.all else {}
         layout = {"VLLM_SSM_CONV_STATE_LAYOUT": "DS"} if "mamba" in site.options else {}
         return layout | {name: value for name, value in found.items() if unused.get(name) != value}
+
+    def leg_timeout_s(self, site: Site) -> float:
+        """Return how long an engine's connectors wait for the other leg of a request."""
+        # A saving partner comes last, and has no declaration.
+        configs = _leaves(self.complete(site, is_alone=False))
+        pairs = zip(self.declared[site.side], configs, strict=False)
+        return min(declared.leg_timeout_s(config, site) for declared, config in pairs)
 
     def complete(self, site: Site, is_alone: bool) -> Config:
         """The configuration of an engine."""

@@ -4,7 +4,8 @@ vLLM.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
@@ -14,6 +15,7 @@ Config = dict[str, Any]
 Options = Mapping[str, Mapping[str, Config]]
 
 NAME, MODULE, EXTRA = "kv_connector", "kv_connector_module_path", "kv_connector_extra_config"
+_TIMEOUT_KEY: Final = re.compile("timeout|(^|_)(lease|ttl)")
 HOST: Final = "127.0.0.1"
 
 
@@ -28,6 +30,7 @@ class Site:
     * timeout_s: the longest timeout that does not look like a hang.
     * pages, page_bytes: its pool, in pages of 16 tokens; the KV of one, on all its ranks together.
     * folder: shared by all engines. No case sees the files of another.
+    * dp_rank: its DP rank. As in vLLM, all DP ranks are configured with the same ports.
     """
 
     side: str
@@ -41,6 +44,7 @@ class Site:
     pages: int
     page_bytes: int
     folder: str
+    dp_rank: int = 0
 
 
 @dataclass(frozen=True)
@@ -104,6 +108,7 @@ class Connector:
     * required: options of the engine that are always on, such as "prefix_cache".
     * fields: by name, request fields that some generated requests get.
     * pipelines: prefill, or an engine that runs alone, may have several stages.
+    * decode_pipelines, data_parallel, context_parallel: it may also run with these.
     * lags: the device may run behind the host. Set it if the connector reads and writes KV only
       through a stand-in, because torch's own operations happen at once.
     * needs_cuda: ``torch.cuda.is_available`` is true for its packages. The KV cache stays on the
@@ -129,6 +134,9 @@ class Connector:
     private_packages: ClassVar[tuple[str, ...]] = ()
     shared_modules: ClassVar[tuple[str, ...]] = ()
     pipelines = False
+    decode_pipelines = False
+    data_parallel = False
+    context_parallel = False
     lags = False
     needs_cuda = False
     lacks = ""
@@ -152,6 +160,22 @@ class Connector:
     def environment(self, site: Site) -> Mapping[str, str]:
         """The environment variables of one engine."""
         return {}
+
+    def leg_timeout_s(self, config: Config, site: Site) -> float:
+        """Return how long an engine waits for a late leg. A failure before that is a finding.
+
+        config: the engine's, after ``configure``. The default is the shortest timeout, lease or
+        time to live in its extra part, and at most ``site.timeout_s``.
+        """
+        return min([site.timeout_s, *_timeouts_in(config[EXTRA])])
+
+
+def _timeouts_in(config: Config) -> Iterator[float]:
+    for key, value in config.items():
+        if isinstance(value, dict):
+            yield from _timeouts_in(value)
+        elif type(value) in (int, float) and value > 0 and _TIMEOUT_KEY.search(key):
+            yield value / 1000 if key.endswith("_ms") else value
 
 
 class PlainProxy(Proxy):

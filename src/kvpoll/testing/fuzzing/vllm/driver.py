@@ -11,16 +11,17 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from msgspec.structs import replace
 
 from kvpoll.testing.fuzzing import architecture
-from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.case import CALL_FAULTS, SIDES, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.checks.hits import Promise
 from kvpoll.testing.fuzzing.generation.deployments import plain
 from kvpoll.testing.fuzzing.given import Given, merged, paths_in
 from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
+from kvpoll.testing.fuzzing.limits import Conflict
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
 from kvpoll.testing.fuzzing.vllm.command import serve_command
-from kvpoll.testing.fuzzing.vllm.connectors import Connectors
+from kvpoll.testing.fuzzing.vllm.connectors import COMBINABLE, Connectors
 from kvpoll.testing.fuzzing.vllm.declaration import HOST, NAME, Config, Connector, Site
 from kvpoll.testing.fuzzing.vllm.promises import promises_of
 from kvpoll.testing.fuzzing.vllm.proxy import Legs
@@ -48,6 +49,11 @@ FIELDS: Final[dict[str, Config]] = {
 IMPLIED: Final = {
     "--enable-prefix-caching": "prefix_cache",
     "--async-scheduling": "async_scheduling",
+    "--speculative-config": "speculation",
+    "-sc": "speculation",
+    # With a connector, vLLM has context parallelism only for MLA.
+    "--decode-context-parallel-size": "mla",
+    "-dcp": "mla",
 }
 SCHEDULER: Final = (
     "sched",
@@ -82,11 +88,13 @@ class VllmCluster(EngineCluster):
     # no engine starts with a peer
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")
     has_rooms, has_limits, implied = False, True, IMPLIED
+    combinable = COMBINABLE
     batch, lookup_s = 20, 20.0
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
-        self._engines: dict[tuple[str, int], Engine] = {}
+        # By side, number and DP rank.
+        self._engines: dict[tuple[str, int, int], Engine] = {}
         self._restarts = Counter[tuple[str, int]]()
         self._proxy = Legs(self.connectors.proxy(), self._site)
         self._wake_t = 0.0
@@ -144,6 +152,8 @@ class VllmCluster(EngineCluster):
         )
         failures = ("transfer_fail", "transfer_partial") * any(each.can_fail for each in caches)
         cls.cache_faults = ("transfer_slow", *failures) * bool(caches)
+        if any(cache.can_fail and cache.libraries for cache in caches):
+            cls.cache_faults += CALL_FAULTS
         if cls.is_cache:  # the engines do not know each other, so no failure has to reach the other
             cls.invariants = tuple(each for each in cls.invariants if each != "L2")
 
@@ -167,10 +177,18 @@ class VllmCluster(EngineCluster):
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
-        is_possible = topology.prefill.dp == topology.decode.dp == 1 and (
-            topology.alone or topology.decode.pp == 1
-        )
-        return is_possible and super().accepts(topology)
+        has_dp = topology.prefill.dp > 1 or topology.decode.dp > 1
+        has_decode_stages = topology.decode.pp > 1 and not topology.alone
+        for declared in cls.connectors.all:
+            if has_dp and not declared.data_parallel:
+                return False
+            if has_decode_stages and not declared.decode_pipelines:
+                return False
+        return super().accepts(topology)
+
+    @classmethod
+    def conflicts(cls, topology: Topology, setup: Setup) -> dict[str, Conflict]:
+        return cls.connectors.conflicts(topology, setup.options)
 
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
@@ -181,10 +199,10 @@ class VllmCluster(EngineCluster):
         from kvpoll.testing.fuzzing.vllm.configs import arguments
         from kvpoll.testing.fuzzing.vllm.engine import Engine
 
-        case, key = self.case, (node.side, node.engine)
+        case, key = self.case, (node.side, node.engine, node.dp)
         os.environ.update(self.connectors.environment(site := self._site(*key)))
         if key not in self._engines:
-            nodes = case.topology.ranks(node.side, engine=node.engine)
+            nodes = case.topology.ranks(node.side, dp=node.dp, engine=node.engine)
             transfer, lags = (
                 self.connectors.complete(site, case.topology.alone),
                 self.connectors.may_lag,
@@ -199,38 +217,50 @@ class VllmCluster(EngineCluster):
             self._engines[key] = Engine(self, nodes, site, transfer, self._proxy, lags)
         return self._engines[key].start(node)
 
-    def _site(self, side: str, engine: int) -> Site:
+    def _site(self, side: str, engine: int, dp_rank: int = 0) -> Site:
         return self.connectors.site(
-            self.case, side, engine, self._restarts[side, engine], self.folder
+            self.case, side, engine, dp_rank, self._restarts[side, engine], self.folder
         )
 
+    def leg_timeout_s(self, side: str) -> float:
+        return self.connectors.leg_timeout_s(self._site(side, 0))
+
     def submit(self, side: str, job: Job) -> None:
-        self._engines[side, job.engine(side)].submit(job, self._proxy.params(side, job))
+        self._engines[side, job.engine(side), job.dp(side)].submit(
+            job, self._proxy.params(side, job)
+        )
 
     def abort(self, side: str, job: Job) -> None:
-        if engine := self._engines.get((side, job.engine(side))):
+        if engine := self._engines.get((side, job.engine(side), job.dp(side))):
             engine.abort(job)
 
     def command(self, side: str, kind: str, begins: bool) -> None:
         """As ``/reset_prefix_cache``, and for "retract" also ``/pause?mode=keep``
         and ``/resume``.
         """
-        engine = self._engines[side, 0]
-        if begins:
-            engine.call("reset_prefix_cache", kind == "retract")
-        if kind == "retract":
-            engine.call("pause_scheduler", "keep", False) if begins else engine.call(
-                "resume_scheduler"
-            )
+        for engine in self._dp_ranks(side):
+            if begins:
+                engine.call("reset_prefix_cache", kind == "retract")
+            if kind == "retract" and begins:
+                engine.call("pause_scheduler", "keep", False)
+            elif kind == "retract":
+                engine.call("resume_scheduler")
+
+    def _dp_ranks(self, side: str) -> list[Engine]:
+        """Return the cores of a side's first engine."""
+        return [engine for key, engine in self._engines.items() if key[:2] == (side, 0)]
 
     def reset(self, side: str, preempts: bool) -> None:
         """As ``/reset_prefix_cache?reset_external=true``."""
-        self._engines[side, 0].call("reset_prefix_cache", preempts, True)
+        for engine in self._dp_ranks(side):
+            engine.call("reset_prefix_cache", preempts, True)
 
     def promises(self) -> list[Promise]:
         found: list[Promise] = []
         for side in SIDES:
-            if (engine := self._engines.get((side, 0))) and engine.core:
+            engine = self._engines.get((side, 0, 0))
+            # With DP, the next request goes to another rank, which has a cache of its own.
+            if engine and engine.core and self.case.topology.engine(side).dp == 1:
                 found += promises_of(
                     self, self.connectors, side, self._site(side, 0), engine.core.scheduler
                 )
@@ -238,7 +268,8 @@ class VllmCluster(EngineCluster):
 
     def forget(self, side: str) -> None:
         super().forget(side)
-        self._engines.pop((side, 0), None)
+        for dp_rank in range(self.case.topology.engine(side).dp):
+            self._engines.pop((side, 0, dp_rank), None)
         self._restarts[side, 0] += 1
 
     def turn(self) -> None:
@@ -267,7 +298,7 @@ class VllmCluster(EngineCluster):
         for engine in () if any(found.values()) else engines:
             for worker in engine.workers.all:
                 found[worker.node.name] = leaks.tables(leaks.parts(worker.connector))
-            found[engine.nodes[0].name].update(
-                leaks.tables(leaks.parts(engine.core.scheduler.connector))
-            )
+            parts = leaks.parts(engine.core.scheduler.connector)
+            found[engine.nodes[0].name].update(leaks.tables(parts))
+            found[engine.nodes[0].name].update(leaks.of_host_pools(parts))
         return found

@@ -77,7 +77,8 @@ class Engine:
         self._inbox: deque[Callable[[], None]] = deque()
         self._has_waited, self._started = False, Signal()
         shared = self._options, cluster.memory, self._holders, self.jobs, lags
-        self.workers = Workers([Worker(node, *shared) for node in nodes])
+        dcp = configs.arguments(cluster.case, site).get("decode_context_parallel_size", 1)
+        self.workers = Workers([Worker(node, *shared) for node in nodes], dcp)
 
     def start(self, node: Node) -> Callable[[], None] | None:
         """Start a rank, in its process."""

@@ -19,9 +19,10 @@ from kvpoll.testing.fuzzing.vllm.worker import Worker
 
 
 class Workers:
-    """The workers of one engine, in the order of their ranks."""
+    """The workers of one engine, in the order of their ranks. dcp: how many share a context."""
 
-    def __init__(self, workers: list[Worker]) -> None:
+    def __init__(self, workers: list[Worker], dcp: int = 1) -> None:
+        self._dcp = dcp
         self.all, self._called = workers, Signal()
         self._calls = [deque[tuple[Any, bytes, Answers]]() for _ in workers]
         self._rounds: dict[Any, dict[int, Answers]] = {}
@@ -43,6 +44,8 @@ class Workers:
             "_PP": [at for at, each in enumerate(nodes) if each.tp == worker.node.tp],
             "_WORLD": list(range(len(nodes))),
         }
+        first = rank - worker.node.tp % self._dcp
+        members["_DCP"] = list(range(first, first + self._dcp))
         for name in GROUPS:
             ranks = members.get(name, [rank])
             setattr(

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from vllm.model_executor.layers.attention.attention import Attention
 from vllm.model_executor.layers.attention.chunked_local_attention import ChunkedLocalAttention
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention
@@ -36,6 +37,7 @@ STATE_WORDS: Final = (6, 3, 3, 16)
 class Span:
     """The positions of a request that one pass computes. tables: its blocks, by group.
 
+    accepted: how many of the last positions are accepted drafts.
     misreads: the arguments of ``Memory.check`` for the wrong tags that the pass has read.
     """
 
@@ -43,6 +45,7 @@ class Span:
     tables: list[list[int]]
     begin: int
     end: int
+    accepted: int = 0
     misreads: list[tuple[str, Any, Any]] = field(default_factory=list)
 
     def read(self, what: str, found: Any, expected: Any) -> None:
@@ -51,6 +54,18 @@ class Span:
         """
         if (found != expected).any():
             self.misreads.append((what, found.copy(), expected))
+
+
+@dataclass(frozen=True)
+class Shard:
+    """A rank's share of the tokens under decode context parallelism.
+
+    The ranks take turns, and each stores ``interleave`` consecutive tokens.
+    """
+
+    rank: int = 0
+    ranks: int = 1
+    interleave: int = 1
 
 
 class _Latent(MLAAttention):
@@ -110,7 +125,9 @@ class Layer:
     """One rank's share of a layer. module: vLLM's object. lanes: see ``tags.lane``."""
 
     def __init__(self, module: Any, lanes: Any) -> None:
-        self.module, self.lanes = module, lanes
+        self.module = module
+        self.lanes = lanes
+        self.shard = Shard()
 
     def bind(self, cache: Any, group: int, block_size: int, blocks: int) -> None:
         """Use this tensor. ``words`` views it as int64 [block, kernel block, head, token, word]."""
@@ -127,13 +144,9 @@ class Layer:
         chunk = getattr(self.module, "attention_chunk_size", tags.TOKENS_MAX)
         for span in spans:
             first = max(span.begin // chunk * chunk, span.begin - window + 1)
-            column, offset = np.divmod(np.arange(first, span.end), self.block_size)
-            block, (part, token) = (
-                np.array(span.tables[self.group])[column],
-                np.divmod(offset, self.words.shape[3]),
-            )
-            expected = (memory.tags(span.job)[first : span.end, None] + self.lanes)[:, :, None]
-            new = slice(span.begin - first, None)
+            positions, block, part, token = self._locate(span, first)
+            expected = (memory.tags(span.job)[positions, None] + self.lanes)[:, :, None]
+            new = positions >= span.begin
             self.words[block[new], part[new], :, token[new]] = expected[new]
             reads.append((span, (block, part, slice(None), token), expected))
         for span, index, expected in reads:
@@ -148,13 +161,20 @@ class Layer:
         sees a change.
         """
         for span in spans:
-            position = span.end - 1
-            column, offset = divmod(position, self.block_size)
-            part, token = divmod(offset, self.words.shape[3])
-            block = span.tables[self.group][column]
-            self.words[block, part, :, token] = (memory.tags(span.job)[position] + self.lanes)[
-                :, None
-            ]
+            positions, block, part, token = self._locate(span, span.end - 1)
+            written = memory.tags(span.job)[positions, None] + self.lanes
+            self.words[block, part, :, token] = written[:, :, None]
+
+    def _locate(self, span: Span, first: int) -> tuple[NDArray[np.int64], ...]:
+        """Return this rank's positions from ``first`` on, and their places in ``words``."""
+        shard = self.shard
+        positions = np.arange(first, span.end)
+        positions = positions[positions // shard.interleave % shard.ranks == shard.rank]
+        rounds = positions // (shard.interleave * shard.ranks)
+        local = rounds * shard.interleave + positions % shard.interleave
+        column, offset = np.divmod(local, self.block_size)
+        part, token = np.divmod(offset, self.words.shape[3])
+        return positions, np.array(span.tables[self.group])[column], part, token
 
 
 class StateLayer(Layer):
@@ -177,8 +197,10 @@ class StateLayer(Layer):
         """
         states = self.words[:, 0, 0, 0, : len(self.lanes)]
         for span in spans:
-            block = span.tables[self.group][(span.end - 1) // self.block_size]
-            states[block] = memory.tags(span.job)[span.end - 1] + self.lanes
+            # Drafts may cross the end of a block, whose state the prefix cache then keeps.
+            for position in range(max(span.begin, span.end - 1 - span.accepted), span.end):
+                block = span.tables[self.group][position // self.block_size]
+                states[block] = memory.tags(span.job)[position] + self.lanes
 
 
 def build(config: Any, node: Node) -> dict[str, Layer]:

@@ -46,12 +46,32 @@ def tables(owners: Iterable[Any]) -> Counter[str]:
 
 def of_scheduler(scheduler: Any) -> dict[str, int]:
     """The blocks in use, or else the requests that it still knows."""
-    pool = scheduler.kv_cache_manager.block_pool
-    blocks = len(pool.blocks) - 1 - pool.get_num_free_blocks()
-    return (
-        {"KV blocks": blocks}
-        if blocks
-        else {"requests": len(scheduler.requests)}
-        if scheduler.requests
-        else {}
-    )
+    if blocks := _used_blocks(scheduler.kv_cache_manager.block_pool):
+        return {"KV blocks": blocks}
+    return {"requests": len(scheduler.requests)} if scheduler.requests else {}
+
+
+def of_host_pools(owners: Iterable[object]) -> Counter[str]:
+    """Return how much of vLLM's offloading pools is neither free nor evictable.
+
+    owners: the ``parts`` of a scheduler's connector.
+    """
+    pinned = Counter[str]()
+    for owner in owners:
+        simple = getattr(owner, "scheduler_manager", None)
+        if pool := getattr(simple, "cpu_block_pool", None):
+            pinned["host blocks"] += _used_blocks(pool)
+        manager: Any = getattr(owner, "manager", None)
+        tier = getattr(manager, "primary_tier", manager)
+        # Older releases call a chunk a block.
+        for unit in ("chunks", "blocks"):
+            evictable = getattr(tier, f"_num_evictable_cache_{unit}", None)
+            if evictable is not None:
+                allocated = getattr(tier, f"_num_allocated_{unit}") - len(tier._free_list)
+                pinned["host chunks"] += allocated - evictable
+    return pinned
+
+
+def _used_blocks(pool: Any) -> int:
+    """Return the blocks of a ``BlockPool`` that have an owner. The null block is never free."""
+    return int(len(pool.blocks) - 1 - pool.get_num_free_blocks())

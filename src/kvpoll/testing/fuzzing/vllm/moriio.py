@@ -11,7 +11,7 @@ from unittest import mock
 
 import msgspec
 
-from kvpoll.testing.fuzzing.case import Case, Topology
+from kvpoll.testing.fuzzing.case import Case
 from kvpoll.testing.fuzzing.libraries import mori
 from kvpoll.testing.fuzzing.system.rebinding import around
 from kvpoll.testing.fuzzing.vllm.declaration import (
@@ -100,13 +100,13 @@ class MoRIIO(Connector):
     """MoRIIOConnector. Prefill writes, unless the configuration has ``read_mode``."""
 
     config = {NAME: "MoRIIOConnector"}
-    lags = True
+    pipelines = decode_pipelines = lags = True
     libraries = {**mori.LIBRARIES, **({} if find_spec("msgpack") else MSGPACK)}
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
         self._reads = str(self.extra.get("read_mode")).strip().lower() in ("true", "1")
-        self.proxy, self.pipelines = ReadProxy if self._reads else WriteProxy, not self._reads
+        self.proxy = ReadProxy if self._reads else WriteProxy
 
     def prepare(self) -> None:
         """Prefill keeps unread blocks for an hour, which no setting changes."""
@@ -114,17 +114,6 @@ class MoRIIO(Connector):
         common.MoRIIOConstants.VLLM_MORI_READ_ABORT_REQUEST_TIMEOUT = Case().timeout_s
         around(
             import_module("kvpoll.testing.fuzzing.vllm.worker"), "allocate_kv_cache", _as_on_rocm
-        )
-
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        """These are refused by the connector itself, some only at the first transfer."""
-        if ("window" in options and not self._reads) or (
-            "speculation" in options and options & {"window", "mamba"}
-        ):
-            return False
-        is_replicated = not options.isdisjoint(("mla", "one_head"))
-        return topology.prefill.tp == topology.decode.tp or (
-            "mamba" not in options and (is_replicated or not self._reads)
         )
 
     def configure(self, config: Config, site: Site) -> None:

@@ -81,7 +81,7 @@ def _with_faults(access: Callable[..., Any]) -> Callable[..., Any]:
         port = device.device().port
         fault = port.fabric.fire("transfer", port)
         sleep(fault.for_s if fault else LATENCY_S)
-        if fault and fault.kind != "transfer_slow":
+        if fault and fault.has("errs"):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return access(*arguments, **more)
 

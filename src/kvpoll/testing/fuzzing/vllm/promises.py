@@ -34,7 +34,7 @@ def promises_of(
     """
     topology, block = cluster.case.topology, scheduler.block_size
     whole = min(TOKENS, cluster.token_limit - 2 * TAIL) // block * block
-    reusable = whole - block * ("speculation" in site.options)
+    reusable = whole - block if scheduler.vllm_config.speculative_config else whole
     if reusable <= 0 or BYPASSING.intersection(cluster.case.given.body()):
         return
     for cache in connectors.declared[side]:

@@ -20,10 +20,10 @@ def call_id(job: Job) -> str:
 
 class Legs:
     """Remembers the parameters of each leg, because a retry repeats them. site: of an engine, by
-    side and number.
+    side, number and DP rank.
     """
 
-    def __init__(self, proxy: Proxy, site: Callable[[str, int], Site]) -> None:
+    def __init__(self, proxy: Proxy, site: Callable[[str, int, int], Site]) -> None:
         self._proxy, self._site = proxy, site
         self._calls: dict[str, tuple[Call, dict[str, Config | None]]] = {}
         self.discarded: set[int] = set()
@@ -52,7 +52,9 @@ class Legs:
 
     def _planned(self, job: Job) -> tuple[Call, dict[str, Config | None]]:
         if (name := call_id(job)) not in self._calls:
-            prefill, decode = (self._site(side, job.engine(side)) for side in ("prefill", "decode"))
+            prefill, decode = (
+                self._site(side, job.engine(side), job.dp(side)) for side in ("prefill", "decode")
+            )
             call = Call(
                 name, tags.prompt(job), prefill, decode, tags.salt(job), running.kernel.clock.now
             )

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
@@ -23,6 +24,11 @@ NOTICE_S: Final = 10.0
 
 IDLE_S, IDLE_STEPS = 3.0, 5
 """Decode must not run nothing for so long and so many steps while a request has its KV."""
+
+HARMLESS: Final = kinds_with("spares_threads")
+FAILED_TRANSFERS: Final = frozenset(kinds_with("errs")).intersection(
+    (*kinds_with("on_transfer"), *kinds_with("in_call"))
+)
 
 
 class Queues:
@@ -108,8 +114,7 @@ class Queues:
             return
         events = self._cluster.events
         if not any(
-            isinstance(each, trace.FaultBegan) and each.kind not in ("slow_link", "flush")
-            for each in events
+            isinstance(each, trace.FaultBegan) and each.kind not in HARMLESS for each in events
         ):
             answers = [
                 each
@@ -132,8 +137,11 @@ class Queues:
         """
         ends = {}
         for event in self._cluster.events:
-            if isinstance(event, trace.FaultBegan | trace.FaultEnded) and event.kind != "slow_link":
-                is_over = isinstance(event, trace.FaultEnded) and not event.kind.startswith("write")
+            if (
+                isinstance(event, trace.FaultBegan | trace.FaultEnded)
+                and event.kind not in HARMLESS
+            ):
+                is_over = isinstance(event, trace.FaultEnded) and event.kind not in FAILED_TRANSFERS
                 ends[event.fault] = event.t if is_over else self._clock.now
         return max(ends.values(), default=0.0)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -16,7 +16,7 @@ from kvpoll.testing.fuzzing.architecture import (
     Kind,
     chosen,
 )
-from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Case, Topology
+from kvpoll.testing.fuzzing.case import PAGE_TOKENS, SIDES, Case, Topology
 
 HEADS, HEAD_SIZE = 4, 32
 
@@ -58,18 +58,19 @@ def page_bytes(case: Case, side: str) -> int:
     return layer_count(case) * heads * PAGE_TOKENS * HEAD_SIZE * 4
 
 
-def has_any(combinations: Iterable[str], topology: Topology, options: Collection[str]) -> bool:
-    """Whether a deployment has all words of one of the combinations. A word is an option, or one of
-    the traits here.
-    """
-    prefill, decode, heads = topology.prefill.tp, topology.decode.tp, kv_heads(options)
-    is_split = "mla" not in options and ("mamba" not in options or "window" in options)
-    traits = {
-        "pp": max(topology.prefill.pp, topology.decode.pp) > 1,
-        "no_mamba": "mamba" not in options,
-        "gathers": prefill > decode,
-        "gathers_copies": is_split and prefill > max(decode, heads),
-        "scatters_copies": is_split and decode > max(prefill, heads),
-    }
-    has = {*options, *filter(traits.get, traits)}
-    return any(has.issuperset(each.split()) for each in combinations)
+def head_copies(tp: int, options: Collection[str]) -> int:
+    """Return how many of an engine's TP ranks have the same KV head."""
+    is_latent = "mla" in options or "hybrid_mla" in options
+    return tp if is_latent else max(1, tp // kv_heads(options))
+
+
+def head_features(topology: Topology, options: Collection[str]) -> set[str]:
+    """Return words for ``limits.CONFLICTS`` that say how the ranks divide the KV heads."""
+    if "mla" in options:
+        return set()
+    sharing = (side for side in SIDES if topology.engine(side).tp > kv_heads(options))
+    found = {f"{side} tp above the KV heads" for side in sharing}
+    is_divided = kv_heads(options) > 1 or "mamba" in options
+    if is_divided and topology.prefill.tp != topology.decode.tp:
+        found.add("unequally divided heads")
+    return found

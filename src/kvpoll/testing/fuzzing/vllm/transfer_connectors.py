@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Final
 
-from kvpoll.testing.fuzzing.case import Topology
 from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options, kvpoll_paths
 from kvpoll.testing.fuzzing.vllm.declaration import (
@@ -20,9 +19,9 @@ from kvpoll.testing.fuzzing.vllm.declaration import (
     Proxy,
     Site,
 )
-from kvpoll.testing.fuzzing.vllm.shapes import has_any
 
 BLOCKS: Final[dict[str, Config]] = {"kernel_blocks": {}, "blocks_first": {}}
+UNEQUAL_BLOCKS: Final[dict[str, Config]] = {"larger_decode_blocks": {}, "larger_prefill_blocks": {}}
 MOONCAKE_PORT: Final = 20
 """That of its bootstrap server, above an engine's first."""
 
@@ -44,14 +43,11 @@ def at_most(given: Config, limit_s: float, *keys: str) -> Config:
 
 
 class _Transfer(Connector):
-    """refused: the combinations that it does not support, for ``has_any``."""
+    """A built-in connector, whose own checks decide which deployments it runs in."""
 
-    options: Options = {"shape": BLOCKS, "mode": {"saving_partner": {}}}
+    options: Options = {"shape": BLOCKS | UNEQUAL_BLOCKS, "mode": {"saving_partner": {}}}
     pipelines = lags = True
-    refused: tuple[str, ...] = ()
-
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        return not has_any(self.refused, topology, options)
+    decode_pipelines = data_parallel = context_parallel = True
 
     def configure(self, config: Config, site: Site) -> None:
         extra = {key: value for key, value in config[EXTRA].items() if key not in OF_THE_SITE}
@@ -107,7 +103,11 @@ class PushProxy(ConcurrentProxy):
 
     def decode(self, call: Call, answer: Config | None) -> Config:
         site = call.prefill
-        address = {"remote_host": site.host, "remote_port": site.port, "remote_request_id": call.id}
+        address = {
+            "remote_host": site.host,
+            "remote_port": site.port + site.dp_rank,
+            "remote_request_id": call.id,
+        }
         return super().decode(call, answer) | address | {"tp_size": site.tp, "pp_size": site.pp}
 
 
@@ -139,19 +139,16 @@ class Nixl(_Nixl):
     config = {NAME: "NixlConnector"}
     proxy = ConversationProxy
     options = {
-        "shape": BLOCKS | {"larger_decode_blocks": {}, "larger_prefill_blocks": {}, "permuted": {}},
+        "shape": BLOCKS | UNEQUAL_BLOCKS | {"permuted": {}},
         "mode": {
             "saving_partner": {},
             "bidirectional": {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8},
         },
     }
-    refused = (
-        "pp", "gathers_copies", "bidirectional scatters_copies", "host_buffer mamba",
-        "host_buffer larger_decode_blocks", "larger_decode_blocks gathers",
-        "larger_decode_blocks bidirectional", "larger_prefill_blocks no_mamba",
-        "larger_prefill_blocks prefix_cache", "permuted bidirectional", "permuted window",
-        "permuted mamba",
-    )  # fmt: skip
+
+    def leg_timeout_s(self, config: Config, site: Site) -> float:
+        """Return the lease without its last sixth, in which decode declines to read."""
+        return super().leg_timeout_s(config, site) * 5 / 6
 
 
 class NixlPush(_Nixl):
@@ -159,7 +156,6 @@ class NixlPush(_Nixl):
 
     config = {NAME: "NixlPushConnector"}
     proxy = PushProxy
-    refused = ("pp mamba", "gathers_copies", "scatters_copies", "host_buffer mamba")
 
 
 class Mooncake(_Transfer):

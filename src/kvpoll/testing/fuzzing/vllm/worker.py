@@ -82,7 +82,7 @@ class Worker:
     def load_model(self, config: Any) -> None:
         self._config, parallel = config, config.parallel_config
         parallel.rank = self.node.pp * parallel.tensor_parallel_size + self.node.tp
-        with set_current_vllm_config(config), set_default_torch_dtype(torch.bfloat16):
+        with set_current_vllm_config(config), set_default_torch_dtype(config.model_config.dtype):
             self._layers = layers.build(config, self.node)
             Platform.update_block_size_for_backend(config)
 
@@ -102,8 +102,10 @@ class Worker:
             return ["LBNHC"]
         return ["BLHNC"] if "blocks_first" in self._options else ["LBHNC", "LBNHC", "BLHNC"]
 
-    def set_kv_cache_layout(self, name: str, *_: Any) -> None:
+    def set_kv_cache_layout(self, name: str, interleave: int | None = None, *_: Any) -> None:
         self._config.cache_config.kv_cache_layout = name
+        if interleave is not None:
+            self._config.parallel_config.cp_kv_cache_interleave_size = interleave
 
     def set_mamba_block_size(self, size: int) -> None:
         self._config.cache_config.mamba_block_size = size
@@ -149,6 +151,13 @@ class Worker:
             self.connector, self._hooks = (
                 get_kv_transfer_group(),
                 _call(ActiveKVConnector, config, **more),
+            )
+        # A connector may have changed the interleaving.
+        ranks = config.parallel_config.decode_context_parallel_size
+        interleave = config.parallel_config.cp_kv_cache_interleave_size
+        for layer in self._layers.values():
+            layer.shard = layers.Shard(
+                rank=self.node.tp % ranks, ranks=ranks, interleave=interleave
             )
         self._caches = list(caches.values())
         hosted = [getattr(each, "host_xfer_buffers", {}) for each in leaks.parts(self.connector)]
@@ -200,7 +209,7 @@ class Worker:
         )
         done, take = stream.record_event(), getattr(hooks, "transfer_results_taker", lambda: None)()
         output.kv_connector_output = self._finish_step(step, spans)
-        if "speculation" in self._options and getattr(hooks, "requires_step_completion", False):
+        if self._config.speculative_config and getattr(hooks, "requires_step_completion", False):
             done = stream.record_event()  # from 0.36 on, the output waits for the drafter
         self._outputs.append((output, done, take, spans))
         return None
@@ -210,7 +219,7 @@ class Worker:
         connector's output.
         """
         hooks = self._hooks
-        if "speculation" not in self._options:
+        if not self._config.speculative_config:
             return hooks.post_forward(step.finished_req_ids)
         if not hasattr(hooks, "finalize_step"):  # before 0.33
             self._queue_drafter(spans)
@@ -297,7 +306,8 @@ class Worker:
             job, (tables, length) = self._jobs[rid], self._requests[rid]
             drafts = len(step.scheduled_spec_decode_tokens.get(rid, ()))
             accepted = drafts * bool(self._config.scheduler_config.async_scheduling)
-            spans.append(Span(job, tables, begins[rid], begins[rid] + count - drafts + accepted))
+            end = begins[rid] + count - drafts + accepted
+            spans.append(Span(job, tables, begin=begins[rid], end=end, accepted=accepted))
             self._sampled[rid] = [tags.answer(job)] * (1 + accepted) * (spans[-1].end >= length)
             self._memory.forward(job, begins[rid])
         return spans
