@@ -98,6 +98,8 @@ def test_decode_holds_what_mooncake_moves(servers, model):
 @pytest.mark.parametrize("tp_sizes", [(1, 2), (2, 1)], ids=["1 to 2", "2 to 1"])
 @pytest.mark.parametrize("model", [model for model in GROUPS if model not in NEED_EQUAL_TP])
 def test_decode_holds_the_same_at_unequal_tp(servers, model, tp_sizes):
+    if model is models.minimax_nvfp4 and RELEASE < "1":
+        pytest.skip("Mooncake refuses this before SGLang 1.0, so there is nothing to compare with")
     built_in_sizes = tp_sizes
     if model is models.minimax_m3:
         # Mooncake cannot reshard this cache. Decode must get what a prefill of its own size sends.
