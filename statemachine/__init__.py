@@ -1,4 +1,4 @@
-"""The protocol logic. Start with ``machine.py``, which explains the whole protocol.
+"""Implements the protocol's logic. Start with ``machine.py``, which explains the whole protocol.
 
 The modules here are pure functions over the tables of ``spec/``. The packages ``prefill``,
 ``decode`` and ``ranks`` keep the state of one rank around them. They have no clock, randomness or

@@ -1,5 +1,6 @@
-"""How the ranks of a group reach the same decisions. The functions are pure; the caller exchanges
-the messages.
+"""Lets the ranks of a group reach the same decisions.
+
+The functions are pure; the caller exchanges the messages.
 
 Polls merge by minimum: Failed (0) dominates, and Success (4) needs every rank. Ranks exchange one
 message of fixed shape per iteration, keyed by request, so neither queue order nor an empty queue
@@ -34,7 +35,7 @@ SUCCESS: Final = POLL_NUMBERS["Success"]
 
 
 class Decision(NamedTuple):
-    """What a group does about one request.
+    """States what a group does about one request.
 
     rid: the request's id.
     outcome: "admit", "conclude" (its transfer has succeeded) or "drop".
@@ -47,7 +48,7 @@ class Decision(NamedTuple):
 
 
 class Report(NamedTuple):
-    """One rank's report on one request: its poll number, and its failure cause if it has failed."""
+    """Carries one rank's poll number for a request, and its failure cause if it has failed."""
 
     poll: int
     cause: str | None = None
@@ -56,7 +57,7 @@ class Report(NamedTuple):
 REPORTS: Final = {
     poll: Report(POLL_NUMBERS.get(poll, FAILED)) for poll in (*POLL_NUMBERS, *UNPOLLED)
 }
-"""The report for each room state. The states without a poll number count as Failed."""
+"""Maps each room state to its report. The states without a poll number count as Failed."""
 
 
 def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str, Report]:
@@ -75,7 +76,7 @@ def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str,
 
 
 UNKNOWN: Final = Report(BOOTSTRAPPING)
-"""The report of a rank or stage that does not know the request."""
+"""A rank or stage reports this for a request that it does not know."""
 
 
 def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
@@ -102,7 +103,7 @@ def merge_by_position(vectors: Sequence[Sequence[int]]) -> list[int]:
 
 
 class Ballot:
-    """One iteration's agreement by position, queue after queue, as in SGLang.
+    """Merges one iteration's reports by position, queue after queue, as SGLang does.
 
     mine: this rank's reports.
     queues: the names of the queues still to be agreed on.
@@ -174,7 +175,7 @@ def decide_decode(
 
 
 class Ring(NamedTuple):
-    """What travels down the pipeline with one step.
+    """Carries the decisions and candidates of one step down the pipeline.
 
     decisions: stage 0's decisions, in order.
     queue: stage 0's bootstrap queue when it decided (for by_position).
@@ -267,7 +268,7 @@ def stage0_decisions(
 
 
 class FreeMemory(NamedTuple):
-    """What a decode rank has left: KV pages, aux rows, slots of its running batch."""
+    """Counts what a decode rank has left: KV pages, aux rows, slots of its running batch."""
 
     pages: int
     rows: int

@@ -1,4 +1,4 @@
-"""One function for each decision of ``spec/protocol.toml`` that no table implements.
+"""Implements each decision of ``spec/protocol.toml`` that no table does, as one function.
 
 The explorer, the simulator and the runtime all call these functions, and none reads a decision
 itself.
@@ -15,7 +15,7 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.vocabulary import ROOMLESS_CAUSES, Poll
 
 KNOWN: Final[dict[str, set[str]]] = {}
-"""Decision -> the answers that a function here tests for."""
+"""Maps each decision to the answers that a function here tests for."""
 
 
 def _decided(decision: str, answer: str) -> Callable[[Profile], bool]:
@@ -135,7 +135,7 @@ def _lookups_max(profile: Profile, status: int | str | None) -> float:
 
 
 class Searched(typing.Protocol):
-    """The fields of ``machine.Local`` that ``tells_failure`` reads."""
+    """Declares the fields of ``machine.Local`` that ``tells_failure`` reads."""
 
     @property
     def poll(self) -> Poll: ...
@@ -157,8 +157,8 @@ def tells_failure(profile: Profile, room: Searched) -> bool:
 
 
 MISMATCH: Final = "mismatch"
-"""Status of a topology that was answered and can never be used: other page size, dtype, or sizes
-that do not fit.
+"""A lookup has this status if prefill's topology can never be used, because its page size, dtype or
+parallel sizes do not fit.
 """
 
 

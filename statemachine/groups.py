@@ -1,5 +1,4 @@
-"""Cache groups: which of prefill's belongs to which of decode's, and where the pages of each one
-go.
+"""Pairs prefill's cache groups with decode's, and finds where the pages of each one go.
 
 A cache is a set of groups, such as full attention, a sliding window, a draft model or Mamba's
 state. Each has its own pages. A rank numbers its pages through all of its groups, so a request
@@ -20,11 +19,11 @@ from itertools import count, pairwise
 from typing import NamedTuple
 
 Pages = Sequence[int]
-"""Page numbers: a tuple, or a ``CompactPages``. The ranks never iterate over a long list."""
+"""Page numbers come as a tuple or a ``CompactPages``. The ranks never iterate over a long list."""
 
 
 class CompactPages(Sequence[int]):
-    """A long list of pages that a host keeps in an array."""
+    """Lets a host keep a long list of pages in an array."""
 
     @abstractmethod
     def join(self, parts: Sequence[Pages]) -> Pages:
@@ -47,7 +46,7 @@ def joined(*parts: Pages) -> Pages:
 
 
 class PageGroup(NamedTuple):
-    """One group of a rank.
+    """Describes one cache group of a rank.
 
     first: the number of its first page.
     pages: how many pages it has.
@@ -64,7 +63,7 @@ class PageGroup(NamedTuple):
 
 
 class Span(NamedTuple):
-    """Where the pages of one group are in a list of published pages."""
+    """Locates the pages of one group in a list of published pages."""
 
     first: int
     pages: int

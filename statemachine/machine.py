@@ -1,4 +1,4 @@
-"""The KV transfer protocol, and the interpreter of its tables (``spec/protocol.toml``).
+"""Explains the KV transfer protocol, and interprets its tables (``spec/protocol.toml``).
 
 The protocol
 ------------
@@ -89,20 +89,16 @@ from kvpoll.statemachine.states import Local as Local
 from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES, holds, observe
 
 Argument = str | int | tuple[str | int, ...] | None
-"""What stands in the brackets of a room's action: a timer, an outcome, the index of a peer, or
-several of these.
-"""
+"""The argument of a room's action is a timer, an outcome, a peer's index, or several of these."""
 
 UNOWNED: Final[tuple[Poll, ...]] = ("Retired", "Announced")
-"""The polls in which a later attempt may take a room over."""
+"""In these polls, a later attempt may take a room over."""
 
 Actions = tuple[tuple[str, Any], ...]
-"""The actions of a step in order, each as (name, argument)."""
+"""Lists the actions of a step in order, each as (name, argument)."""
 
 Choice = tuple[tuple[tuple[str, bool], ...], tuple[Any, Actions] | None]
-"""The observed guards of a row with the values that it needs, and its result; None if it is
-illegal.
-"""
+"""Pairs the values that a row needs of its observed guards with its result, or None if illegal."""
 
 StepFilter = Callable[[str, str, str, str], bool]
 """Takes (role, fact, poll before, poll after), and returns whether a monitor needs that step."""
@@ -118,7 +114,7 @@ _new: Final[Any] = tuple.__new__
 
 
 class IllegalFact(Exception):
-    """A fact that the table declares illegal in the current state. The state is unchanged.
+    """The table declares this fact illegal in the current state. The state is unchanged.
 
     role, state, fact: the names of the machine, of its state and of the fact.
     """
@@ -134,7 +130,7 @@ class IllegalFact(Exception):
 
 
 class Change(NamedTuple):
-    """What a step did to a room, for the trace. It is memoized with the step.
+    """Summarizes what a step did to a room, for the trace. It is memoized with the step.
 
     summary: the fields of ``Stepped``: poll and lease before and after, first cause, and the names
         of the actions.
@@ -148,18 +144,18 @@ class Change(NamedTuple):
 
 
 class Room(NamedTuple):
-    """One room of one rank: its incarnation and its state."""
+    """Holds the incarnation and the state of one room on one rank."""
 
     incarnation: Incarnation
     local: Local
 
 
 ABSENT: Final = Local()
-"""The state of a room of which nothing is known."""
+"""A room of which nothing is known has this state."""
 
 
 class Machine:
-    """One role's table under one profile.
+    """Interprets one role's table under one profile.
 
     A state is a NamedTuple whose first field is the state's name. Each role has its own type of
     state and of detail, which is why they are ``Any`` here.
@@ -286,7 +282,7 @@ class Machine:
 
 
 class RoomMachine(Machine):
-    """A machine whose states are rooms. It checks a fact's identity, and memoizes every step.
+    """Steps a machine whose states are rooms. It checks a fact's identity, and memoizes every step.
 
     heeds: takes (role, fact, poll before, poll after), and returns whether a monitor needs that
         step. By default all steps are needed.
@@ -456,7 +452,7 @@ OF_THE_FACT: Final[dict[str, Callable[[Any], Any]]] = {
     "peer": lambda detail: detail[0] if isinstance(detail, tuple) else detail,
     "other_leg": lambda detail: "decode" if detail[0] == "prefill" else "prefill",
 }
-"""Action arguments that stand for a part of the fact's detail."""
+"""These action arguments stand for a part of the fact's detail."""
 
 
 def _argument(words: tuple[str, ...], detail: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Which prefill ranks a decode rank contacts, and how many messages each side waits for.
+"""Computes which prefill ranks a decode rank contacts, and how many messages each side waits for.
 
 The arithmetic gives the results of ``CommonKVManager._resolve_rank_mapping`` in SGLang 0.5.23, for
 KV that is not sharded over context ranks. Both sides must agree on whether the model uses MLA.
@@ -13,7 +13,10 @@ from typing import NamedTuple
 
 
 class Sizes(NamedTuple):
-    """Parallel sizes of one engine: data, pipeline, tensor, context. Decode engines have cp = 1."""
+    """Holds an engine's data, pipeline, tensor and context parallel sizes.
+
+    Decode engines have cp = 1.
+    """
 
     dp: int = 1
     pp: int = 1
@@ -22,7 +25,7 @@ class Sizes(NamedTuple):
 
 
 class Mapping(NamedTuple):
-    """What one decode rank must know about the prefill engine it is about to use.
+    """Tells one decode rank which prefill ranks to contact, and how many messages each side awaits.
 
     tp_ranks: prefill TP ranks to contact; the first is the real one where the others are dummies.
     destinations_required: decode ranks that write metadata for a room to each of those prefill

@@ -1,4 +1,4 @@
-"""All machines of one profile.
+"""Builds all machines of one profile.
 
 Senders and receivers are rooms (``machine.py``). Every other state is a small tuple in
 ``states.py``, whose first field names a state in its table in ``spec/``.
@@ -38,7 +38,7 @@ STARTS: dict[str, Any] = {
 
 
 class Machines:
-    """Every machine of the protocol under one profile, as attributes named after their roles.
+    """Holds every machine of one profile, as attributes named after their roles.
 
     heeds: see ``RoomMachine``. Raises BadInput if the protocol has a decision that no code
         implements.

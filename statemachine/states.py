@@ -1,4 +1,4 @@
-"""The state of each role's machine, as an immutable record."""
+"""Defines the state of each role's machine, as an immutable record."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvpoll.spec.vocabulary import Lease, Poll
 
 
 class Local(NamedTuple):
-    """The state of a room, apart from its identity.
+    """Holds the state of a room, apart from its identity.
 
     There are few distinct values, so rooms share them.
 
@@ -41,7 +41,7 @@ class Local(NamedTuple):
 
 
 class Registration(NamedTuple):
-    """A prefill rank's registration.
+    """Tracks a prefill rank's registration with its bootstrap server.
 
     attempt: the number of PUTs in the current series.
 
@@ -55,7 +55,7 @@ class Registration(NamedTuple):
 
 
 class Registry(NamedTuple):
-    """The bootstrap server's ranks as (name, process epoch), and how many PUTs it has seen.
+    """Lists the bootstrap server's ranks as (name, process epoch), and counts its PUTs.
 
     draining: the engine was complete, and since then ranks have only unregistered.
     """
@@ -67,21 +67,21 @@ class Registry(NamedTuple):
 
 
 class DpEntry(NamedTuple):
-    """Which prefill DP rank runs a room, as registered at the bootstrap server."""
+    """Records which prefill DP rank runs a room, as registered at the bootstrap server."""
 
     state: str = "Unknown"
     rank: int | None = None
 
 
 class Resolution(NamedTuple):
-    """Which prefill DP rank a decode rank will contact."""
+    """Records which prefill DP rank a decode rank will contact."""
 
     state: str = "Unresolved"
     rank: int | None = None
 
 
 class Peer(NamedTuple):
-    """The failure detector of one peer.
+    """Holds the state of one peer's failure detector.
 
     epoch: the peer's process instance; None before its first answer.
     misses: how many heartbeats it has missed in a row.
@@ -93,13 +93,13 @@ class Peer(NamedTuple):
 
 
 class Queued(NamedTuple):
-    """The scheduler queue that a request is in."""
+    """Names the scheduler queue that a request is in."""
 
     state: str = "Unqueued"
 
 
 class Collective(NamedTuple):
-    """One collective call.
+    """Tracks which ranks have entered one collective call.
 
     entered: the mask of the ranks that have entered.
     shape: the kind and shape of the first rank's call.
@@ -111,7 +111,7 @@ class Collective(NamedTuple):
 
 
 class Routed(NamedTuple):
-    """The router's state for one request.
+    """Holds the router's state for one request.
 
     cause: the first failure that it received.
     """
@@ -121,7 +121,7 @@ class Routed(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """How the requests of one room are paired with decode's uses of it.
+    """Tracks how the requests of one room are paired with decode's uses of it.
 
     rivals: rejected requests whose uses have not come.
     follows_orphan: the use of an earlier request may still come.
@@ -137,7 +137,7 @@ class Attempt(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """Who must still learn of a request's end.
+    """Tracks who must still learn of a request's end.
 
     unplaced: prefill had not registered a DP rank for it.
     """

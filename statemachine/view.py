@@ -1,5 +1,5 @@
-"""The protocol tables as machines of the ``transitions`` library, for users who want its callbacks
-and diagrams.
+"""Presents the protocol tables as machines of the ``transitions`` library, for users who want its
+callbacks and diagrams.
 
 Facts become triggers and guards become conditions, but every step is still taken by
 ``Machine.step``. A test compares the two in every reachable state. A view is much slower than the
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 
 
 class Model:
-    """The default model, which gets one trigger method for each fact."""
+    """Serves as the default model, and gets one trigger method for each fact."""
 
     view: View
     state: str
 
 
 class View:
-    """One machine of a role, driven through the ``transitions`` library.
+    """Drives one machine of a role through the ``transitions`` library.
 
     machine: the library's Machine.
     model: the object that carries the triggers; its ``view`` leads back here.

@@ -1,4 +1,4 @@
-"""The guards and updates that the rows of a table name.
+"""Implements the guards and updates that the rows of a table name.
 
 A *guard* is called as ``guard(state, detail, profile)`` and returns a truth value; a row may put
 ``not`` before it. An *update* is called as ``update(state, detail)`` and returns the changed state.
@@ -34,31 +34,31 @@ Guards = dict[str, Callable[[State, Any, Profile], object]]
 Updates = dict[str, Callable[[State, Any], State]]
 
 FromRank = tuple[int, *tuple[object, ...]]
-"""Any detail that begins with the index of a peer rank."""
+"""Matches any detail that begins with the index of a peer rank."""
 
 Arrival = tuple[int, int]
-"""The index of a destination, and the number of destinations required."""
+"""Carries the index of a destination, and the number of destinations required."""
 
 Response = tuple[int, str, str | None]
-"""The index of a prefill rank, the outcome in its status, and the failure cause."""
+"""Carries the index of a prefill rank, the outcome in its status, and the failure cause."""
 
 Routes = tuple[int, int]
-"""The mask of the contacted ranks, and the number of responses required."""
+"""Carries the mask of the contacted ranks, and the number of responses required."""
 
 RankPut = tuple[str, int, int]
-"""A registering rank's name and epoch, and the number of ranks in its engine."""
+"""Carries a registering rank's name and epoch, and the number of ranks in its engine."""
 
 RankInstance = tuple[str, int] | RankPut
-"""Any detail that begins with a rank's name and epoch."""
+"""Matches any detail that begins with a rank's name and epoch."""
 
 Topology = tuple[int, bool, int]
-"""The DP size, whether the request implies its DP rank, and that DP rank."""
+"""Carries the DP size, whether the request implies its DP rank, and that DP rank."""
 
 CollectiveCall = tuple[int, int, object]
-"""The index of the calling rank, the size of its group, and the shape of its call."""
+"""Carries the index of the calling rank, the size of its group, and the shape of its call."""
 
 HELD: Final[tuple[Lease, ...]] = ("Reserved", "Exposed", "Draining", "Quarantined")
-"""The leases in which a room holds pages."""
+"""A room holds pages in these leases."""
 
 TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "admission", "drain")
 
@@ -77,19 +77,24 @@ OBSERVED: Final = frozenset({
     "lookup_runs", "peer_is_silent", "peer_may_wait", "prefill_may_hold", "prefill_may_remember",
     "renews_timeouts", "searches_late", "waits_for_memory",
 })  # fmt: skip
-"""The guards that a rank observes. Each is an attribute of the fact's detail, and is documented
-there.
+"""A rank observes these guards.
+
+Each is an attribute of the fact's detail, and is documented there.
 """
 
 RIVALS_MAX: Final = 64
-"""The limit of ``Attempt.rivals``."""
+"""``Attempt.rivals`` stops counting at this value."""
 
 GUESSES_MAX: Final = 6
-"""The limit of ``Attempt.guesses``. It makes the longest wait 32 times ``reuse_wait_s``."""
+"""``Attempt.guesses`` stops counting at this value.
+
+It makes the longest wait 32 times ``reuse_wait_s``.
+"""
 
 GUESSES_EXTENDED: Final = 4
-"""The count after a guess that was probably wrong. It makes the next wait 8
-times ``reuse_wait_s``.
+"""A guess that was probably wrong raises the count to this.
+
+It makes the next wait 8 times ``reuse_wait_s``.
 """
 
 

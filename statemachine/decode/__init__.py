@@ -1,1 +1,4 @@
-"""The decode side of the protocol. Start with ``receiver``; the other modules are its parts."""
+"""Implements the decode side of the protocol.
+
+Start with ``receiver``; the other modules are its parts.
+"""

@@ -1,4 +1,4 @@
-"""A schedule of repeats whose interval doubles, with one timer for all requests."""
+"""Schedules repeats at doubling intervals, with one timer for all requests."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 CHECK_S: Final = 0.5
 FIRST_S: Final = 0.25
-"""How often the schedule is checked, and the first delay. Each repeat waits as long as the request
-has so far.
+"""These set how often the schedule is checked, and the first delay.
+
+Each repeat waits as long as the request has so far.
 """
 
 

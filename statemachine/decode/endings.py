@@ -1,4 +1,4 @@
-"""Decode's part of ``spec/endings.toml``: its guards, its actions, and their records."""
+"""Implements decode's guards and actions of ``spec/endings.toml``, and keeps their records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvpoll.statemachine.ranks.rank import LIVE, Rank
 
 
 class End(NamedTuple):
-    """A request that has ended.
+    """Records when a request ended, and which prefill ranks have answered.
 
     engine: its prefill engine.
     ended_s: when it ended.
@@ -31,14 +31,14 @@ class End(NamedTuple):
 
 
 class Routing(Protocol):
-    """The receiver's lookups, and their results by ``Rank.key``."""
+    """Exposes the receiver's lookups, and their results by ``Rank.key``."""
 
     finder: Finder
     routes: dict[tuple[int, ...], tuple[PeerRank, ...]]
 
 
 class DecodeEndings(Endings):
-    """The ending machines of one decode rank.
+    """Runs the ending machines of one decode rank.
 
     rejected: by room, the requests that found it in use, with their routes.
 
@@ -172,7 +172,7 @@ class DecodeEndings(Endings):
 
 
 class DecodeEndingGuards(EndingGuards):
-    """The table's guards for one request on a decode rank."""
+    """Evaluates the table's guards for one request on a decode rank."""
 
     __slots__ = ("endings",)
 

@@ -1,4 +1,4 @@
-"""How a decode rank finds a request's prefill ranks.
+"""Finds the prefill ranks of a decode rank's requests.
 
 A lookup asks the bootstrap server for three things in turn: the engine's topology, the request's DP
 rank, and the endpoint of each rank. Topologies and endpoints are cached, and requests that wait for
@@ -44,33 +44,35 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Resolution
 
 REPEATS_MAX: Final = 3
-"""The cap of a query's repeat counter.
+"""A query's repeat counter stops at this value.
 
 The counter only distinguishes retries from first queries. Retries continue until a timeout.
 """
 
 QUICK_PER_S: Final = 8
-"""How many DP rank retries per second may use the short delay, ``dp_query_quick_s``.
+"""This many DP rank retries per second may use the short delay, ``dp_query_quick_s``.
 
 The limit is shared by all servers.
 """
 
 PATIENT_ROOMS: Final = 512
-"""The largest DP rank query that keeps asking for failed rooms.
+"""A DP rank query keeps asking for failed rooms only up to this size.
 
 In a larger query, a failed room is dropped when its tombstone expires.
 """
 
 EndpointQuery = tuple[str, Entry | None]
-"""The rank whose endpoint is asked for, and the request if the profile does not share queries."""
+"""Names the rank whose endpoint is asked for, and the request if the profile does not share
+queries.
+"""
 
 
 class BlockingCall:
-    """An HTTP request on which the scheduler is blocked."""
+    """Tracks an HTTP request on which the scheduler is blocked."""
 
 
 class PeerRank(NamedTuple):
-    """A prefill rank that serves a room: its bit in the room's masks, its name and its epoch.
+    """Identifies a prefill rank of a room by its bit in the room's masks, its name and its epoch.
 
     A dummy gets metadata only so that its poll can finish. It writes nothing and sends no status.
 
@@ -99,7 +101,7 @@ class Owner(Protocol):
 
 
 class Finder:
-    """The lookups of one decode rank. They are asynchronous, unless ``http_calls`` blocks.
+    """Runs the lookups of one decode rank. They are asynchronous, unless ``http_calls`` blocks.
 
     first_calls: the target engine of each pending HTTP request, not counting retries.
     """

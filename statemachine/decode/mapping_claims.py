@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 
 class Claim(NamedTuple):
-    """The GPU memory of one process that a library may map.
+    """Describes the GPU memory of one process that a library may map.
 
     key: what the library caches the mapping under.
     process: identifies the process.
@@ -42,7 +42,7 @@ class Claim(NamedTuple):
 
 
 class Claims:
-    """The memory that may be mapped.
+    """Tracks the memory that may be mapped, so that claims which collide are noticed.
 
     lock: is held during each call.
     """

@@ -1,4 +1,4 @@
-"""The proof of a read path: whether decode reads an offer, and what prefill does if it does not.
+"""Proves a read path, and so decides whether decode reads an offer, or what prefill does instead.
 
 A region of prefill's memory is proved when a sample of it, read through the library, equals the
 bytes that prefill has sent. Until then its offers are answered with ``UNPROVED``, and prefill
@@ -36,7 +36,7 @@ until it comes.
 """
 
 DIFFERENCES_MAX: Final = 256
-"""How many offers are remembered whose samples have differed."""
+"""This many offers whose samples have differed are remembered."""
 
 Samples_contra = TypeVar("Samples_contra", contravariant=True)
 Samples = TypeVar("Samples")
@@ -61,7 +61,7 @@ def next_step(
 
 
 class Facts(NamedTuple):
-    """What decode knows about a path before it uses it.
+    """Holds what decode knows about a path before it uses it.
 
     * repeats: prefill understands both answers. A prefill of 0.3.0 fails the request instead.
     * claim: the memory that a read may map, if any.
@@ -83,8 +83,9 @@ class Facts(NamedTuple):
 
 
 class Path(Protocol[Samples_contra]):
-    """The library, as a ``Proof`` uses it. ``open`` and ``differs`` may block, and raise Silent or
-    ``errors``.
+    """Declares what a ``Proof`` needs from the transfer library.
+
+    ``open`` and ``differs`` may block, and raise Silent or ``errors``.
     """
 
     @property
@@ -120,7 +121,10 @@ class Unreadable(Exception):
 
 
 class Proof(Generic[Samples]):
-    """What one generation of decode has proved about one agent of prefill. One thread uses it."""
+    """Tracks what one generation of decode has proved about one agent of prefill.
+
+    One thread uses it.
+    """
 
     def __init__(self, path: Path[Samples], claims: Claims, facts: Facts) -> None:
         self._path = path

@@ -1,5 +1,4 @@
-"""The read path: which offers decode takes, how it answers them, and when the pages on each side
-are free.
+"""Decides which offers decode reads, how it answers them, and when each side's pages are free.
 
 Prefill *offers* the pages of a chunk, decode *reads* them and *answers*. ``fence.py`` says when
 this path is used.
@@ -20,10 +19,10 @@ from kvpoll.spec.vocabulary import Incarnation
 
 REVOKED: Final = "revoked by its owner"
 FENCED: Final = "decode has replaced the agent that was reading"
-"""The reasons for which decode refuses an offer."""
+"""Decode refuses an offer for one of these reasons."""
 
 Read = TypeVar("Read", bound=Hashable)
-"""The host's handle of an offer and its read."""
+"""Stands for the host's handle of an offer and its read."""
 
 
 def frees_source(is_offer: bool, may_move: bool) -> bool:
@@ -38,7 +37,7 @@ def frees_source(is_offer: bool, may_move: bool) -> bool:
 
 
 class _Room(Generic[Read]):
-    """The reads of one room.
+    """Tracks the reads of one room.
 
     reads: those that have not drained, and whether each has been answered.
     on_drained: is called when the room is stopped and all of them have drained.
@@ -52,7 +51,7 @@ class _Room(Generic[Read]):
 
 
 class Reads(Generic[Read]):
-    """The reads of one decode rank, by room.
+    """Tracks the reads of one decode rank, by room.
 
     answer: sends prefill the reason why an offer has failed, or None if its bytes are in place.
     cancel: asks the transfer library to give a read up. The host reports the result to ``ended``,

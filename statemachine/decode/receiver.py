@@ -1,4 +1,4 @@
-"""The decode side of the protocol: routes, published pages, aborts, and when pages are free.
+"""Runs the protocol on decode: it finds routes, publishes pages, aborts, and frees pages.
 
 Its parts have one job each: ``finder`` (lookups), ``endings`` (who must still learn of a request's
 end) and ``successors`` (the search for a restarted prefill).
@@ -50,19 +50,17 @@ OTHER_PROMPT: Final = (
     "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
     "or the LoRA adapter or images differ"
 )
-"""The failure of a request whose aux row shows that the KV belongs to another prompt."""
+"""A request fails with this if its aux row shows that the KV belongs to another prompt."""
 
 MISROUTED: Final = ("never_opened", "prefill_lost")
-"""Causes by which prefill reports that a request may have been meant for another instance."""
+"""With these causes, prefill reports that a request may have been meant for another instance."""
 
 IDLE_CHECK_S: Final = 0.001
-"""The interval at which the device is asked whether it is done with pages that wait to be
-published.
-"""
+"""At this interval, the device is asked whether it is done with pages that wait to be published."""
 
 
 class PageSet(Protocol):
-    """A ``set`` of page numbers, or a host's faster one for long lists."""
+    """Holds page numbers like a ``set``. A host may supply a faster one for long lists."""
 
     def isdisjoint(self, pages: Pages, /) -> bool: ...
     def update(self, pages: Pages, /) -> None: ...
@@ -71,7 +69,7 @@ class PageSet(Protocol):
 
 
 class Receiver(Rank):
-    """One decode rank.
+    """Runs the protocol for one decode rank.
 
     The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``, ``decline`` and
     ``drain``.

@@ -1,4 +1,4 @@
-"""The search for a silent or ended prefill's successor, to notify it of failed requests.
+"""Searches for the successor of a silent or ended prefill, to notify it of failed requests.
 
 Decode caches its routes. After a restart it may address the old instance, although the router gave
 the request to the new one. With prefill first, nobody else can tell the new instance, which would
@@ -19,7 +19,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Search(NamedTuple):
-    """An instance that is gone.
+    """Names a prefill instance that is gone, and whose successor is sought.
 
     until_s: by then its successor has timed out the requests by itself.
     """
@@ -30,7 +30,7 @@ class Search(NamedTuple):
 
 
 class Successors:
-    """The searches of one decode rank.
+    """Runs one decode rank's searches for restarted prefill instances.
 
     searches: by engine; only the first of each has a query under way.
     checks: the silent ranks that the bootstrap server is being asked about.

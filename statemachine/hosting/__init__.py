@@ -1,1 +1,1 @@
-"""Rules for the hosts of a rank: the control plane, health checks and the bootstrap server."""
+"""Holds the rules that hosts follow for the control plane, health checks and bootstrap server."""

@@ -1,4 +1,4 @@
-"""The bootstrap server's table of which prefill DP rank runs each request."""
+"""Records, for the bootstrap server, which prefill DP rank runs each request."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from kvpoll.statemachine.roles import DpEntry
 DISPLACED: Final = "displaced"
 
 DISPLACED_S: Final = 5.0
-"""How long a displaced entry waits for its asker. One that nobody asks for must not reach a later
-request.
+"""A displaced entry waits this long for its asker.
+
+One that nobody asks for must not reach a later request.
 """
 
 SIBLINGS_S: Final = 1.0
-"""How long a claimed entry is kept for the other ranks of a TP group, even if its room has been
+"""A claimed entry is kept this long for the other ranks of a TP group, even if its room has been
 registered again.
 
 After that the newer entry wins, because two engines that were given the same epoch look like one
@@ -27,7 +28,7 @@ asker.
 """
 
 Asked = tuple[int, int | None]
-"""A room, and its attempt if the engine counts them."""
+"""Names a room, and its attempt if the engine counts them."""
 
 
 class _Filed(NamedTuple):
@@ -36,7 +37,7 @@ class _Filed(NamedTuple):
 
 
 class DpTable:
-    """The entries of one server, in the order of their expiry."""
+    """Keeps the entries of one server, in the order of their expiry."""
 
     def __init__(self, machine: Machine, profile: Profile) -> None:
         self._machine = machine

@@ -1,4 +1,4 @@
-"""What a rank checks besides heartbeats: connections that have closed, and bootstrap servers."""
+"""Checks what heartbeats do not: connections that have closed, and bootstrap servers."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class QuickRetries:
 
 
 class ServerWatch:
-    """What a rank concludes from the health checks of the bootstrap server of a prefill engine.
+    """Evaluates a rank's health checks of the bootstrap server of a prefill engine.
 
     A prefill rank registers again when its server has restarted or does not list it. A decode rank
     watches a server only where it does not probe ranks, and then takes the server's end for the

@@ -1,4 +1,4 @@
-"""How the receiver of control messages detects that some were lost, repeated or overtaken.
+"""Detects control messages that were lost, repeated or overtaken.
 
 A sender numbers the messages of each channel from 1. A gap, also one before the first message,
 means a loss: both ends then send again whatever their rooms still need (``PeerTable.restored``).
@@ -13,8 +13,8 @@ from typing import Final, Literal
 from kvpoll.spec.bounded import put_newest
 
 FORMER_S: Final = 10.0
-"""How long late messages of a process are dropped after its successor has been heard at the same
-address.
+"""Late messages of a process are dropped for this long after its successor has been heard at the
+same address.
 
 Nothing is dropped for good because of a lower epoch: the clocks behind epochs may differ.
 """
@@ -23,7 +23,7 @@ Dropped = Literal["duplicate", "stale_sender"]
 
 
 class _Sender:
-    """The process that last sent on a channel, and its last serial.
+    """Records the process that last sent on a channel, and its last serial.
 
     former: the epoch of the one before it, and until when that one's messages are dropped.
     """
@@ -37,7 +37,10 @@ class _Sender:
 
 
 class Serials:
-    """The incoming channels of one process. Beyond ``limit``, the longest silent one is dropped."""
+    """Checks the serials on one process's incoming channels.
+
+    Beyond ``limit``, the longest silent one is dropped.
+    """
 
     def __init__(self, limit: int) -> None:
         self.senders: dict[Hashable, _Sender] = {}

@@ -1,1 +1,4 @@
-"""The prefill side of the protocol. Start with ``sender``; the other modules are its parts."""
+"""Implements the prefill side of the protocol.
+
+Start with ``sender``; the other modules are its parts.
+"""

@@ -1,4 +1,4 @@
-"""The guards of ``spec/attempts.toml``: what prefill observes of a room and of a message for it.
+"""Evaluates the guards of ``spec/attempts.toml`` on a room of prefill and a message for it.
 
 A router may retry a request with the same room number. Prefill must then work out which of its own
 attempts a message from decode belongs to. The guards use these terms:
@@ -34,11 +34,11 @@ LATE_LEG_WAITS: Final = 4
 _NOBODY: Final = Incarnation(room=0, attempt=REFUSED, epoch=-1)
 NO_MESSAGE: Final = KeepAlive(addressed=_NOBODY, node="", sender=_NOBODY, has_published=False)
 NO_ROOM: Final = Room(Incarnation(room=0, attempt=REFUSED - 1, epoch=-1), ABSENT)
-"""Placeholders for a missing message and a missing room, so that guards need no None checks."""
+"""These stand in for a missing message and a missing room, so that guards need no None checks."""
 
 
 class AttemptRecords(Protocol):
-    """The attributes of ``Attempts`` that the guards read. They are documented there."""
+    """Declares the attributes of ``Attempts`` that the guards read. They are documented there."""
 
     rank: Rank
     decodes: DecodeRanks
@@ -52,7 +52,7 @@ class AttemptRecords(Protocol):
 
 
 class AttemptGuards:
-    """The table's guards, as properties of one room and of the message that has arrived for it.
+    """Evaluates the table's guards for one room and the message that has arrived for it.
 
     number: the room number.
     current: the attempt that holds the room. If there is no room, a value that matches no use.

@@ -31,7 +31,7 @@ FACTS: Final = {Metadata: "NewUsePublished", Abort: "NewUseAborted", KeepAlive: 
 
 
 class Attempts:
-    """The attempt machines of one prefill rank. A profile that ignores attempts has none.
+    """Runs the attempt machines of one prefill rank. A profile that ignores attempts has none.
 
     The tables are keyed by room number.
 

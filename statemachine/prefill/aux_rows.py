@@ -1,4 +1,4 @@
-"""Prefill's aux rows: which write gets one, which has to wait, and when a row may be used again.
+"""Decides which of prefill's writes gets an aux row, which waits, and when a row is free again.
 
 The last write to a decode rank carries the first token and the token counts in an aux row of
 prefill's own memory. The transport reads that row until the write has completed or settled.
@@ -18,7 +18,7 @@ from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 
 
 class Owner(Writer, Protocol):
-    """The prefill rank that the rows belong to."""
+    """Declares what the aux rows need from their prefill rank."""
 
     host: Host
     client: Client
@@ -26,7 +26,7 @@ class Owner(Writer, Protocol):
 
 
 class LastChunk(NamedTuple):
-    """A write that needs an aux row, as ``Host.post`` takes it."""
+    """Holds the arguments of ``Host.post`` for a write that needs an aux row."""
 
     own: Incarnation
     destination: Destination
@@ -38,8 +38,9 @@ class LastChunk(NamedTuple):
 
 
 User = tuple[str, int]
-"""Who takes rows: one process instance of a decode TP group. Its ranks have the same requests, so
-they count as one.
+"""Rows are taken by one process instance of a decode TP group.
+
+Its ranks have the same requests, so they count as one.
 """
 
 
@@ -48,7 +49,7 @@ def _user(destination: Destination) -> User:
 
 
 class RowWrite:
-    """A posted write that holds an aux row. As a ``Writer``, it learns its end before the rank."""
+    """Holds an aux row for a posted write. As a ``Writer``, it learns its end before the rank."""
 
     __slots__ = (
         "epoch",
@@ -80,7 +81,7 @@ class RowWrite:
 
 
 class AuxRows:
-    """The aux rows of one prefill rank.
+    """Lends the aux rows of one prefill rank to its writes.
 
     in_use: the write that holds each row.
     waiting: writes without a row, by ``User`` and room.

@@ -1,4 +1,4 @@
-"""Bounded storage for what decode sends before prefill can act on it (R2)."""
+"""Stores, within bounds, what decode sends before prefill can act on it (R2)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from kvpoll.statemachine.ranks.messages import Inquiry
 
 EARLY_MAX: Final = 4096
-"""How many messages for later attempts may wait for their room to end."""
+"""This many messages for later attempts may wait for their room to end."""
 
 UNOPENED_MAX: Final = 4096
 UNOPENED_BYTES: Final = 16_384
@@ -18,7 +18,7 @@ counts as several.
 
 
 class Backlog:
-    """Deferred messages, and each decode rank's quota of announced rooms.
+    """Keeps deferred messages, and each decode rank's quota of announced rooms.
 
     early: the messages for the next attempt, by room number.
     announced: for each room number, the units of quota that each peer has used.

@@ -1,4 +1,4 @@
-"""How a prefill rank turns the chunks of a prompt into writes, and what it does when they end."""
+"""Turns the chunks of a prompt into writes on a prefill rank, and handles their ends."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from kvpoll.statemachine.ranks.messages import Destination, WriteGrant, WriteReq
 from kvpoll.statemachine.ranks.rank import Rank
 
 SENDING: Final[tuple[Poll, ...]] = ("WaitingForInput", "Transferring")
-"""The polls in which pages are written."""
+"""Pages are written in these polls."""
 
 Part = tuple[int, Pages]
-"""One write: where its targets begin among the published pages, and its source pages."""
+"""Gives one write's first position among the published pages, and its source pages."""
 
 BY_BIT: Final = attrgetter("bit")
 
 READY_PAUSE_S: Final = 0.0005
-"""The interval at which a chunk is checked for being computed."""
+"""At this interval, the rank checks whether a chunk has been computed."""
 
 FACTS: Final[dict[WriteOutcome, str]] = {
     "completed": "WriteCompleted",
@@ -38,7 +38,9 @@ FACTS: Final[dict[WriteOutcome, str]] = {
 
 
 class Chunks:
-    """The chunks of one prefill rank that wait for their KV or a grant, or are being written."""
+    """Tracks the chunks of one prefill rank that wait for their KV or a grant, or are being
+    written.
+    """
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, rows: AuxRows) -> None:
         self.rank = rank

@@ -20,12 +20,12 @@ from kvpoll.statemachine.ranks.messages import KeepAlive
 from kvpoll.statemachine.ranks.rank import Rank
 
 CONFLICT_CHECK_S: Final = 0.5
-"""How long a room is only announced before its rank asks whether another DP rank rejected it, and
-how often it asks.
+"""When a room has been only announced for this long, its rank asks whether another DP rank rejected
+it. It asks again at the same interval.
 """
 
 CHECKED_ROOMS: Final = 1024
-"""The most rooms in one check. If there are more, they take turns."""
+"""One check covers at most this many rooms. If there are more, they take turns."""
 
 
 def conflict_key(room: int) -> int:
@@ -37,7 +37,7 @@ def conflict_key(room: int) -> int:
 
 
 class ConflictRelay:
-    """The queries of one prefill rank."""
+    """Asks, for one prefill rank, whether other DP ranks have rejected its announced rooms."""
 
     def __init__(self, rank: Rank, backlog: Backlog, decodes: DecodeRanks) -> None:
         self.rank = rank

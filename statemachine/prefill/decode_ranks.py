@@ -1,4 +1,4 @@
-"""What a prefill rank knows of the decode ranks of each room, and its answers to them."""
+"""Tracks the decode ranks of each room on a prefill rank, and answers them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SHED_PAGES: Final = 64
 
 
 class DecodeRanks:
-    """The decode ranks of each room. The tables are keyed by ``Rank.key``.
+    """Tracks the decode ranks of each room. The tables are keyed by ``Rank.key``.
 
     destinations: what each decode rank has published for a room.
     askers: the decode ranks that have aborted it.

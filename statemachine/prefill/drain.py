@@ -1,4 +1,4 @@
-"""The drain of a prefill rank: when it unregisters, and what it then reports to decode."""
+"""Decides when a draining prefill rank unregisters, and what it then reports to decode."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Drain:
-    """One rank's drain.
+    """Takes one prefill rank through its drain.
 
     sought: the rooms of admitted requests for which decode may still have to look this rank up.
     """

@@ -1,4 +1,4 @@
-"""Prefill's part of ``spec/endings.toml``.
+"""Implements prefill's part of ``spec/endings.toml``.
 
 Prefill cannot look decode up. So an ended request stays listed at the bootstrap server, where
 decode can find it.
@@ -12,7 +12,7 @@ from kvpoll.statemachine.ranks.endings import EndingGuards, Endings
 
 
 class PrefillEndingGuards(EndingGuards):
-    """The table's guards for one request on a prefill rank."""
+    """Evaluates the table's guards for one request on a prefill rank."""
 
     __slots__ = ("decodes",)
 
@@ -28,7 +28,7 @@ class PrefillEndingGuards(EndingGuards):
 
 
 class PrefillEndings(Endings):
-    """The ending machines of one prefill rank."""
+    """Runs the ending machines of one prefill rank."""
 
     def __init__(self, decodes: DecodeRanks) -> None:
         super().__init__(decodes.rank)

@@ -1,4 +1,4 @@
-"""Prefill's check that the decode ranks of one request have the same epoch."""
+"""Checks on prefill that the decode ranks of one request have the same epoch."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The aborts that prefill holds back, because the router may give their legs to another decode
-replica.
+"""Holds aborts back on prefill while the router may give their legs to another decode replica.
 
 A draining decode rejects a new leg, and sends prefill an abort. ``spec/attempts.toml`` decides
 whether that abort waits here, and what becomes of it afterwards. It is not acknowledged while it
@@ -23,7 +22,7 @@ def is_drain_rejection(message: Inquiry) -> bool:
 
 
 class RejectedLeg(NamedTuple):
-    """A leg that one decode replica has rejected.
+    """Records a leg that one decode replica has rejected.
 
     aborts: one from each rank of that replica that has reported it.
     is_taken_over: another replica has since sent a message about the leg.
@@ -45,7 +44,7 @@ class RejectedLeg(NamedTuple):
 
 
 class Failovers:
-    """The rejected legs of one prefill rank.
+    """Keeps one prefill rank's rejected legs waiting for another decode replica.
 
     waiting: by room number, the legs whose aborts are held.
     overdue: the leg whose aborts the rank is handling right now, after their wait.

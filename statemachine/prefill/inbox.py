@@ -14,7 +14,7 @@ from kvpoll.statemachine.ranks.messages import Abort, Destination, KeepAlive, Me
 
 
 class Inbox:
-    """The messages of one prefill rank.
+    """Handles the metadata, aborts and keep-alives that one prefill rank receives.
 
     working: the rooms that the engine computes or sends.
     """

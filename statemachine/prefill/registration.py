@@ -1,4 +1,4 @@
-"""A prefill rank's calls to its bootstrap server, to register itself and each request's DP rank."""
+"""Registers a prefill rank, and each request's DP rank, with the bootstrap server."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from kvpoll.statemachine.roles import Registration
 
 REFRESH_S: Final = 4.0
 REFRESH_CHECKS: Final = 64
-"""How often, and how many at a time, the requests that wait for decode are checked for a new
-registration.
+"""These set how often, and how many at a time, the requests that wait for decode are checked for a
+new registration.
 """
 
 
 class Placement(NamedTuple):
-    """The DP rank that got a request.
+    """Names the DP rank that got a request.
 
     is_conflict: it has rejected it, because decode looks on another.
     """

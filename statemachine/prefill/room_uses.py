@@ -9,14 +9,14 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 
 REFUSED: Final = -1
-"""The attempt of a use that is paired with none. The sender's table answers it as stale."""
+"""A use that is paired with no attempt gets this number. The sender's table answers it as stale."""
 
 USES_MAX: Final = 16
-"""How many uses of one room are remembered."""
+"""This many uses of one room are remembered."""
 
 
 class Use(NamedTuple):
-    """One attempt of one decode replica at a room.
+    """Records one attempt of one decode replica at a room.
 
     attempt: prefill's attempt that it is paired with.
     theirs: decode's incarnation.

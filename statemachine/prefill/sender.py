@@ -1,4 +1,4 @@
-"""The prefill side of the protocol: the engine's calls and the machine's actions.
+"""Runs the protocol on prefill: it takes the engine's calls and executes the machine's actions.
 
 Its parts have one job each: ``inbox`` (decode's messages), ``attempts`` (which attempt each is
 about), ``decode_ranks`` (the answers), ``chunks`` and ``aux_rows`` (writes), ``registration``,
@@ -43,7 +43,7 @@ from kvpoll.statemachine.ranks.rank import CLEARED, LIVE, Rank, Trigger
 
 
 class Sender(Rank):
-    """One prefill rank.
+    """Runs the protocol for one prefill rank.
 
     The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline`` and ``drain``.
 

@@ -1,5 +1,4 @@
-"""What the two rank classes share: the ``Sender`` in ``prefill/`` and the ``Receiver`` in
-``decode/``.
+"""Holds what the ``Sender`` in ``prefill/`` and the ``Receiver`` in ``decode/`` share.
 
 An engine calls a rank (admit, publish, send, abort, commit, release, decline, drain) and receives
 events through ``client.Client``. The rank asks its ``host.Host`` for time, messages, HTTP and

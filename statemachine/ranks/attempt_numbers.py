@@ -1,4 +1,4 @@
-"""Attempt numbers for engines that give none, such as vLLM and SGLang.
+"""Numbers the attempts for engines that do not, such as vLLM and SGLang.
 
 A room number may be used again, so each rank counts its uses. The counts of the two sides can
 differ, so prefill does not compare them: ``prefill/attempts.py`` pairs the attempts.
@@ -14,19 +14,19 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import UNOWNED, Room
 
 ENDED_MAX: Final = 131_072
-"""How many deleted rooms keep their attempt count.
+"""This many deleted rooms keep their attempt count.
 
 With prefill's default tombstone, this is enough for 870 requests per second on each rank.
 """
 
 FORGOTTEN_MAX: Final = 16_384
-"""How many rooms a rank can recognize after their tombstones, if the other side may not know that
+"""A rank can recognize this many rooms after their tombstones, if the other side may not know that
 they have ended.
 """
 
 
 class AttemptNumbers:
-    """The attempt numbers that one rank has given to rooms.
+    """Remembers the attempt numbers that one rank has given to rooms.
 
     keep_s: how long a number is remembered after its room is gone, so that an attempt number is not
         used again while a peer remembers it. At most ``ENDED_MAX`` such numbers are.

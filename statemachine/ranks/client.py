@@ -1,4 +1,6 @@
-"""The engine's side of a rank: its configuration, its record of a request, and its events."""
+"""Defines the engine's side of a rank: its configuration, its record of a request, and its
+events.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from kvpoll.statemachine.mapping import Sizes
 
 
 class RankConfig(NamedTuple):
-    """One rank of an engine.
+    """Configures a rank: its name, its position in the engine, and the size of its pools.
 
     engine, node: the names of the engine and of this rank.
     epoch: identifies this process instance.
@@ -48,11 +50,11 @@ class RankConfig(NamedTuple):
 
 
 Chunk = tuple[Pages, bool, Any, Callable[[], bool] | None]
-"""The arguments of a ``Sender.send`` that waits: pages, last, aux, is_computed."""
+"""Holds the arguments of a ``Sender.send`` that waits: pages, last, aux, is_computed."""
 
 
 class Entry:
-    """A rank's record of one request, from ``admit`` to ``release``.
+    """Tracks one request on a rank, from ``admit`` to ``release``.
 
     engine: the prefill engine that serves it.
     rejected: why no room was opened for it.

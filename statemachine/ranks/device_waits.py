@@ -11,8 +11,9 @@ from kvpoll.statemachine.ranks.client import Entry
 Query = Callable[[], bool]
 
 BATCHES_MAX: Final = 4
-"""How many pending events a request's event is compared with. The requests of a batch are usually
-adjacent.
+"""A request's event is compared with this many pending events.
+
+The requests of a batch are usually adjacent.
 """
 
 

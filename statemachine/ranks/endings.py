@@ -17,7 +17,10 @@ OPEN: Final = Ending()
 
 
 class EndingGuards:
-    """The table's guards for one request, as properties. Those of the other side are false."""
+    """Evaluates the table's guards for one request, as properties.
+
+    Those of the other side are false.
+    """
 
     __slots__ = ("own", "rank")
 
@@ -42,7 +45,7 @@ class EndingGuards:
 
 
 class Endings(ABC):
-    """The ending machines of one rank.
+    """Runs the ending machines of one rank.
 
     states: the state of each request that is not Open.
     """

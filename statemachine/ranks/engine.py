@@ -1,4 +1,6 @@
-"""The shape of an engine as routers and scenarios describe it, and the timers of its ranks."""
+"""Defines the shape of an engine as routers and scenarios describe it, and the timers of its
+ranks.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from kvpoll.statemachine.mapping import Sizes
 
 @dataclass(frozen=True)
 class EngineShape:
-    """One kind of engine: how many of them, their parallel sizes, pools and speeds.
+    """Describes the engines of one side: their number, parallel sizes, pools and speeds.
 
     kv_pages: pages of page_tokens tokens in each rank's pool.
     rows: aux (metadata) rows.
@@ -55,8 +57,9 @@ def share_of(
 
 
 MEMORIES = ("tombstone",)
-"""Timers that only delete a record, and fail no request. They are longer than any message can be in
-flight.
+"""These timers only delete a record, and fail no request.
+
+They are longer than any message can be in flight.
 """
 
 

@@ -1,4 +1,4 @@
-"""How decode gets pages back from a silent prefill whose exit nobody can observe, over a one-sided
+"""Gets decode's pages back from a silent prefill whose exit nobody can observe, over a one-sided
 transport.
 
 There are three ways. ``protection`` chooses one for each prefill instance, and none depends on
@@ -34,7 +34,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 Protection = Literal["generations", "reads", "grants", ""]
 
 DROPPED_MAX: Final = 1 << 16
-"""How many rooms with a dropped write are remembered."""
+"""This many rooms with a dropped write are remembered."""
 
 
 def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str:
@@ -60,8 +60,9 @@ def protection(guard: str, path: Path) -> Protection:
 
 
 class Generations:
-    """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new
-    requests.
+    """Opens and closes the generations of one decode rank.
+
+    At most two are open: ``oldest``, and ``current`` for new requests.
 
     exposed: the generation of each room whose pages may be written.
     has_failed: the host's last attempt to open or close a generation has failed.
@@ -156,7 +157,7 @@ class Generations:
 
 
 class Dropped:
-    """The decode rooms to which a write was dropped. This record outlasts the rooms."""
+    """Remembers the decode rooms to which a write was dropped. This record outlasts the rooms."""
 
     def __init__(self) -> None:
         self._rooms: dict[tuple[str, Incarnation], None] = {}

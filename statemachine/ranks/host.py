@@ -1,5 +1,5 @@
-"""The interfaces through which a rank reaches the outside: time, messages, HTTP, writes and
-observations.
+"""Declares the interfaces through which a rank reaches the outside: time, messages, HTTP, writes
+and observations.
 
 A host reports what it observes and makes no protocol decision. There are three:
 ``sim.simulator.world`` (virtual time), ``sim.explorer.host.Host`` (no time, every interleaving) and
@@ -29,24 +29,24 @@ from kvpoll.statemachine.words import RankInstance
 Item = TypeVar("Item")
 
 DpRegistration = tuple[Hashable, int]
-"""A request's key (``entry_key``), and its DP rank."""
+"""Pairs a request's key (``entry_key``) with its DP rank."""
 
 DpQuery = tuple[tuple[Hashable, ...], tuple[str, int, int]]
-"""The keys of the requests, and the asking replica as (engine, DP rank, epoch)."""
+"""Holds the keys of the requests, and the asking replica as (engine, DP rank, epoch)."""
 
 HttpDetail = RankInstance | DpRegistration | DpQuery | str | None
-"""The arguments of a request to the bootstrap server.
+"""Holds the arguments of a request to the bootstrap server.
 
 PUT and DELETE /route take a ``RankInstance``. GET /route takes a rank's name, or None for the
 topology. POST /register_dp_rank takes a ``DpRegistration``, and POST /query_dp_ranks a ``DpQuery``.
 """
 
 Reply = Callable[[int | str, Any], None]
-"""How an HTTP request ended: status code with the answer, or "refused" or "timeout" with None."""
+"""Receives an HTTP request's status code and answer, or "refused" or "timeout" and None."""
 
 
 class Request(NamedTuple):
-    """One client request as the router dispatched it.
+    """Describes one client request as the router dispatched it.
 
     pair: its (room, attempt).
     prefill, decode: its engines, counted from 0.
@@ -67,7 +67,7 @@ class Request(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What decode knows of a prefill engine's topology.
+    """Holds what decode knows of a prefill engine's topology.
 
     sizes: its parallel sizes.
     follows_room: a request's DP rank follows from its room number.
@@ -80,7 +80,7 @@ class Plan(NamedTuple):
 
 
 class Path(NamedTuple):
-    """What a decode rank's host knows of the data path from one prefill instance.
+    """Holds what a decode rank's host knows of the data path from one prefill instance.
 
     may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes.
     can_offer: prefill can offer its pages for decode to read.
@@ -95,14 +95,19 @@ class Path(NamedTuple):
 
 
 class Problem(NamedTuple):
-    """Why two ranks cannot talk: a reason for people, and the failure cause of their requests."""
+    """Explains why two ranks cannot talk: a reason for people, and the failure cause of their
+    requests.
+    """
 
     reason: str
     cause: str
 
 
 class Listing(NamedTuple):
-    """What a bootstrap server lists for a prefill rank. ``PeerInstance`` explains the fields."""
+    """Holds what a bootstrap server lists for a prefill rank.
+
+    ``PeerInstance`` explains the fields.
+    """
 
     epoch: int
     address: str | None = None
@@ -117,7 +122,7 @@ class Listing(NamedTuple):
 
 
 class PeerInstance:
-    """One process instance of a rank of the other side.
+    """Tracks one process instance of a rank of the other side.
 
     name: what this rank calls it.
     own_name: what it calls itself in messages; an engine can be reached under several addresses.
@@ -146,7 +151,7 @@ class PeerInstance:
 
 
 class Writer(Protocol):
-    """The rank that has posted a write."""
+    """Receives the outcome of a write that it has posted."""
 
     node: str
     epoch: int
@@ -161,7 +166,7 @@ class Writer(Protocol):
 
 
 class Lengths(Protocol):
-    """Sizes that prefill and decode have in common."""
+    """Gives the page and chunk sizes that prefill and decode have in common."""
 
     @property
     def page_tokens(self) -> int:
@@ -173,7 +178,7 @@ class Lengths(Protocol):
 
 
 class Timers(Protocol):
-    """The deadlines of one rank: at most one of each name for a room."""
+    """Keeps the deadlines of one rank: at most one of each name for a room."""
 
     stopped: bool
 
@@ -216,7 +221,7 @@ class Timers(Protocol):
 
 
 class Clock(Protocol):
-    """Time. ``now`` is in seconds since the start of the trace."""
+    """Gives the time and schedules calls. ``now`` is in seconds since the start of the trace."""
 
     @property
     def now(self) -> float:
@@ -241,7 +246,7 @@ class Clock(Protocol):
 
 
 class Tracer(Protocol):
-    """Events for the invariants and the trace, and texts for operators."""
+    """Takes events for the invariants and the trace, and texts for operators."""
 
     stream: Stream
 
@@ -281,7 +286,7 @@ class Tracer(Protocol):
 
 
 class Network(Protocol):
-    """Control messages and HTTP."""
+    """Sends control messages and HTTP requests."""
 
     def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to another rank: its ``receive`` is called, if it arrives."""
@@ -296,7 +301,7 @@ class Network(Protocol):
 
 
 class Prober(Protocol):
-    """Heartbeats, and observations of the peers' processes."""
+    """Sends heartbeats, and observes the peers' processes."""
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start heartbeats to a peer, and report their results to the rank ``node``."""
@@ -316,7 +321,7 @@ class Prober(Protocol):
 
 
 class Writes(Protocol):
-    """Prefill's end of the data path."""
+    """Posts and settles prefill's writes."""
 
     def post(
         self,
@@ -350,7 +355,7 @@ class Writes(Protocol):
 
 
 class Guard(Protocol):
-    """Decode's end of the data path: the ways to keep late bytes out of its pages."""
+    """Keeps late bytes out of decode's pages."""
 
     @property
     def write_guard(self) -> str:
@@ -389,7 +394,7 @@ class Guard(Protocol):
 
 
 class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
-    """Everything that a rank needs from outside."""
+    """Provides everything that a rank needs from outside."""
 
     profile: Profile
     machines: Machines

@@ -1,4 +1,4 @@
-"""The control messages between prefill and decode ranks.
+"""Defines the control messages between prefill and decode ranks.
 
 The ranks, all three hosts and the runtime's codec use these types. The fields that hooks and faults
 can change, and the list of messages in the manual, are derived from them. These fields have the
@@ -18,7 +18,7 @@ from kvpoll.statemachine.groups import PageGroup, Pages, Span
 
 
 class Destination(NamedTuple):
-    """Where prefill has to put a request's KV, as one decode rank has published it.
+    """Describes where prefill has to put a request's KV, as one decode rank has published it.
 
     node, incarnation, bit: the decode rank's name, its incarnation of the room, and its index.
     pages: the target pages in prompt order; none for a prefill rank that writes nothing.
@@ -153,7 +153,7 @@ class Goodbye(NamedTuple):
 
 
 Inquiry = Metadata | Abort | KeepAlive
-"""The messages that prefill answers."""
+"""Prefill answers these messages."""
 
 ToPrefill = Inquiry | WriteGrant | Goodbye
 ToDecode = Status | AbortAck | KeepAliveAck | WriteRequest | Leaving | Goodbye
@@ -161,7 +161,7 @@ Message = ToPrefill | ToDecode
 
 
 class AnyMessage(Protocol):
-    """A ``Message``, or a message between the schedulers of a simulated engine."""
+    """Matches a ``Message``, or a message between the schedulers of a simulated engine."""
 
     @property
     def addressed(self) -> Incarnation:

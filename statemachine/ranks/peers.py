@@ -1,5 +1,4 @@
-"""The peer table: which process instances of the other side a rank knows, and what it may conclude
-about them.
+"""Tracks the other side's process instances, and what a rank may conclude about them.
 
 A peer is a (name, epoch), never a name alone. Two instances of one name can be alive at once: one
 drains, or is only paused, while its successor serves. The table keeps three conclusions apart:
@@ -21,11 +20,11 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance, is_of
 
 FORMER_MAX: Final = 4096
-"""How many replaced or ended instances are remembered."""
+"""This many replaced or ended instances are remembered."""
 
 
 class Owner(Protocol):
-    """The rank that a peer table belongs to."""
+    """Declares what a peer table needs from its rank."""
 
     node: str
     host: Host
@@ -47,7 +46,7 @@ class Owner(Protocol):
 
 
 class PeerTable:
-    """The peers of one rank.
+    """Tracks the peers of one rank, and whether each is alive.
 
     watched: name -> epoch -> instance, the most recently met last.
     """

@@ -1,4 +1,4 @@
-"""A pool of pages, from which a receiver allocates aux rows and a simulated engine its KV pages."""
+"""Allocates a receiver's aux rows and a simulated engine's KV pages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvpoll.statemachine.ranks.host import Tracer
 
 
 class Pool:
-    """A free list of "kv" or "aux" pages. It is LIFO, so a freed page is reused soon."""
+    """Keeps a free list of "kv" or "aux" pages. It is LIFO, so a freed page is reused soon."""
 
     def __init__(self, host: Tracer, node: str, kind: str, size: int) -> None:
         self.host = host

@@ -8,14 +8,14 @@ from kvpoll.spec.vocabulary import Lease
 from kvpoll.statemachine.groups import PageGroup, Pages, split
 
 UNPROVEN: Final[tuple[Lease, ...]] = ("Draining", "Quarantined")
-"""The leases of failed rooms whose pages are still exposed."""
+"""A failed room has one of these leases while its pages are still exposed."""
 
 Instance = tuple[str, int]
-"""An engine of the other side, and its epoch."""
+"""Names an engine of the other side, and its epoch."""
 
 
 class Quarantine:
-    """The rooms of one rank whose lease is ``UNPROVEN``.
+    """Tracks the rooms of one rank whose lease is ``UNPROVEN``.
 
     rooms: the number of pages of each.
     pages, by_peer: their sum, and the sum for each engine that they were exchanged with.

@@ -1,4 +1,6 @@
-"""What the sender and the receiver share: rooms, the engine's calls, timeouts and renewals."""
+"""Implements what the sender and the receiver share: rooms, the engine's calls, timeouts and
+renewals.
+"""
 
 from __future__ import annotations
 
@@ -27,24 +29,27 @@ from kvpoll.statemachine.ranks.quarantine import UNPROVEN, Quarantine
 from kvpoll.statemachine.ranks.room_index import Counterpart, RoomIndex
 
 LIVE: Final[frozenset[Poll]] = frozenset({"Bootstrapping", "WaitingForInput", "Transferring"})
-"""The polls of a request that has not ended."""
+"""A request that has not ended has one of these polls."""
 
 CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
-"""The polls of a room that a new request may have at once."""
+"""In these polls, a new request may have the room at once."""
 
 Trigger = Inquiry | Literal["drain"] | None
-"""What has caused a fact, where an action depends on it: a message that is to be answered, or the
-drain timeout.
+"""Names what has caused a fact, where an action depends on it: a message that is to be answered, or
+the drain timeout.
 """
 
 RENEWALS_PER_TIMEOUT: Final = 6
-"""Keep-alives per shortest timeout. A few may be lost or late without harm."""
+"""This many keep-alives are sent within the shortest timeout.
+
+A few may be lost or late without harm.
+"""
 
 EXPIRY_CHECK_S: Final = 10.0
-"""How often remembered room numbers are checked for expiry."""
+"""Remembered room numbers are checked for expiry at this interval."""
 
 FORMER_ATTEMPTS: Final = 8
-"""How many earlier attempts at a room are remembered, for their failure cause."""
+"""This many earlier attempts at a room are remembered, for their failure cause."""
 
 # The two forms of ``Rank.key``. Most steps call it, and an itemgetter is faster than a method.
 _ROOM_AND_ATTEMPT: Final[Callable[[Incarnation], tuple[int, ...]]] = itemgetter(slice(0, 2))
@@ -52,7 +57,7 @@ _ROOM_ONLY: Final[Callable[[Incarnation], tuple[int, ...]]] = itemgetter(slice(0
 
 
 class Rank(ABC):
-    """The base of ``Sender`` and ``Receiver``. Methods run in one thread, unless noted.
+    """Keeps the rooms of a ``Sender`` or ``Receiver``. Methods run in one thread, unless noted.
 
     In this package ``own`` is this rank's incarnation of a room, ``theirs`` is the peer's,
     ``number`` is a room number, and ``pair`` is (room number, attempt).

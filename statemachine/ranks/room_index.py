@@ -1,4 +1,4 @@
-"""An index of rooms by peer, so that a lost peer or a repair costs only its own rooms."""
+"""Indexes rooms by peer, so that a lost peer or a repair costs only its own rooms."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from itertools import chain
 from typing import Protocol
 
 RoomIndex = dict[str, dict[int, dict[int, None]]]
-"""Name of a rank -> its epoch -> room numbers."""
+"""Maps a rank's name, and then its epoch, to room numbers."""
 
 
 class Counterpart(Protocol):
-    """A rank of the other side that takes part in a room."""
+    """Identifies a rank of the other side that takes part in a room."""
 
     @property
     def node(self) -> str:

@@ -1,4 +1,4 @@
-"""The timers of a rank on a host that has a clock: the simulator and the runtime."""
+"""Runs the timers of a rank on a host that has a clock: the simulator and the runtime."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvpoll.statemachine.ranks.host import Clock, Item
 
 SLICE: Final = 64
 SLICE_PAUSE_S: Final = 0.0
-"""How many rooms a mass event handles before the host runs something else, and the delay until the
-next slice.
+"""A mass event handles ``SLICE`` rooms at a time, and then lets the host run other work for this
+long.
 """
 
 IDLE_S: Final = 0.02

@@ -1,1 +1,1 @@
-"""Rules that an engine's scheduler follows, shared by the adapters and the simulated engines."""
+"""Holds the scheduling rules that the adapters and the simulated engines share."""

@@ -16,7 +16,7 @@ Block = TypeVar("Block")
 
 
 class FailedLoads(Generic[Load, Block]):
-    """A decode rank's record of its failed loads.
+    """Tracks a decode rank's failed loads until their blocks are free.
 
     pinned: the blocks of each failed load that are not free yet.
     pin, unpin: the blocks that its next report asks the scheduler to pin, and to unpin.
@@ -48,7 +48,7 @@ class FailedLoads(Generic[Load, Block]):
 
 
 class Pins(Generic[Load, Block]):
-    """The scheduler's references to pinned blocks. A block is pinned once for each rank.
+    """Counts the scheduler's references to pinned blocks. A block is pinned once for each rank.
 
     count: the references that are held.
     to_pin, to_unpin: changes that the pool has not taken yet.

@@ -1,4 +1,4 @@
-"""The choice of rooms where prefill answers first and nobody counts attempts, as in vLLM.
+"""Chooses rooms where prefill answers first and nobody counts attempts, as in vLLM.
 
 Prefill's answer carries the room to decode, so prefill can replace a room that it has used before.
 Two requests with one number would get each other's KV. The vLLM adapter and the engines that are
@@ -13,16 +13,17 @@ from typing import Final, NamedTuple
 from kvpoll.spec.bounded import put_newest
 
 KNOWN_MAX: Final = 4096
-"""How many used rooms an engine remembers."""
+"""An engine remembers this many used rooms."""
 
 ROOM_IN_USE: Final = "room_in_use"
-"""The cause of a load whose room another request owns. Nothing is broken, so decode computes that
-prompt.
+"""A load fails with this cause if another request owns its room.
+
+Nothing is broken, so decode computes that prompt.
 """
 
 
 class RoomChoice:
-    """The rooms of one scheduler.
+    """Offers and claims the rooms of one scheduler.
 
     used: those that it has offered or loaded.
     claims: the request that loads each.
@@ -68,7 +69,7 @@ class RoomChoice:
 
 
 class Arrival(NamedTuple):
-    """A request on its way to a DP rank.
+    """Describes a request on its way to a DP rank.
 
     room: the one to load from; 0 on prefill, which has yet to choose it.
     call: the same for all samples and prompts of one API call.
@@ -88,7 +89,7 @@ class Arrival(NamedTuple):
 
 
 class RoomOwners:
-    """Which DP rank owns a room, for a front end that spreads requests over ranks with a
+    """Tracks which DP rank owns a room, for a front end that spreads requests over ranks with a
     ``RoomChoice`` each.
 
     The rank that gets the first request owns the room. Further samples, duplicates and notices of a

@@ -1,4 +1,4 @@
-"""One verdict on each transfer for all pipeline stages, in SGLang and in simulated engines.
+"""Reaches one verdict on each transfer for all pipeline stages, in SGLang and in simulated engines.
 
 If one stage succeeded and another failed, one would run the request and the other drop it. If they
 freed its pages in different steps, they would form different batches. So every rank reports to
@@ -24,7 +24,7 @@ from kvpoll.statemachine.agreement import (
 
 
 class Verdict(NamedTuple):
-    """The state of a transfer, on one rank or on all.
+    """Gives the state of a transfer, on one rank or on all.
 
     is_quiet: it has been given up, and nothing can read or write its pages any more.
     cause: why it has failed, where the caller's messages can carry that.
@@ -44,7 +44,7 @@ class Verdict(NamedTuple):
 
 
 UNDECIDED: Final = Verdict()
-"""The first verdict on every transfer, and the report of a rank that has not reported yet."""
+"""Every transfer starts with this verdict. It also stands for a rank that has not reported yet."""
 
 _POLL: Final = attrgetter("poll")
 _IS_QUIET: Final = attrgetter("is_quiet")
@@ -71,7 +71,7 @@ def own_verdict(
 
 
 class Staged(Protocol):
-    """One rank's part of a transfer.
+    """Declares what ``Verdicts`` needs from one rank's part of a transfer.
 
     verdict: the last one of all ranks.
     """
@@ -87,7 +87,10 @@ Part = TypeVar("Part", bound=Staged)
 
 
 class Verdicts(Generic[Key, Part]):
-    """One rank's transfers whose verdict is not final. Their keys are the same on all ranks."""
+    """Tracks one rank's transfers whose verdict is not final.
+
+    Their keys are the same on all ranks.
+    """
 
     def __init__(self) -> None:
         self.open: dict[Key, Part] = {}
