@@ -1,5 +1,4 @@
-"""The protocol specification: state tables, defects, profiles, faults, invariants and the trace
-format.
+"""Specifies the protocol: its tables, defects, profiles, faults, invariants and trace format.
 
 ``protocol.toml`` is the reference protocol, and ``protocol.load`` parses and validates it. Each
 file in ``defects/`` is a diff that reproduces a bug of a released engine; ``profiles.toml`` groups
@@ -10,6 +9,7 @@ This package imports no other part of kvpoll, and uses no clock, randomness or t
 """
 
 RELEASE = "0.6.0"
-"""The version of kvpoll, which is also ``kvpoll.__version__``. It is here because ranks report it
-to their peers.
+"""This is kvpoll's version, and also ``kvpoll.__version__``.
+
+It is here because ranks report it to their peers.
 """

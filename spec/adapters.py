@@ -1,4 +1,4 @@
-"""The settings with which each engine adapter runs the protocol, read from ``adapters.toml``."""
+"""Reads from ``adapters.toml`` the settings with which each engine adapter runs the protocol."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvpoll.spec.source import BadInput, nearest
 
 @dataclass(frozen=True)
 class Adapter:
-    """The default settings of one adapter, which scenarios can run with too.
+    """Holds the default settings of one adapter, which scenarios can run with too.
 
     counts_attempts: the engine passes attempt numbers to its ranks.
     dispatch: "concurrent" or "prefill_first".
@@ -51,14 +51,14 @@ RELATED: Final = (
         ("topology_attempts", "register_backoff_max_s", "register_slow_retry_s"),
     ),
 )
-"""Name prefixes of settings that an operator may choose, and the adapter's defaults that then no
-longer apply.
+"""Pairs name prefixes of settings that an operator may choose with the adapter's defaults that then
+no longer apply.
 """
 
 _ENTRIES: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
 ADAPTERS: Final = {name: Adapter(name=name, **entry) for name, entry in _ENTRIES.items()}
-"""Every adapter by its name."""
+"""Holds every adapter by its name."""
 
 
 def adapter_named(name: str) -> Adapter:

@@ -1,4 +1,4 @@
-"""A size limit for dictionaries that would otherwise grow with every request or peer."""
+"""Limits the size of dictionaries that would otherwise grow with every request or peer."""
 
 from __future__ import annotations
 

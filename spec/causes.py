@@ -23,7 +23,7 @@ KINDS: Final = {
 
 
 class Cause(NamedTuple):
-    """One set-up fault. ``causes.toml`` describes the fields."""
+    """Explains one set-up fault. ``causes.toml`` describes the fields."""
 
     name: str
     kind: str

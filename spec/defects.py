@@ -51,7 +51,7 @@ _KEYS = {
 
 @dataclass(frozen=True)
 class Defect:
-    """One parsed defect.
+    """Holds the rows and values by which one defect changes the reference protocol.
 
     lines: per role, its rows, each with the fact that it handles.
     more: per role, the states and leases that it adds.

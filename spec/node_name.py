@@ -1,4 +1,4 @@
-"""The name of a node, parsed. In traces and on the wire a name is a plain string.
+"""Parses the name of a node. In traces and on the wire a name is a plain string.
 
 P0, D1              a prefill or decode engine, or its only rank
 P0/dp1/pp0/tp1      a rank; dimensions of size one are left out
@@ -31,7 +31,9 @@ _INDEX: Final = re.compile(r"/(dp|pp|cp|tp)([0-9]{1,20})(?=/|$)")
 
 @dataclass(frozen=True, slots=True)
 class NodeName:
-    """The parts of a node's name. ``NodeName.parse`` makes one, and ``str`` gives the text back.
+    """Holds the parts of a node's name.
+
+    ``NodeName.parse`` makes one, and ``str`` gives the text back.
 
     text: the whole name, such as ``P0/dp1/tp0``.
     engine: the part before the first slash, ``P0``.

@@ -1,4 +1,5 @@
-"""The reference protocol, the defects that engines shipped, and the profiles that combine them.
+"""Loads the reference protocol, the defects that engines shipped, and the profiles that combine
+them.
 
 ``load()`` returns the ``Protocol``. ``Protocol.profile(label)`` returns the tables, decisions,
 timeouts and limits of one variant. A label is a profile name with optional changes, for example
@@ -34,7 +35,7 @@ REFERENCE: Final = "reference"
 Value = str | int | float
 
 ROLE_FILES: Final = {"attempt": "attempts.toml", "ending": "endings.toml"}
-"""The roles whose tables have files of their own."""
+"""The tables of these roles have files of their own."""
 
 _CHANGE: Final = re.compile(
     r"""
@@ -61,7 +62,7 @@ _PROFILE: Final = {
 
 @dataclass(frozen=True)
 class Decision:
-    """A policy that is implemented in code, outside the tables.
+    """Describes a policy that is implemented in code, outside the tables.
 
     asks: the question that it settles.
     env: SGLang's environment variable for it, or "".
@@ -77,7 +78,7 @@ class Decision:
 
 @dataclass(frozen=True)
 class Number:
-    """A timeout or limit, in the unit that its name ends with.
+    """Holds a timeout or limit, in the unit that its name ends with.
 
     says: its description.
     env: SGLang's environment variable for it, or "".
@@ -90,7 +91,7 @@ class Number:
 
 @dataclass(frozen=True)
 class Profile:
-    """One variant of the protocol: the reference with some defects and settings.
+    """Defines one variant of the protocol: the reference with some defects and settings.
 
     ``profile[name]`` returns a decision, timeout or limit.
 
@@ -216,7 +217,7 @@ class Profile:
 
 @dataclass(frozen=True)
 class Protocol:
-    """The immutable contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``.
+    """Holds the immutable contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``.
 
     actions: action name -> description.
     numbers: the timeouts and limits, with the reference's values.

@@ -1,4 +1,4 @@
-"""The syntax of one row of a transition table, and its parser. For example:
+"""Parses one row of a transition table. For example:
 
     Failed if not has_routes -> Retired because found_late: note_routes, NotifyPrefill(Abort)  # why
 
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from kvpoll.spec.source import Place, Source
 
 Actions = tuple[tuple[str, tuple[str, ...]], ...]
-"""Action names, each with its arguments."""
+"""Lists action names, each with its arguments."""
 
 IGNORED: Final = "ignored"
 ILLEGAL: Final = "illegal"
@@ -36,7 +36,7 @@ _ROW: Final = re.compile(
 
 
 class Row(NamedTuple):
-    """One transition, which is taken if its guards hold.
+    """Describes one transition, which is taken if its guards hold.
 
     to: the next state, or "" to stay.
     end: "", IGNORED or ILLEGAL.
@@ -82,11 +82,11 @@ WORDS: Final[dict[str, Callable[[Row], Iterable[str]]]] = {
     "action": lambda row: map(written, row.actions),
     "cause": lambda row: [row.cause] if row.cause else [],
 }
-"""Kind of word -> the words of that kind in a row. Code must implement each of them."""
+"""For each kind of word, a function here lists those of a row. Code must implement each of them."""
 
 
 class Line(NamedTuple):
-    """A parsed row with the states that it applies to.
+    """Pairs a parsed row with the states that it applies to.
 
     sign: "+" or "-" in a defect, else "".
     leases: the states after ``with``, which only a row for pairs has.

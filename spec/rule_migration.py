@@ -43,13 +43,13 @@ RULES: Final[dict[str, dict[str, str | None]]] = {
     "success_is_final": {"yes": None, "no": "abort-undoes-success"},
     "topology_patience": {"own": None, "shared": "topology-attempts-are-shared"},
 }
-"""Rule -> value -> the defect that the value stands for; None for the reference's value."""
+"""Maps a rule and its value to the defect that they stand for, or to None for the reference."""
 
 STILL_DECISIONS: Final = {
     "liveness_probe": ("rank_epoch", "server_health"),
     "page_count": ("agreed",),
 }
-"""Rules whose names are decisions today, and those of their values that are not."""
+"""These rules are decisions today, except with the values that are listed here."""
 
 
 def rules_among(values: Mapping[str, object]) -> dict[str, str]:

@@ -45,7 +45,7 @@ def nearest(name: object, valid: Iterable[str]) -> str:
 
 
 Place = tuple[str | int, ...]
-"""The path of an entry in a file: keys and list indices such as ("role", "sender", "Cleared",
+"""Locates an entry in a file by keys and list indices, such as ("role", "sender", "Cleared",
 "rows", 3).
 """
 
@@ -59,7 +59,7 @@ _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     bool: ((bool,), "true or false"),
     tuple: ((list,), "a list of tables ([[...]])"),
 }
-"""Form -> the types that it accepts, and its name in errors.
+"""Maps each form to the types that it accepts, and to its name in errors.
 
 ``complex`` stands for a signed number, and ``tuple`` for a list of tables.
 """
@@ -69,7 +69,7 @@ _LITERAL: Final = re.compile(r"-?\d+(\.\d+)?|true|false")
 
 
 class Source:
-    """A parsed TOML file that knows the line of each key. ``data`` is its content.
+    """Parses a TOML file, and finds the line of each key. ``data`` is its content.
 
     If ``text`` is given, ``path`` is only the name in errors. Raises BadInput for an unreadable
     file or invalid TOML.

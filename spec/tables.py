@@ -1,4 +1,5 @@
-"""The transition tables of one role: for each state and fact, the rows that are tried in order.
+"""Builds the transition tables of one role: for each state and fact, the rows that are tried in
+order.
 
 A role that holds pages has two machines, poll and lease. Their states have distinct names, so one
 mapping holds all cells: (poll, fact), (lease, fact) and, for the rows of pairs, (poll, lease).
@@ -20,7 +21,7 @@ Key = tuple[str, str]
 Cells = Mapping[Key, tuple[Row, ...]]
 
 PAIRS: Final = "pairs"
-"""The key of the rows that a (poll, lease) pair triggers without a fact, after every step."""
+"""This key holds the rows that a (poll, lease) pair triggers without a fact, after every step."""
 
 _ROLE = {"title": str, "states": list, "terminal": list, "leases": list, PAIRS: list}
 _FACT = {"says": str, "rows": list, "stale": str, "otherwise": str}
@@ -28,7 +29,7 @@ _FACT = {"says": str, "rows": list, "stale": str, "otherwise": str}
 
 @dataclass(frozen=True)
 class Role:
-    """One role of the protocol under one profile.
+    """Holds the states, facts and rows of one role under one profile.
 
     states, leases: the first of each is the initial state. A role that holds no pages has no
         leases.

@@ -1,4 +1,4 @@
-"""The trace format: the events that explorer, simulator, runtime and validator share.
+"""Defines the trace format: the events that explorer, simulator, runtime and validator share.
 
 A trace is JSON lines. The first line is a header object (``{"kvpoll_trace": 1, ...}``: spec,
 scenario and profile identity, seed, topology); each later line is one event,
@@ -27,22 +27,23 @@ from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
 from kvpoll.spec.vocabulary import Incarnation
 
 TraceError = BadInput
-"""The name that the first release gave the errors of this module."""
+"""The first release gave the errors of this module this name."""
 
 WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
 WITH_CALLS: Final = 5
 VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS, WITH_CALLS)
-"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, the fourth
-``FaultBegan.peer``, ``Overwritten`` and ``Misread``, and the fifth ``Called``. A trace has the
-lowest number that can hold it.
+"""``kvpoll_trace`` has one of these values.
+
+The third format adds ``Assigned``, the fourth ``FaultBegan.peer``, ``Overwritten`` and ``Misread``,
+and the fifth ``Called``. A trace has the lowest number that can hold it.
 """
 
 Pair = tuple[int, int]
-"""(room, attempt): identifies one request on both the prefill and the decode side."""
+"""A (room, attempt) identifies one request on both the prefill and the decode side."""
 
 Detail = int | float | str | bool | None | tuple[int | float | str | bool | None, ...]
-"""The payload of a fact."""
+"""A fact carries a payload of this type."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -66,7 +67,7 @@ def covers(target: str, node: str) -> bool:
 class Event(
     msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, forbid_unknown_fields=True
 ):
-    """The base class of all events. An event's name in a trace is the name of its class.
+    """All events derive from this class. An event's name in a trace is the name of its class.
 
     t: seconds since the start of the trace.
     node: the process on which it happened.
@@ -328,7 +329,7 @@ class PageTag(NamedTuple):
 
 
 Contents = dict[str, tuple[PageTag | None, ...]]
-"""Prefill rank -> the tags of what it wrote to a request's pages, in page order."""
+"""Maps each prefill rank to the tags of what it wrote to a request's pages, in page order."""
 
 
 class Committed(Event, frozen=True):
@@ -524,7 +525,7 @@ class Healed(Event, frozen=True):
 
 
 class Surveyed(Event, frozen=True):
-    """A snapshot of an idle node at the end of the recovery phase, for the leak checks.
+    """An idle node was inspected at the end of the recovery phase, for the leak checks.
 
     tables: (name, number of entries) of every per-room table, queue and pool.
     gauges: (metric name, reported value).
@@ -550,7 +551,7 @@ class Violated(Event, frozen=True):
 
 
 EVENTS: Final[dict[str, type[Any]]] = {kind.__name__: kind for kind in Event.__subclasses__()}
-"""Every event above, by its name in a trace."""
+"""Holds every event above, by its name in a trace."""
 
 _ENCODER: Final = msgspec.json.Encoder()
 DECODER: Final = msgspec.json.Decoder(Union[tuple(EVENTS.values())])  # noqa: UP007  (built at run time)

@@ -13,15 +13,16 @@ from typing import Any, Final
 Fields = dict[str, Any]
 
 BEGINNINGS: Final = ('{"t":', b'{"t":')
-"""How that release began the line of an event. Later ones begin with "event"."""
+"""That release began the line of an event in this way. Later ones begin with "event"."""
 
 UNABLE: Final = "no request can finish"
-"""The mark that stands for ``able = false`` in a health report. Today's monitor concludes that from
-other events.
+"""This mark stands for ``able = false`` in a health report.
+
+Today's monitor concludes that from other events.
 """
 
 ADDED_CAUSES: Final = {"PeerAborted": "aborted_by_decode", "StatusReceived": "failed_by_prefill"}
-"""Facts that carry the peer's cause today, and the fixed cause that they had."""
+"""Maps the facts that carry the peer's cause today to the fixed cause that they had."""
 
 
 class Upgrader:

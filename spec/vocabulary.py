@@ -1,4 +1,4 @@
-"""The types and constants that all packages share: poll values, incarnations, facts and actions.
+"""Defines what all packages share: poll values, incarnations, facts and actions.
 
 A *fact* is an input to a state machine, named in the past tense. An *action* is an output, named in
 the imperative. Both carry the *incarnation* that they concern, because room numbers are reused and
@@ -11,20 +11,20 @@ from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple
 
 Outcome = Literal["Success", "Failed"]
-"""How a rank's part of a transfer has ended."""
+"""A rank's part of a transfer ends in one of these ways."""
 
 Poll = Literal[
     "Absent", "Announced", "Bootstrapping", "WaitingForInput", "Transferring", Outcome, "Retired"
 ]
-"""The states of a room: the five KVPoll values, and those of ``UNPOLLED``."""
+"""A room's state is one of the five KVPoll values, or one of ``UNPOLLED``."""
 
 Lease = Literal[
     "Unreserved", "Reserved", "Exposed", "Draining", "Quarantined", "Settled", "Released"
 ]
-"""The states of a room's pages. A defect may add others, to which no code refers."""
+"""A room's pages are in one of these states. A defect may add others, to which no code refers."""
 
 WriteOutcome = Literal["completed", "failed", "settled", "dropped"]
-"""What a transport reports about a write.
+"""A transport reports one of these about a write.
 
 * "completed": all its bytes have landed.
 * "failed": it has failed, and bytes may still land.
@@ -39,14 +39,15 @@ POLL_NUMBERS: Final[dict[str, int]] = {
     "Transferring": 3,
     "Success": 4,
 }
-"""The five KVPoll values. Ranks are merged by minimum, so one Failed wins and Success needs every
-rank.
+"""Numbers the five KVPoll values.
+
+Ranks are merged by minimum, so one Failed wins and Success needs every rank.
 """
 
 TERMINAL_POLLS: Final[frozenset[str]] = frozenset({"Success", "Failed"})
 
 UNPOLLED: Final[frozenset[str]] = frozenset({"Absent", "Announced", "Retired"})
-"""Room states without a poll value: the engine has not opened the room yet, or has cleared it.
+"""These states have no poll value: the engine has not opened the room yet, or has cleared it.
 
 Absent: nothing is known. Announced: the peer's message arrived first. Retired: a tombstone that
 keeps the outcome.
@@ -55,22 +56,20 @@ keeps the outcome.
 ROOMLESS_CAUSES: Final[frozenset[str]] = frozenset(
     {"engine_crashed", "connection_refused", "client_left", "room_in_use"}
 )
-"""Failure causes that no room reports: the router detects them itself, or a rank refused to open
-the room.
-"""
+"""No room reports these causes: the router detects them, or a rank refused to open the room."""
 
 BAD_REQUEST: Final = "bad_request"
 NOT_SERVED: Final = "not_served"
 REFUSALS: Final = (BAD_REQUEST, NOT_SERVED)
-"""Why an engine has ended a request without a transfer: because of what the client sent, or of its
-own state.
+"""With these causes, an engine ends a request without a transfer: because of what the client sent,
+or of its own state.
 """
 
 DECLINED: Final = "declined"
-"""The cause of a request that decode never started. It is not counted as a failure."""
+"""A request that decode never started has this cause. It is not counted as a failure."""
 
 DRAINING: Final = "endpoint_draining"
-"""The cause of a request that comes during a drain."""
+"""A request that comes during a drain fails with this cause."""
 
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success",
@@ -78,10 +77,10 @@ MESSAGES: Final = (
     "Step", "Agreed", "Heartbeat", "HeartbeatAck", "Release", "WriteRequest", "WriteGrant", "Ping",
     "Missed",
 )  # fmt: skip
-"""Control messages as traces name them."""
+"""Traces give the control messages these names."""
 
 ROOM_MAX: Final = 2**64 - 1
-"""The largest room number. Routers draw up to 64 unsigned bits; 0 stands for no room."""
+"""No room number is larger. Routers draw up to 64 unsigned bits; 0 stands for no room."""
 
 ROUTES: Final = (
     "GET /route",
@@ -90,7 +89,7 @@ ROUTES: Final = (
     "POST /register_dp_rank",
     "POST /query_dp_ranks",
 )
-"""The routes of the bootstrap server, as traces name them."""
+"""Traces give the routes of the bootstrap server these names."""
 
 
 class Incarnation(NamedTuple):
@@ -119,11 +118,11 @@ class Incarnation(NamedTuple):
 setattr(Incarnation, "pair", property(itemgetter(slice(2)), doc=Incarnation.pair.__doc__))  # noqa: B010
 
 NOBODY: Final = Incarnation(0, 0, 0)
-"""The incarnation of a message that concerns no room."""
+"""A message that concerns no room carries this incarnation."""
 
 
 class Fact(NamedTuple):
-    """An input to a state machine.
+    """Reports to a state machine that something has happened.
 
     kind: its name in ``protocol.toml``.
     detail: a small payload whose type depends on the kind, or None.
@@ -135,7 +134,7 @@ class Fact(NamedTuple):
 
 
 class Action(NamedTuple):
-    """An output of a state machine, for its caller to execute. It has the fields of ``Fact``."""
+    """Tells a state machine's caller what to execute. It has the fields of ``Fact``."""
 
     kind: str
     incarnation: Incarnation

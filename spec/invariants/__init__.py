@@ -1,4 +1,4 @@
-"""The invariants, and the monitors that check them on a trace.
+"""Defines the invariants, and the monitors that check them on a trace.
 
 An id begins with its class: S safety, L liveness, R leak, O observability. A *monitor* folds trace
 events (``spec/trace.py``) into a small state and reports a ``Violated`` event when its invariant

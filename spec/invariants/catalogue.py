@@ -1,4 +1,4 @@
-"""The list of invariants: the id, name, class, statement and monitor of each."""
+"""Lists the invariants, with the id, name, class, statement and monitor of each."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Klass = Literal["safety", "liveness", "leak", "observability"]
 
 @dataclass(frozen=True, slots=True)
 class Invariant:
-    """One property that every run must have.
+    """States one property that every run must have.
 
     id, name: such as "S1" and "page-lifetime".
     klass: "safety", "liveness", "leak" or "observability".
@@ -278,4 +278,4 @@ _BUILT_IN: Final = (
 )
 
 INVARIANTS: Final[dict[str, Invariant]] = {invariant.id: invariant for invariant in _BUILT_IN}
-"""Every invariant by its id."""
+"""Holds every invariant by its id."""

@@ -17,14 +17,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 DISTINGUISHED: Final = 16_384
-"""How many recent requests a tally remembers at least, so that it counts none of them twice."""
+"""A tally remembers at least this many recent requests, so that it counts none of them twice."""
 
 CALLS: Final = "events"
-"""The unit in which a user's invariant is counted: the events with which it was called."""
+"""A user's invariant is counted in this unit: the events with which it was called."""
 
 
 class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A case that a monitor lets pass.
+    """Describes a case that a monitor lets pass.
 
     when: its condition.
     bound: what ends it, or which check applies instead.
@@ -35,7 +35,7 @@ class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Scope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the monitor of one invariant checks.
+    """Describes what the monitor of one invariant checks.
 
     unit: what is counted, such as "requests".
     subject: which of them are counted, such as "that failed on a rank".
@@ -60,7 +60,7 @@ def scopes() -> Mapping[str, Scope]:
 
 @dataclass(frozen=True)
 class Coverage:
-    """What one invariant checked in a run.
+    """Counts what one invariant checked in a run.
 
     unit: "requests", or "nodes" or "engines" for an invariant that is not about requests.
         A user's invariant counts the "events" with which it was called.
@@ -169,7 +169,7 @@ class _Distinct:
 
 
 class RunTally(Tally):
-    """The counts of one monitor over one trace."""
+    """Counts what one monitor checks and exempts over one trace."""
 
     def __init__(self, invariant: str) -> None:
         self._unit = scopes()[invariant].unit
@@ -202,14 +202,14 @@ class RunTally(Tally):
 
 
 class _Applied(NamedTuple):
-    """An exemption's name, and the request, node or engine that it was applied to."""
+    """Records that an exemption was applied to a request, node or engine."""
 
     name: str
     subject: Hashable
 
 
 class SearchTally(Tally):
-    """The counts of one monitor over all steps of a search, which come in no particular order."""
+    """Counts what one monitor checks over all steps of a search, which come in any order."""
 
     def __init__(self, invariant: str) -> None:
         self._unit = scopes()[invariant].unit

@@ -21,15 +21,16 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
 
 OF_REQUESTS: Final = frozenset(kinds_with("per_request"))
-"""Kinds of faults that act on single requests, which the trace names. They excuse no
-other request.
+"""These kinds of fault act on single requests, which the trace names.
+
+They excuse no other request.
 """
 
 OF_ARRIVALS: Final = kinds_with("spares_admitted")
-"""Kinds of faults that act only on the requests which are admitted meanwhile."""
+"""These kinds of fault act only on the requests which are admitted meanwhile."""
 
 OVERLOADED: Final = "too_many_rooms"
-"""The only cause with which a rank may refuse a request because of load."""
+"""A rank may refuse a request because of load only with this cause."""
 
 
 DOWN: Final = "down"
@@ -37,7 +38,7 @@ UNREADY: Final = "unready"
 
 
 class _Outage(NamedTuple):
-    """Why a node may fail requests: the reason is DOWN, UNREADY or the name of a fault."""
+    """Records why a node may fail requests: the reason is DOWN, UNREADY or the name of a fault."""
 
     node: str
     reason: str
@@ -49,7 +50,7 @@ class _Outage(NamedTuple):
 
 
 class _Load:
-    """The load of one rank.
+    """Tracks whether one rank is over its capacity.
 
     shares: the fraction of its capacity that each admitted request takes.
     full_t: until when it counts as over capacity; inf while it is.
@@ -74,7 +75,7 @@ class _Load:
 
 
 class HealthyRequests(RequestMonitor):
-    """The base of L8, L10 and L11. It follows the requests that are *healthy*.
+    """Follows the requests that are *healthy*, for L8, L10 and L11.
 
     A request is healthy until it is GivenUp, another request takes its room, one of its ranks or
     its bootstrap server stops, a fault acts on one of them or on a link between them, or its engine

@@ -1,4 +1,4 @@
-"""The leak invariants: R1 quiesce-zero, R2 bounded-maps, R3 retry-budget."""
+"""Checks for leaks: R1 quiesce-zero, R2 bounded-maps, R3 retry-budget."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
 
 WINDOW_S: Final = 1.0 - 1e-9
-"""Half open: two requests that are a second apart, to the nanosecond, are in different windows."""
+"""The window is half open, so two requests exactly a second apart are in different windows."""
 
 
 class _Holding:
-    """The pages that one admitted request holds.
+    """Tracks the pages that one admitted request holds.
 
     holders: the ranks that have KV pages for it.
     writes: the number of its unsettled writes.

@@ -1,5 +1,5 @@
-"""The time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking and
-L7 honest-timer.
+"""Checks the time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking and L7
+honest-timer.
 """
 
 from __future__ import annotations
@@ -25,13 +25,11 @@ from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 
 NOTICE_S: Final = 2.0
-"""The time that a decode rank has, after finding prefill, to get its first keep-alive
-there (L7).
-"""
+"""After finding prefill, a decode rank has this long to get its first keep-alive there (L7)."""
 
 
 class _Ending:
-    """An admitted request that has not ended everywhere.
+    """Tracks an admitted request that has not ended everywhere.
 
     pending: the ranks on which it has not ended, and whether each has opened the room.
     since_t: the time from which its overall limit counts.

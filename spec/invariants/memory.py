@@ -1,4 +1,6 @@
-"""Pages and rows: S1 page-lifetime, S5 complete-success, S8 conservation, S11 producer-ready."""
+"""Checks pages and rows: S1 page-lifetime, S5 complete-success, S8 conservation, S11
+producer-ready.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,10 @@ from kvpoll.spec.trace import Contents, Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
 Place = tuple[str, str]
-"""(node, pool): the scope of a page number."""
+"""A page number is unique within one (node, pool)."""
 
 Owners = dict[Pair, tuple[int, ...]]
-"""The pages of a pool by owner, in order of allocation."""
+"""Lists the pages of a pool by owner, in order of allocation."""
 
 
 def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:

@@ -1,4 +1,4 @@
-"""The base classes of monitors, which provide handlers, deadlines and the history of faults."""
+"""Gives monitors their base classes, with handlers, deadlines and the history of faults."""
 
 from __future__ import annotations
 
@@ -31,48 +31,46 @@ from kvpoll.spec.trace import (
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, Incarnation
 
 LIVE_POLLS: Final[frozenset[str]] = frozenset(POLL_NUMBERS) - TERMINAL_POLLS
-"""The numbered polls from which a room still has to come to an end."""
+"""From these numbered polls, a room still has to come to an end."""
 
 GONE: Final[frozenset[str]] = frozenset({"Absent", "Retired"})
-"""Room states in which a node holds nothing that could act for the room."""
+"""In these room states, a node holds nothing that could act for the room."""
 
 OPENING: Final = "RequestOpened"
-"""The only fact that gives a room an owner. Any other fact acts on an existing room or leaves it
-ownerless.
+"""Only this fact gives a room an owner.
+
+Any other fact acts on an existing room or leaves it ownerless.
 """
 
 REJECTION: Final = "RejectRequest"
-"""The action with which a machine refuses a room that is in use or has ended."""
+"""With this action, a machine refuses a room that is in use or has ended."""
 
 PAUSE: Final = "pause"
 SCHEDULER_PAUSE: Final = "scheduler_pause"
 PAUSES: Final = kinds_with("pauses")
-"""Kinds of the faults that pause the processes of a node (SIGSTOP), or one of their activities, for
-a while.
-"""
+"""These kinds of fault pause a node's processes (SIGSTOP), or one of their activities."""
 
 DRAIN: Final = "drain"
-"""Kind of the fault in which an engine finishes its requests, exits as planned and starts again."""
+"""In this kind of fault, an engine finishes its requests, exits as planned and starts again."""
 
 STALE_RESUME: Final = "stale_resume"
-"""Kind of the fault in which a paused engine is replaced. It is reported as stopped, but its writes
-can still land.
+"""In this kind of fault, a paused engine is replaced.
+
+It is reported as stopped, but its writes can still land.
 """
 
 HELD_BACK: Final = "held_back"
-"""Kind of the fault in which an `order` lets time pass while it holds back everything that is under
-way.
-"""
+"""In this kind of fault, an `order` lets time pass while it holds back all that is under way."""
 
 RENEWALS: Final = frozenset({"KeepAliveReceived", "ProgressMade"})
-"""Facts that renew a timeout."""
+"""These facts renew a timeout."""
 
 REMEMBERED: Final = 16_384
-"""How many past requests a monitor remembers where it must recognise something that comes late."""
+"""A monitor remembers this many past requests, where it must recognize something that is late."""
 
 
 class Bounds(NamedTuple):
-    """The parameters of the invariants, which ``Protocol.bounds_of`` derives from a profile.
+    """Holds the parameters of the invariants, which ``Protocol.bounds_of`` derives from a profile.
 
     end_s: from admission until a request has ended on every rank (L1).
     propagate_s: until a failure has reached the other side (L2), or a wrong peer is detected (S6).
@@ -116,7 +114,7 @@ class Bounds(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """Where a fault acts.
+    """Names the nodes and links on which a fault acts.
 
     targets: the nodes or engines that it acts on (see ``covers``).
     peer: it acts only on their links to this node; "*" stands for all links.
@@ -161,7 +159,7 @@ _EVENT_OF_HANDLER: Final[dict[str, type[Any]]] = {
 
 
 class Kind(NamedTuple):
-    """The kind of a Stepped event, by which a monitor selects the steps that it receives.
+    """Classifies a Stepped event, so that a monitor can select the steps that it receives.
 
     is_foreign: the step's fact was meant for another incarnation than the room's.
     """
@@ -278,7 +276,7 @@ class Monitor:
 
 
 class TimedMonitor(Monitor, ABC):
-    """A monitor with one constant time bound, so its deadlines form a queue.
+    """Checks one constant time bound, so its deadlines form a queue.
 
     A deadline may be met exactly on time: it lapses when time has passed it, or when the trace ends
     on it.
@@ -316,9 +314,7 @@ class TimedMonitor(Monitor, ABC):
 
 
 class RequestMonitor(Monitor):
-    """A monitor that follows requests across ranks by the router's id, even where each rank counts
-    attempts itself.
-    """
+    """Follows requests across ranks by the router's id, even where each rank counts attempts."""
 
     def __init__(self, *arguments: Any) -> None:
         self._requests: Recent[tuple[str, Incarnation], Pair] = Recent()
@@ -343,7 +339,7 @@ class RequestMonitor(Monitor):
 
 
 class OutageMonitor(Monitor):
-    """A monitor that tracks when nodes were down, paused or cut off, so that it can excuse them."""
+    """Tracks when nodes were down, paused or cut off, so that a monitor can excuse them."""
 
     def __init__(self, *arguments: Any) -> None:
         self._pauses: set[tuple[str, str]] = set()
@@ -417,7 +413,9 @@ Value = TypeVar("Value")
 
 
 class Recent(dict[Key, Value]):
-    """A bounded dictionary, which evicts its oldest eighth when ``remember`` passes the limit."""
+    """Evicts its oldest eighth when ``remember`` passes the limit, and is otherwise a
+    dictionary.
+    """
 
     def __init__(self, limit: int = REMEMBERED) -> None:
         super().__init__()

@@ -25,12 +25,11 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair
 
 SLOWING: Final = kinds_with("slows")
-"""Kinds of faults under which their target may take any time."""
+"""Under these kinds of fault, the target may take any time."""
 
 
 class PatientMonitor(RequestMonitor, TimedMonitor):
-    """A monitor that allows each request ``stall_s`` per step, and knows which nodes a fault
-    prevents from acting.
+    """Allows each request ``stall_s`` per step, and tracks which nodes a fault keeps from acting.
 
     Deadlines are rounded up to whole seconds, so that the steps of a healthy request share one.
     """
@@ -101,7 +100,7 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
 
 
 class _Moving:
-    """A request that has not failed or been answered.
+    """Tracks a request that has not failed or been answered.
 
     states: the poll of each rank that has opened it, or "Published" once decode sent its pages.
     computed: the prefill ranks that have computed a chunk.

@@ -1,5 +1,5 @@
-"""The relations between ranks: S6 right-peer (across the two sides), S7 rank-agreement (within a
-group).
+"""Checks the relations between ranks: S6 right-peer (across the two sides), S7 rank-agreement
+(within a group).
 """
 
 from __future__ import annotations
@@ -20,16 +20,14 @@ from kvpoll.spec.invariants.monitor import (
 from kvpoll.spec.trace import Pair, engine_of
 
 AGREEMENT_WINDOW: Final = 4_096
-"""How far, in decisions, one rank may lag behind its group and still be compared."""
+"""A rank may lag this many decisions behind its group and still be compared."""
 
 TAKEN: Final[frozenset[str]] = frozenset({"Announced", "Bootstrapping", "WaitingForInput"})
-"""Sender states that take a destination without a visible change, as one of several that are
-needed.
-"""
+"""In these states, a sender takes one of several needed destinations without a visible change."""
 
 
 class _Waiting:
-    """An admitted request that has not ended on every decode rank.
+    """Tracks an admitted request that has not ended on every decode rank.
 
     decode: the decode ranks on which it has not ended.
     wrong_peers: the prefill ranks, other than its own, that they have addressed.
@@ -140,7 +138,7 @@ def _accepts(event: trace.Stepped) -> bool:
 
 
 class Meetings:
-    """The collectives that not every rank of their group has entered yet."""
+    """Tracks the collectives that not every rank of their group has entered yet."""
 
     def __init__(self) -> None:
         self._entered: dict[tuple[str, int | str], tuple[str, Any, str, int]] = {}
@@ -170,7 +168,7 @@ class Meetings:
 
 
 class _History:
-    """The recent decisions of one agreement group.
+    """Keeps the recent decisions of one agreement group.
 
     first: the number of the oldest decision that is kept.
     position: the number of each rank's next decision, or None once the rank has diverged.

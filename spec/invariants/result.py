@@ -1,4 +1,4 @@
-"""What a client sees of its request: S9 truthful-result, S10 containment."""
+"""Checks what a client sees of its request: S9 truthful-result, S10 containment."""
 
 from __future__ import annotations
 
@@ -19,24 +19,26 @@ from kvpoll.spec.invariants.monitor import (
 from kvpoll.spec.trace import Pair
 
 ENDED: Final = ("Success", "Failed")
-"""The polls from which a step to Retired adds no failure cause."""
+"""From these polls, a step to Retired adds no failure cause."""
 
 PEER_FAILURES: Final = frozenset({"PeerAborted", "StatusReceived"})
-"""Facts by which a rank learns that another has failed. The resulting cause is not the
-rank's own.
+"""By these facts, a rank learns that another has failed.
+
+The resulting cause is not the rank's own.
 """
 
 REFUSALS: Final = ("prefill_lost", "room_in_use")
-"""Prefill's answers to a message for its predecessor, or for a room that is taken. No prefill room
-fails with them.
+"""Prefill gives these answers to a message for its predecessor, or for a room that is taken.
+
+No prefill room fails with them.
 """
 
 UNREACHABLE: Final = ("engine_crashed", "connection_refused")
-"""The failure causes of a request that meets a dead process."""
+"""A request that meets a dead process fails with one of these causes."""
 
 
 class _Running:
-    """The history of one admitted request.
+    """Keeps the history of one admitted request.
 
     failed: the cause on each rank that has failed it.
     causes: (time, cause) of each failure that did not just follow from another.

@@ -12,7 +12,7 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 
 class _RoomHistory:
-    """The attempts in one room so far.
+    """Tracks the attempts in one room so far.
 
     latest: the admission of the last one.
     unreached: its ranks that have not received it.

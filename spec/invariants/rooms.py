@@ -1,4 +1,6 @@
-"""One room on one rank: S2 generation, S3 sticky-terminal, S4 no-resurrection, S12 room-unique."""
+"""Checks one room on one rank: S2 generation, S3 sticky-terminal, S4 no-resurrection, S12
+room-unique.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,9 @@ from kvpoll.spec.trace import Assigned, Healed, NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 
 RIVALRY: Final = "RivalOpened"
-"""The fact that another request asked for a room in use. It gets the room unless the step emits
-``REJECTION``.
+"""This fact means that another request asked for a room in use.
+
+It gets the room unless the step emits ``REJECTION``.
 """
 
 

@@ -13,7 +13,7 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import Admitted, Assigned, Pair, Stepped, Stream, Violated
 
 RECORDED: Final = 1_000
-"""How many violations of one invariant a Watch keeps; it counts the rest."""
+"""A Watch keeps this many violations of one invariant, and only counts the rest."""
 
 
 class InvariantError(BadInput):
