@@ -1,4 +1,5 @@
-"""The functions that an engine gives to a transfer: its callbacks, and the checks of its device.
+"""Calls the functions that an engine gives to a transfer: its callbacks, and the checks of its
+device.
 
 They are called in the endpoint's thread, which has no event loop. A callback's coroutine is handed
 to the engine's loop. Any other coroutine is refused, because it would never run and would count as
@@ -84,7 +85,7 @@ def start(
 
 @dataclass(slots=True)
 class DeviceWork:
-    """The work on a device that one ``send`` or ``publish`` waits for.
+    """Tracks the work on a device that one ``send`` or ``publish`` waits for.
 
     query: returns whether the work has finished.
     is_over: the query has returned true. It is not called again.

@@ -1,4 +1,4 @@
-"""The calls with which a decode engine receives the KV of one request."""
+"""Lets a decode engine receive the KV of one request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvpoll.statemachine.decode.receiver import Receiver
 
 
 class DecodeTransfer(Transfer):
-    """The receiving side of a transfer. See ``Transfer`` for the thread rules.
+    """Receives the KV of one request. See ``Transfer`` for the thread rules.
 
     At WaitingForInput, ``publish`` the destination pages. At Success, ``commit`` and decode from
     them. ``release`` when the request has ended or failed, and reuse the pages once

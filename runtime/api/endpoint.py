@@ -1,4 +1,6 @@
-"""The two ends of a KV transfer, which a serving engine embeds. docs/embedding.md is the tutorial.
+"""Provides the two ends of a KV transfer, which a serving engine embeds.
+
+docs/embedding.md is the tutorial.
 
 One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all
 decisions. Every call of the engine may come from any thread, and is a message to the endpoint's
@@ -59,13 +61,13 @@ __all__ = [
 _log = logging.getLogger("kvpoll.runtime")
 
 NAME_CHARS: Final = 96
-"""The longest name of a prefill engine, which leaves room for the indices of its ranks."""
+"""A prefill engine's name may be this long, which leaves room for the indices of its ranks."""
 
 _numbers = itertools.count()
 
 
 class PrefillEndpoint(Endpoint):
-    """The sending end of one prefill rank; see ``Endpoint``.
+    """Sends the KV of one prefill rank; see ``Endpoint``.
 
     It needs ``Settings.bootstrap``. It registers with that server in the background, and again
     after a restart of the server.
@@ -226,7 +228,7 @@ class PrefillEndpoint(Endpoint):
 
 
 class DecodeEndpoint(Endpoint):
-    """The receiving end of one decode rank; see ``Endpoint``.
+    """Receives the KV of one decode rank; see ``Endpoint``.
 
     It can receive from any number of prefill engines, since each request names its own in
     ``admit``.

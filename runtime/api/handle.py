@@ -7,7 +7,7 @@ from typing import Self
 
 
 class Handled:
-    """An object that the endpoint keeps, and of which the engine gets only a handle.
+    """Lets the endpoint keep an object, while the engine gets only a handle to it.
 
     A handle is a second instance of the same class with the same ``__dict__``. So both have one
     state, and a call on the handle costs no indirection. The endpoint has no strong reference to

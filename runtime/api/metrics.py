@@ -1,4 +1,4 @@
-"""The Prometheus metrics of an endpoint, under SGLang's names where SGLang has one.
+"""Collects the Prometheus metrics of an endpoint, under SGLang's names where SGLang has one.
 
 Like SGLang, it measures a transfer by phase. Metrics that SGLang lacks (leases, quarantine, dropped
 control messages) have the prefix ``kvpoll_``. Every series has the label ``node``.
@@ -41,11 +41,12 @@ from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
 
 MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
-"""SGLang's buckets, and two more up to the longest deadline."""
+"""Histograms use SGLang's buckets, and two more up to the longest deadline."""
 
 CAUSES_MAX: Final = 64
-"""How many causes get a label of their own. An engine may give any text as a cause, so further
-ones are counted as "other".
+"""This many causes get a label of their own.
+
+An engine may give any text as a cause, so further ones are counted as "other".
 """
 
 OWN_CAUSES: Final = frozenset(
@@ -62,8 +63,9 @@ OWN_CAUSES: Final = frozenset(
         "inputs_missing",
     }
 )
-"""Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as
-"aborted".
+"""kvpoll and its adapters give these causes to ``abort``.
+
+Any other text of an engine is counted as "aborted".
 """
 
 LATENCIES_MAX: Final = 4096
@@ -71,7 +73,7 @@ PORT_MAX: Final = 65_535
 
 
 class Measured(Owner, Protocol):
-    """What the metrics need from their endpoint (``runtime.api.endpoint.Endpoint``)."""
+    """Declares what the metrics need from their endpoint (``runtime.api.endpoint.Endpoint``)."""
 
     host: Host
     violations: list[Violated]
@@ -81,7 +83,7 @@ class Measured(Owner, Protocol):
 
 
 class OwnMetric(NamedTuple):
-    """One ``kvpoll_*`` metric as plain data.
+    """Holds one ``kvpoll_*`` metric as plain data.
 
     kind: "counter" or "gauge".
     label: the name of its label beside ``node``, or "" if it has none.
@@ -96,7 +98,7 @@ class OwnMetric(NamedTuple):
 
 
 class _Histogram:
-    """Counts of milliseconds by bucket, and their sum."""
+    """Counts durations in milliseconds by bucket, and sums them."""
 
     def __init__(self) -> None:
         self.counts = [0] * (len(MILLISECONDS) + 1)
@@ -116,7 +118,9 @@ class _Histogram:
 
 
 class EndpointMetrics(Collector):
-    """The counters and histograms of one endpoint. Its gauges are computed when they are read.
+    """Keeps the counters and histograms of one endpoint.
+
+    Its gauges are computed when they are read.
 
     The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its
     ``Counter`` and ``Histogram`` would write to the engine's files whatever their registry, and add

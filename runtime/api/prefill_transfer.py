@@ -1,4 +1,4 @@
-"""The calls with which a prefill engine sends the KV of one request."""
+"""Lets a prefill engine send the KV of one request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvpoll.statemachine.prefill.sender import Sender
 
 
 class PrefillTransfer(Transfer):
-    """The sending side of a transfer. See ``Transfer`` for the thread rules.
+    """Sends the KV of one request. See ``Transfer`` for the thread rules.
 
     At WaitingForInput, ``send`` the last ``wanted`` pages of the prompt; decode may have the others
     in its prefix cache. Then wait for Success or Failed, ``release``, and reuse the pages once

@@ -1,4 +1,4 @@
-"""The boundary between an engine's threads and the endpoint's thread, which alone touches the rank.
+"""Connects an engine's threads to the endpoint's thread, which alone touches the rank.
 
 An engine's call is posted to that thread. What the rank reports there is collected in
 ``Transfer.pending``, and is shown between two steps of the rank. So an engine never sees half a
@@ -58,7 +58,7 @@ T = TypeVar("T", bound=Transfer)
 
 
 class RankClient:
-    """The base of ``Endpoint``. It keeps the transfers, and is the ``Client`` of the rank.
+    """Keeps the transfers of an ``Endpoint``, as its base class and the ``Client`` of its rank.
 
     _admitted: the transfers that are not over, by the pair that the engine sees.
     _arriving: the transfers that the endpoint's thread has not opened yet.

@@ -1,4 +1,4 @@
-"""What the two endpoints share: how a rank starts, reports its health, drains and closes."""
+"""Starts, drains and closes the rank of either endpoint, and reports its health."""
 
 from __future__ import annotations
 
@@ -51,22 +51,23 @@ CLOSE_LIMIT_S: Final = 5.0
 """``close`` returns within this time, plus the two seconds that a transport may take."""
 
 ORDERLY_LIMIT_S: Final = 3.0
-"""The part of ``CLOSE_LIMIT_S`` for queued calls, aborts and the Goodbye. The rest is for ending
-the threads.
+"""Queued calls, aborts and the Goodbye get this much of ``CLOSE_LIMIT_S``.
+
+The rest is for ending the threads.
 """
 
 SETTLE_LIMIT_S: Final = 1.0
-"""How long ``close`` waits for aborted writes to stop, and for the bootstrap server's response."""
+"""``close`` waits this long for aborted writes to stop, and for the bootstrap server's response."""
 
 STATUS_LIMIT_S: Final = 1.0
-"""The longest wait for the endpoint's thread to measure its status."""
+"""A caller waits at most this long for the endpoint's thread to measure its status."""
 
 PROGRESS_REPORTS: Final = 100
 """``progressed`` wakes the endpoint's thread at most this often per ``engine_stall_s``."""
 
 
 class Endpoint(RankClient, ABC):
-    """One rank with its thread, KV memory and transport. It is the base of both endpoints.
+    """Runs one rank with its thread, KV memory and transport. It is the base of both endpoints.
 
     The constructor opens the sockets and starts the thread; ``close`` or a ``with`` block ends
     them. If it cannot start, it raises BadInput with the cause and the fix, and leaves no thread or
@@ -509,7 +510,7 @@ class Endpoint(RankClient, ABC):
 
 @dataclass(frozen=True)
 class _Lengths:
-    """The ``Lengths`` of a real engine. It chooses its own chunks, so their size is not used."""
+    """Gives the ``Lengths`` of a real engine, whose chunk size is unused: it chooses its own."""
 
     page_tokens: int
     chunk_tokens: int = 0

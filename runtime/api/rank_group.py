@@ -27,13 +27,13 @@ T_co = TypeVar("T_co", bound=Transfer, covariant=True)
 Kind = Literal["ready", "succeeded", "failed", "free"]
 
 Reports = Mapping[str, tuple[int, str | None, bool]]
-"""One rank's message: by request id, the poll, the failure cause, and whether the rank is done with
-the pages.
+"""By request id, each rank sends its poll, its failure cause, and whether it is done with the
+pages.
 """
 
 
 class _Admits(Protocol[T_co]):
-    """A prefill or decode endpoint. Its ``admit`` gives the type of the transfers."""
+    """Matches a prefill or decode endpoint. Its ``admit`` gives the type of the transfers."""
 
     profile: Profile
 
@@ -42,7 +42,7 @@ class _Admits(Protocol[T_co]):
 
 @dataclass(frozen=True)
 class GroupEvent(Generic[T]):
-    """What all ranks have agreed on for one request.
+    """Reports what all ranks have agreed on for one request.
 
     Every rank gets the same events, in the same step and order.
 
@@ -70,7 +70,10 @@ class GroupEvent(Generic[T]):
 
 @dataclass
 class _Request(Generic[T]):
-    """A request of the group. ``agreed`` is the kind of its last event, if it has had one."""
+    """Tracks a request of the group.
+
+    ``agreed`` is the kind of its last event, if it has had one.
+    """
 
     transfer: T
     agreed: Kind | None = None

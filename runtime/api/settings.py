@@ -1,4 +1,4 @@
-"""The configuration of an endpoint, and the checks that need no socket."""
+"""Defines an endpoint's configuration, and makes the checks that need no socket."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from kvpoll.statemachine.mapping import Sizes
 
 
 class _Default(str):
-    """A default value, which ``is`` can tell from the same text given by the user."""
+    """Marks a default value, so that ``is`` can tell it from the same text given by the user."""
 
 
 DEFAULT_TRANSPORT: Final = _Default("shm")
-"""shm on loopback, and tcp if ``host`` is reachable from other machines."""
+"""The default is shm on loopback, and tcp if ``host`` is reachable from other machines."""
 
 PAGES_FREE_VARIABLE: Final = "KVPOLL_ON_PAGES_FREE"
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The configuration of one rank's endpoint.
+    """Configures one rank's endpoint.
 
     It is immutable. The endpoint validates it, and raises BadInput.
 

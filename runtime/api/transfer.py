@@ -1,4 +1,4 @@
-"""The engine's handle for one request on one rank: its state, pages, failure cause and callbacks.
+"""Gives the engine one request's state, pages, failure cause and callbacks on one rank.
 
 The engine reads one immutable ``Shown``, which the endpoint's thread replaces between two steps of
 the rank. Every call except ``wait*`` returns at once, and the endpoint's thread carries it out.
@@ -44,11 +44,11 @@ from kvpoll.statemachine.ranks.rank import Rank
 _log = logging.getLogger("kvpoll.runtime")
 
 DEVICE_CHECK_S: Final = 0.002
-"""The interval at which the device is asked about pages that only it still uses."""
+"""At this interval, the device is asked about pages that only it still uses."""
 
 
 class Owner(Protocol):
-    """What a transfer needs from its endpoint (``runtime.api.endpoint.Endpoint``)."""
+    """Declares what a transfer needs from its endpoint (``runtime.api.endpoint.Endpoint``)."""
 
     node: str
     settings: Settings
@@ -94,7 +94,7 @@ class Owner(Protocol):
 
 
 class Transfer(Handled):
-    """One request's transfer on this rank.
+    """Lets the engine follow and end one request's transfer on this rank.
 
     ``admit`` creates it, and the engine must ``release`` it in every case.
 

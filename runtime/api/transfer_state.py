@@ -1,4 +1,4 @@
-"""The state of a transfer, as the engine sees it and as the endpoint's thread changes it."""
+"""Holds the state of a transfer, as the engine sees it and as the endpoint's thread changes it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 
 class KVPoll(IntEnum):
-    """The state of a transfer on this rank, with SGLang's values.
+    """Gives the state of a transfer on this rank, with SGLang's values.
 
     The state of a group is the minimum over its ranks.
 
@@ -47,7 +47,7 @@ class TransferError(Exception):
 
 
 class Shown(NamedTuple):
-    """What the engine sees of a transfer. The fields are those of ``Pending``."""
+    """Holds what the engine sees of a transfer. The fields are those of ``Pending``."""
 
     poll: KVPoll = KVPoll.Bootstrapping
     cause: str | None = None
@@ -62,7 +62,7 @@ ADMITTED: Final = Shown()
 
 @dataclass(slots=True)
 class Pending:
-    """The state of a transfer in the endpoint's thread, which may be in the middle of a step.
+    """Holds the state of a transfer in the endpoint's thread, which may be in the middle of a step.
 
     * pair: the room and the attempt by which the rank knows the request.
     * poll, cause: the state, and the failure cause if that is Failed.
