@@ -1,1 +1,1 @@
-"""The host of a rank in a real process: its loop, messages, lookups, heartbeats and writes."""
+"""Hosts a rank in a real process, with its loop, messages, lookups, heartbeats and writes."""

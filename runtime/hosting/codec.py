@@ -40,7 +40,7 @@ REASONS_MAX: Final = 4096
 
 PACKED_PAGE_BYTES: Final = 4
 TUPLE_PAGE_BYTES: Final = 40
-"""The memory that one page number takes in a packed list, and in a tuple."""
+"""One page number takes this many bytes in a packed list, and in a tuple."""
 
 OfRank = (
     wire.Metadata
@@ -54,7 +54,7 @@ OfRank = (
     | wire.Leaving
     | wire.Goodbye
 )
-"""The wire messages that a rank receives."""
+"""A rank receives these wire messages."""
 
 
 def wire_types(kinds: Iterable[type[Message]]) -> frozenset[type[OfRank]]:
@@ -68,7 +68,7 @@ def wire_types(kinds: Iterable[type[Message]]) -> frozenset[type[OfRank]]:
 
 
 class FailureReasons:
-    """The explanation of each room's failure.
+    """Keeps the explanation of each room's failure.
 
     The rank knows only the cause. People and peers get "cause: reason".
     """

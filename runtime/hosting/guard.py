@@ -31,7 +31,7 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class DataPath(NamedTuple):
-    """The path from one prefill rank.
+    """Describes the data path from one prefill rank, and how it is guarded.
 
     protection: how pages are protected from that rank's late writes.
     reason: why, in one line.

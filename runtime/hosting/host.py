@@ -1,4 +1,4 @@
-"""The host of a rank in a real process: its clock, control plane, transport and trace.
+"""Gives a rank in a real process its clock, control plane, transport and trace.
 
 It implements ``statemachine.ranks.host.Host``, as the simulator does in virtual time. It carries
 out the rank's actions and reports what it observes; the rank and its peer table decide what that
@@ -65,16 +65,17 @@ if TYPE_CHECKING:
     from kvpoll.spec.invariants import Watch
 
 TICK_S: Final = 0.05
-"""How often the invariant monitors check for overdue events."""
+"""The invariant monitors check for overdue events at this interval."""
 
 PLACED_S: Final = 5.0
-"""How long after a writer's exit its bytes may still land. With NIXL, bytes buffered in sockets
-landed 80 ms late.
+"""A writer's bytes may still land this long after its exit.
+
+With NIXL, bytes buffered in sockets landed 80 ms late.
 """
 
 EXIT_GRACE_S: Final = 0.1
-"""The delay before a transport's report of a closed peer takes effect: its last messages use
-another socket.
+"""A transport's report of a closed peer takes effect after this delay, because the peer's last
+messages use another socket.
 """
 
 SHARED_FRAME_BYTES: Final = 4096
@@ -85,13 +86,16 @@ frame limit.
 ENDED_MAX: Final = 4096
 
 ASKS: Final = wire_types(get_args(Inquiry))
-"""The messages that make a decode rank a peer. Other senders are never answered, so they are not
-remembered.
+"""These messages make a decode rank a peer.
+
+Other senders are never answered, so they are not remembered.
 """
 
 
 class Host:
-    """The environment of one rank. Only the loop's thread may use it; others call ``loop.post``.
+    """Connects one rank to the outside.
+
+    Only the loop's thread may use it; others call ``loop.post``.
 
     * lengths: tokens per page and per chunk.
     * servers: engine name -> bootstrap address, for the engines that are known from the start.

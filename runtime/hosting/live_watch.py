@@ -1,4 +1,4 @@
-"""Monitored mode: checks at run time the invariants that one rank can check from its own events.
+"""Checks, in monitored mode, the invariants that one rank can check from its own events.
 
 The others compare both sides of a request (L2, L7 of prefill), follow a request from the router's
 admission to its answer (L1, L4, S6, S9), or concern a group (S7). They are left to
@@ -32,7 +32,10 @@ JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", 
 
 
 class LiveWatch(Watch):
-    """The monitors of one rank's events. The host advances their clock, in the loop's thread."""
+    """Runs the monitors on one rank's events.
+
+    The host advances their clock, in the loop's thread.
+    """
 
     COUNTS_COVERAGE = False
 
@@ -48,7 +51,7 @@ class LiveWatch(Watch):
 
 
 class _PresumedWrite(NamedTuple):
-    """A write's number in the trace, and the prefill instance that may be making it."""
+    """Holds a write's number in the trace, and the prefill instance that may be making it."""
 
     serial: int
     node: str

@@ -1,4 +1,4 @@
-"""A rank's HTTP calls to bootstrap servers, and what it has learned from them.
+"""Makes a rank's HTTP calls to bootstrap servers, and keeps what it learns from them.
 
 The calls are registrations, lookups and health checks.
 """
@@ -32,7 +32,7 @@ from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, R
 from kvpoll.statemachine.ranks.rank import Rank
 
 ENTRIES_MAX: Final = 4096
-"""The limit of the tables of features and mismatches; the oldest entry is evicted."""
+"""Beyond this size, the tables of features and mismatches evict their oldest entry."""
 
 UNLISTED_LAYERS: Final = (
     "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, "
@@ -81,7 +81,7 @@ def rank_info(
 
 
 class Lookups:
-    """The bootstrap calls of one rank, which are made in another thread and answered in the loop.
+    """Makes one rank's bootstrap calls in another thread, and delivers the answers in the loop.
 
     servers: the bootstrap address of each engine whose name is not that address.
     info: the registration of a prefill rank.

@@ -1,4 +1,4 @@
-"""The event loop of one rank: clock, timers, and calls posted by other threads. One thread runs it.
+"""Runs one rank's clock, timers, and calls posted by other threads, in a single thread.
 
 ``after`` means the same here as in the simulator. Time is the protocol time of ``system/clock.py``,
 in seconds since an origin that all processes of a cluster share. ``speed`` makes it run faster than
@@ -20,16 +20,19 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.threads import Defects, repeat
 
 WAIT_MAX_S: Final = 1.0
-"""The longest sleep, in wall seconds. It only bounds the cost of a missed wake-up."""
+"""The loop sleeps at most this many wall seconds, which only bounds the cost of a missed
+wake-up.
+"""
 
 CALLS_MAX: Final = 64
-"""How many posted calls, or timers, run in a row. Then messages are read, and the engine sees what
-has changed.
+"""This many posted calls, or timers, run in a row.
+
+Then messages are read, and the engine sees what has changed.
 """
 
 
 class Loop:
-    """Timers and posted calls of one process, around its control plane."""
+    """Runs the timers and posted calls of one process, between reads of its control plane."""
 
     def __init__(
         self, plane: ControlPlane, origin: float | None = None, speed: float = 1.0

@@ -1,4 +1,4 @@
-"""A rank's KV memory, and the transport that moves it."""
+"""Sets up a rank's KV memory, and the transport that moves it."""
 
 from __future__ import annotations
 
@@ -19,15 +19,16 @@ from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED, ShmOrTcpWriter
 from kvpoll.spec.source import BadInput
 
 PROBE: Final = bytes(range(251)) * 256
-"""The test pattern that a prefill rank writes to ``kvpoll doctor --peer``. It lies outside the
-pool, so no KV leaks.
+"""A prefill rank writes this test pattern to ``kvpoll doctor --peer``.
+
+It lies outside the pool, so no KV leaks.
 """
 
 _log = logging.getLogger("kvpoll.runtime")
 
 
 class RankMemory(NamedTuple):
-    """A rank's pages, and the transport that is to move them.
+    """Describes a rank's pages, and the transport that is to move them.
 
     options: the keyword arguments of the transport.
     pool: the engine's own pool, if it has one.
@@ -42,7 +43,7 @@ class RankMemory(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """A transport, and the pool that is registered with it.
+    """Holds a transport, and the pool that is registered with it.
 
     mirrored: the engine's pool, if a transport of the user's own cannot reach it; ``pool`` is then
         a copy on the host.

@@ -23,9 +23,7 @@ from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 LINGER_S: Final = 2.0
-"""How long a channel stays open that was opened for a single message to a process that
-has ended.
-"""
+"""A channel stays open this long if it was opened for one message to a process that has ended."""
 
 RELEASES_MAX: Final = 4096
 
@@ -33,7 +31,7 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class PeerWatch:
-    """The heartbeats of one rank.
+    """Sends and checks the heartbeats of one rank.
 
     Only the loop's thread may use it. Any thread may copy ``watched`` and ``releases``.
 

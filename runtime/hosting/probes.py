@@ -25,11 +25,11 @@ LIMIT_S: Final = 10.0
 PROBES_MAX: Final = 8
 POLL_S: Final = 0.01
 LINGER_S: Final = 30.0
-"""How long the channel to the doctor stays open after an answer."""
+"""The channel to the doctor stays open this long after an answer."""
 
 
 class Probes:
-    """The probes that one rank is answering.
+    """Answers the doctor's probes of one rank.
 
     probe_at: the offset of the test pattern in the rank's registered memory, if it has one.
     """

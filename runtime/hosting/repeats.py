@@ -20,8 +20,9 @@ that prefix.
 """
 
 LENGTHS: Final = range(64, 1 << 20)
-"""The lengths of the fields that are replaced. A shorter one saves nothing, and a longer one is not
-kept.
+"""Only fields of these lengths are replaced.
+
+A shorter one saves nothing, and a longer one is not kept.
 """
 
 PEERS_MAX: Final = 4096
@@ -33,7 +34,7 @@ class _Last(NamedTuple):
 
 
 class Repeats:
-    """The last value of one field that was sent to each peer, or received from it."""
+    """Remembers the last value of one field that was sent to each peer, or received from it."""
 
     def __init__(self) -> None:
         self._last: dict[Hashable, _Last] = {}

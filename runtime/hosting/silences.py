@@ -12,18 +12,19 @@ from dataclasses import dataclass
 from typing import Final
 
 Instance = tuple[str, int]
-"""The name and the epoch of a decode rank."""
+"""Identifies a decode rank by its name and epoch."""
 
 LIMIT_S: Final = 30.0
 """A peer is unreachable once writes have waited this long in total since its last sign of life."""
 
 GRACE_S: Final = 2.0
-"""How long a write to an unreachable peer waits. That is enough for a new connection, so a repair
-shows at once.
+"""A write to an unreachable peer waits this long.
+
+That is enough for a new connection, so a repair shows at once.
 """
 
 LOOK_S: Final = 0.25
-"""The interval at which waiting writes are looked at."""
+"""Waiting writes are checked at this interval."""
 
 SILENT: Final = "has not answered on its data path"
 """These words are in the reason of a write that has failed because its peer is unreachable."""

@@ -21,7 +21,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 
 BATCH: Final = 16
-"""How many tombstones are handled at once. That is cheaper for each than one at a time."""
+"""This many tombstones are handled at once. That is cheaper for each than one at a time."""
 
 _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
     ("PyObject_GC_UnTrack", ctypes.pythonapi)
@@ -62,7 +62,7 @@ def records_of(rank: Rank, own: Incarnation) -> tuple[object, ...]:
 
 
 class UntrackingTimers(Timers):
-    """A rank's timers, which also untrack a room's records after it has become a tombstone."""
+    """Runs a rank's timers, and untracks a room's records after it has become a tombstone."""
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ Pair = tuple[int, int]
 POLL_RETRY_S: Final = 0.5
 
 PEERS_KEPT: Final = 1024
-"""The size of the caches of peers' layouts, and of the checks of their memory."""
+"""The layouts of this many peers are cached, and so are the checks of their memory."""
 
 _EMPTY_ROW: Final = AuxRow(
     room=0, attempt=0, first_token=None, prompt_tokens=0, cached_tokens=0, pages=0
@@ -47,14 +47,14 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class WriteHost(Host, Protocol):
-    """The host of the writes."""
+    """Declares what ``Writes`` needs from its host."""
 
     node: str
     loop: Loop
 
 
 class Reach(NamedTuple):
-    """How to reach a decode rank's memory. The rank carries it in ``Destination.memory``.
+    """Describes how to reach a decode rank's memory. The rank carries it in ``Destination.memory``.
 
     descriptor: what decode's transport has given for connecting to it.
     layout: decode's encoded layout.
@@ -67,7 +67,7 @@ class Reach(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """One write that has been posted.
+    """Records one write that has been posted.
 
     serial: its number in the trace.
     own: this rank's incarnation of the room.
@@ -107,7 +107,7 @@ class Writes:
     """
 
     rank: Sender
-    """The rank that has posted them."""
+    """This rank has posted the writes."""
 
     def __init__(
         self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False
