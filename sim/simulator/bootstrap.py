@@ -1,4 +1,4 @@
-"""The simulated bootstrap server and the HTTP calls to it."""
+"""Simulates the bootstrap server and the HTTP calls to it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HTTP_STATUS: Final = {
     "AnswerStale": 409,
     "AnswerNotReady": 503,
 }
-"""The status of the response for each action of the registry's machine."""
+"""Maps each action of the registry's machine to the status of the response."""
 
 
 class BootstrapServer:

@@ -1,4 +1,4 @@
-"""The simulated cluster: its bootstrap servers, engines, router and transport."""
+"""Builds the simulated cluster: its bootstrap servers, engines, router and transport."""
 
 from __future__ import annotations
 
@@ -207,7 +207,7 @@ class Cluster:
 
 
 class FleetShape:
-    """What a router knows about simulated engines, in the simulator and the explorer."""
+    """Holds what a router knows about simulated engines, in the simulator and the explorer."""
 
     def __init__(self, host: Simulated) -> None:
         topology = host.topology

@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from typing import Final
 
 KEPT_BETWEEN: Final = 400_000
-"""Allocations between collections. With Python's default of 700, collecting takes a fifth of an
-exploration.
+"""This many allocations pass between collections.
+
+With Python's default of 700, collecting takes a fifth of an exploration.
 """
 
 

@@ -1,4 +1,4 @@
-"""Simulated heartbeats.
+"""Simulates heartbeats.
 
 A probe of a healthy peer changes nothing, so probes are sent only after a disturbance.
 """
@@ -13,8 +13,9 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Detector:
-    """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table
-    evaluates the results.
+    """Sends the heartbeats of one rank to the ranks of one engine, ``target``.
+
+    The rank's peer table evaluates the results.
 
     ``disturb`` starts the probes at the next interval boundary; they stop when every rank answers
     again. A target that has closed its connections is also retried in between (``QuickRetries``).

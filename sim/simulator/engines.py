@@ -1,5 +1,4 @@
-"""Simulated engines: process trees whose ranks start and stop together, and restart at the same
-address.
+"""Simulates engines, whose ranks start and stop together, and restart at the same address.
 
 An engine holds one worker per rank (``sim/schedulers``), their heartbeats, and the health that it
 reports. The simulator and the explorer run the same engines.
@@ -30,7 +29,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Place(NamedTuple):
-    """The position of a group of ranks in its engine: DP replica and pipeline stage."""
+    """Locates a group of ranks in its engine, by DP replica and pipeline stage."""
 
     dp: int
     pp: int
@@ -48,7 +47,7 @@ def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
 
 
 class RankTiming(NamedTuple):
-    """The timing of one rank until it restarts.
+    """Sets the timing of one rank until it restarts.
 
     rng: its random generator.
     pace: the factor, at least 1, by which it is slower than nominal.
@@ -59,7 +58,7 @@ class RankTiming(NamedTuple):
 
 
 class Engine(ABC):
-    """The base of prefill and decode engines.
+    """Starts and stops the ranks of a prefill or decode engine.
 
     part: the only group of ranks in this object, if the explorer keeps the others elsewhere.
     process: the name of that group, or else of the engine.
@@ -218,7 +217,10 @@ class Engine(ABC):
 
 
 class PrefillEngine(Engine):
-    """A prefill server with its DP controller. It hosts the bootstrap server named ``server``."""
+    """Simulates a prefill server with its DP controller.
+
+    It hosts the bootstrap server named ``server``.
+    """
 
     side = "P"
 
@@ -251,7 +253,7 @@ class PrefillEngine(Engine):
 
 
 class DecodeEngine(Engine):
-    """A decode server."""
+    """Simulates a decode server."""
 
     side = "D"
 

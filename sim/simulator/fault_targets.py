@@ -1,4 +1,4 @@
-"""What the fault injector needs from a cluster.
+"""Declares what the fault injector needs from a cluster.
 
 The simulator, the cluster of real processes and the pair of real engines all implement
 ``FaultCluster``. Some effects need more, and their signatures say so: a ``RoutedCluster``, a
@@ -20,7 +20,7 @@ from kvpoll.statemachine.ranks.host import Request
 
 
 class FaultNetwork(Protocol):
-    """The active faults of control messages.
+    """Holds the active faults of control messages.
 
     severed: the two ends of each link that is cut.
     delays: the sender, the delay in seconds, and whether a random part of it applies.
@@ -36,7 +36,7 @@ class FaultNetwork(Protocol):
 
 
 class FaultTransport(Protocol):
-    """The active faults of KV writes.
+    """Holds the active faults of KV writes.
 
     slow: a node, and the factor by which its transfers take longer.
     faults: the faults that delay or fail a share of the writes.
@@ -50,7 +50,7 @@ class FaultTransport(Protocol):
 
 
 class FaultWorld(Protocol):
-    """The clock, trace and network of a run."""
+    """Provides the clock, trace and network of a run."""
 
     @property
     def now(self) -> float:
@@ -78,7 +78,7 @@ class FaultWorld(Protocol):
 
 
 class FaultRouter(Protocol):
-    """Whatever sends the requests.
+    """Sends the requests, and lets faults change or cancel them.
 
     before_dispatch: functions that are called with each new request.
     """
@@ -111,7 +111,7 @@ class FaultRouter(Protocol):
 
 
 class FaultServer(Protocol):
-    """A bootstrap server, which delays each response by ``slow_s``."""
+    """Lets faults stop a bootstrap server, or delay each of its responses by ``slow_s``."""
 
     name: str
     slow_s: float
@@ -124,7 +124,7 @@ class FaultServer(Protocol):
 
 
 class FaultEngine(Protocol):
-    """An engine, whose ranks start and stop together."""
+    """Lets faults crash and start all ranks of an engine together."""
 
     name: str
     up: bool
@@ -137,7 +137,7 @@ class FaultEngine(Protocol):
 
 
 class FaultTopology(Protocol):
-    """The shape of a cluster."""
+    """Gives the shape of a cluster."""
 
     @property
     def prefill(self) -> EngineShape:
@@ -145,7 +145,7 @@ class FaultTopology(Protocol):
 
 
 class FaultCluster(Protocol):
-    """A cluster into which faults can be injected."""
+    """Exposes the parts of a cluster into which faults can be injected."""
 
     @property
     def world(self) -> FaultWorld:
@@ -182,20 +182,20 @@ class FaultCluster(Protocol):
 
 
 class FailingServer(FaultServer, Protocol):
-    """A bootstrap server that answers ``error_share`` of its requests with 500."""
+    """Lets faults make a bootstrap server answer ``error_share`` of its requests with 500."""
 
     error_share: float
 
 
 class AbortingWorker(Protocol):
-    """A rank that can fail a request by itself."""
+    """Lets faults make a single rank fail a request."""
 
     def give_up(self, request: Request, cause: str) -> bool:
         """Abort a request on this rank. Return False if it is known not to be there."""
 
 
 class RankedEngine(FaultEngine, Protocol):
-    """An engine whose ranks can be reached. ``groups`` names them by replica and stage."""
+    """Exposes the ranks of an engine. ``groups`` names them by replica and stage."""
 
     groups: dict[tuple[int, int], tuple[str, ...]]
 
@@ -205,7 +205,7 @@ class RankedEngine(FaultEngine, Protocol):
 
 
 class RoutedCluster(FaultCluster, Protocol):
-    """A cluster with kvpoll's own router and schedulers, simulated or in real processes."""
+    """Exposes a cluster with kvpoll's own router and schedulers, simulated or in real processes."""
 
     @property
     def router(self) -> Router:
@@ -221,13 +221,13 @@ class RoutedCluster(FaultCluster, Protocol):
 
 
 class SlowableEngine(Protocol):
-    """An engine that can be slowed. Each of ``slowdowns`` is a node and its factor."""
+    """Lets faults slow an engine. Each of ``slowdowns`` is a node and its factor."""
 
     slowdowns: list[tuple[str, float]]
 
 
 class SlowableCluster(FaultCluster, Protocol):
-    """A cluster whose engines can be slowed: the simulator, or real engines."""
+    """Exposes engines that can be slowed, whether simulated or real."""
 
     def engines(self) -> Sequence[SlowableEngine]:
         """Return all engines."""

@@ -38,7 +38,7 @@ RECENT_ROOMS: Final = 64
 """A reused room is drawn from this many of the latest ones."""
 
 DRAIN_CHECK_S: Final = 0.05
-"""The interval at which a draining engine is checked for completion."""
+"""A draining engine is checked for completion at this interval."""
 
 
 def _traced_kind(fault: Fault) -> str:
@@ -346,7 +346,7 @@ def _slow_link(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]
 
 @dataclass
 class _Strike:
-    """A write fault, which the transport applies to a ``share`` of the writes of ``target``."""
+    """Lets the transport apply a write fault to a ``share`` of the writes of ``target``."""
 
     injector: Injector[FaultCluster]
     fault: Fault

@@ -1,4 +1,4 @@
-"""The simulated control plane, on which messages can be lost, repeated or delayed."""
+"""Simulates the control plane, on which messages can be lost, repeated or delayed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def crosses_sides(node: str, to: str) -> bool:
 
 
 class Parcel(NamedTuple):
-    """A control message in flight.
+    """Holds a control message in flight.
 
     message: its name in the trace.
     serial: its number among all messages of the run.
@@ -44,7 +44,7 @@ class Parcel(NamedTuple):
 
 
 class Channel:
-    """The numbering of the messages from one process of a rank to another rank.
+    """Numbers the messages from one process of a rank to another rank.
 
     serial: the last serial number that was used.
     serials: what the receiver's process of ``receiver_epoch`` has seen.

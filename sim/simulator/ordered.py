@@ -42,15 +42,16 @@ from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
 from kvpoll.statemachine.ranks.host import HttpDetail, Request
 
 FIRST_ROOM: Final = 1001
-"""The first room that is given to requests which name none. Rooms that other requests name are
-skipped.
+"""Requests that name no room get one from this number on.
+
+Rooms that other requests name are skipped.
 """
 
 PROBE: Final = (512, 2)
-"""The input and output tokens of a probe request."""
+"""A probe request has this many input and output tokens."""
 
 GAP: Final = "a gap"
-"""What a line names in place of a lost message, when the receiver detects the loss."""
+"""A line names this in place of a lost message, when the receiver detects the loss."""
 
 FAULTS: Final = (
     " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut "
@@ -62,7 +63,7 @@ RENAMED: Final = {
     "_fail_unconfirmed_retry": "_use_overdue",
     "_end_announcement": "_request_overdue",
 }
-"""The calls that the orders of earlier releases name differently."""
+"""Maps the names of calls in the orders of earlier releases to today's."""
 
 FORMER_DEVICE_CHECK: Final = r"_send_computed( #\d+)?"
 """Before 0.5.0 each request polled the device itself. One check now serves all, so a later line may
@@ -71,7 +72,7 @@ find none.
 
 
 class Ask(NamedTuple):
-    """One request and its room. A ``probe`` is sent after the faults have ended."""
+    """Plans one request and its room. A ``probe`` is sent after the faults have ended."""
 
     rid: str
     room: int
@@ -146,7 +147,7 @@ class Missing(BadInput):
 
 
 class Named(dict[str, Any]):
-    """A dictionary that raises Missing for an unknown name."""
+    """Looks up values by name, and raises Missing for an unknown one."""
 
     def __missing__(self, name: str) -> Any:
         raise Missing(f"the order names {name!r}, which is not there by then")
@@ -631,4 +632,4 @@ LINES: Final[dict[Form, Callable[..., None]]] = {
     Form.HEAL: lambda order: order.world.emit(Healed(order.world.now, "R")),
     Form.SURVEY: lambda order: order.cluster.survey(),
 }
-"""The method that executes each form of line."""
+"""Maps each form of line to the method that executes it."""

@@ -1,4 +1,4 @@
-"""A world that holds back each delayed call until a line of an ``order`` names it."""
+"""Holds back each delayed call until a line of an ``order`` names it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 
 STEP_S: Final = 0.001
-"""The simulated time that a line takes, unless it waits for a deadline."""
+"""A line takes this much simulated time, unless it waits for a deadline."""
 
 
 def partition_began(t: float) -> FaultBegan:
@@ -49,7 +49,7 @@ def is_of_dead_process(function: Callable[..., Any]) -> bool:
 
 
 class HeldCall(NamedTuple):
-    """A scheduled call that is held until a line names it."""
+    """Keeps a scheduled call until a line names it."""
 
     due_s: float
     function: Callable[..., object]
@@ -73,7 +73,7 @@ class HeldCall(NamedTuple):
 
 
 class OrderedWorld(World):
-    """A world that holds back every delayed call between ``hold`` and ``release``."""
+    """Holds back every delayed call between ``hold`` and ``release``."""
 
     KEEPS_TIME = False  # An order is checked as the explorer, which finds it, checks it.
     is_held = False
@@ -126,6 +126,6 @@ class OrderedWorld(World):
 
 
 class ClockedWorld(OrderedWorld):
-    """The world for an order of a scenario with ``tick_s``."""
+    """Hosts the order of a scenario with ``tick_s``."""
 
     KEEPS_TIME = True

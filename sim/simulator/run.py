@@ -1,5 +1,4 @@
-"""One simulated run: traffic with faults, recovery, probe requests, a quiet period, and a check for
-leaks.
+"""Simulates one run: traffic with faults, recovery, probes, a quiet period, and a leak check.
 
 The invariants are checked throughout. The phase with faults is called "hostile", and its end "the
 heal".
@@ -40,18 +39,18 @@ from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 
 UP_S = 5.0
-"""The time by which every rank has registered, if no fault interferes."""
+"""Every rank has registered by this time, if no fault interferes."""
 PROBE_GAP_S = 0.25
 PROBE = (1024, 8)
-"""The input and output tokens of a probe request."""
+"""A probe request has this many input and output tokens."""
 GENERATING = ("_first_token", "_last_token", "_end")
-"""The calls that are pending while a simulated decode engine generates tokens."""
+"""These calls are pending while a simulated decode engine generates tokens."""
 Progress = Callable[[float, float], None]
 
 
 @dataclass
 class Outcome:
-    """The raw results of one run.
+    """Holds the raw results of one run.
 
     scenario, profile: their names.
     line: the command that repeats the run.
@@ -122,7 +121,9 @@ class Recorder:
 
 @dataclass
 class Run:
-    """The parameters of one run. Call it to simulate; ``kvpoll.sim.run`` is the simpler interface.
+    """Holds the parameters of one run.
+
+    Call it to simulate; ``kvpoll.sim.run`` is the simpler interface.
 
     line: the command that repeats the run, for the trace's header and the outcome.
     arrivals, faults: replace the scenario's requests and faults.

@@ -1,4 +1,4 @@
-"""One-sided KV writes over shared links.
+"""Simulates one-sided KV writes over shared links.
 
 Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the
 target's card from the moment both are free, so writes queue behind each other as they do on real
@@ -32,7 +32,7 @@ from kvpoll.statemachine.ranks.messages import Status
 
 
 class Write(NamedTuple):
-    """One posted write from a prefill rank to a decode rank.
+    """Records one posted write from a prefill rank to a decode rank.
 
     serial: its number among all writes of the run.
     own: the incarnation on the writer.
@@ -65,7 +65,7 @@ class Write(NamedTuple):
 
 
 class WriteFault(Protocol):
-    """An active fault that hits ``share`` of the writes of ``target``."""
+    """Hits ``share`` of the writes of ``target`` while its fault is active."""
 
     fault: Fault
     target: str
@@ -79,7 +79,7 @@ class WriteFault(Protocol):
 
 
 class _Offer:
-    """An offer in flight. The step of its arrival is named after ``node`` in an order."""
+    """Delivers an offer in flight. The step of its arrival is named after ``node`` in an order."""
 
     def __init__(self, write: Write, deliver: Callable[[Write], None]) -> None:
         self.node = offer_name(write.source.node, write.chunk, write.destination)

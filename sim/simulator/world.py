@@ -1,4 +1,4 @@
-"""The simulator's host: virtual time, random numbers, messages, HTTP, writes and the event stream.
+"""Gives simulated ranks virtual time, random numbers, messages, HTTP, writes and events.
 
 SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order.
 All randomness comes from generators that are derived from the seed, so a repeated run is
@@ -39,11 +39,11 @@ from kvpoll.statemachine.roles import Machines
 
 
 class Enough(Exception):
-    """Raised by a subscriber to end the run at once, without recovery or the leak check."""
+    """A subscriber raises this to end the run at once, without recovery or the leak check."""
 
 
 class Nodes(Interface):
-    """The processes to which a world delivers what ranks ask for. ``Cluster`` implements it."""
+    """Takes what ranks ask of their world to the simulated processes. ``Cluster`` implements it."""
 
     def hand(self, node: str, message: AnyMessage) -> None:
         """Deliver a control message."""
@@ -94,7 +94,7 @@ comparisons.
 
 
 CALL_LENGTH: Final = 5
-"""The length of a call's entry in the heap. SimPy's own entries are shorter."""
+"""A call's entry in the heap has this length. SimPy's own entries are shorter."""
 
 
 class Clock(simpy.Environment):

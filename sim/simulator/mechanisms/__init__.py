@@ -1,5 +1,4 @@
-"""Optional parts of the simulated world: what engines, transports and routers do around the
-protocol.
+"""Simulates, as options, what engines, transports and routers do around the protocol.
 
 They subclass the plain simulator, and a run uses them only if it has a ``[model]`` table, a fault
 of ``faults.engine_kinds``, a decision of ``spec/engine.toml`` or hooks. The ranks and their tables

@@ -22,7 +22,7 @@ from kvpoll.sim.simulator.world import World
 
 
 class DetailedCluster(Cluster):
-    """A cluster whose network, transport, router and schedulers have the optional mechanisms."""
+    """Gives a cluster's network, transport, router and schedulers the optional mechanisms."""
 
     transport: DetailedTransport
     router: RetryingRouter

@@ -1,4 +1,4 @@
-"""A decode scheduler with hooks, a prefix cache, a staging ring, async steps and preemption."""
+"""Adds hooks, a prefix cache, a staging ring, async steps and preemption to decode's scheduler."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BAD_ROW: Final = "aux_row_mismatch"
 
 
 class DetailedDecode(HookedScheduler, DecodeScheduler):
-    """The decode scheduler of a run with mechanisms.
+    """Schedules a decode rank in a run with mechanisms.
 
     prefixes: the pages of each request that are filled from the cache.
     ring: the staging slots in use and whether each is done. Only the oldest can be reused.

@@ -1,4 +1,6 @@
-"""A network with hooks, altered and malformed messages, listener threads and changing ports."""
+"""Adds hooks, altered and malformed messages, listener threads and changing ports to the
+network.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from kvpoll.spec.vocabulary import Incarnation
 
 
 class FallibleNetwork(Network):
-    """A network on which messages between prefill and decode can fail one at a time.
+    """Lets messages between prefill and decode fail one at a time.
 
     hooks_of: returns the transport hooks of a rank.
     is_hooked: hooks or faults inspect messages, so each is wrapped in a ``Message``.

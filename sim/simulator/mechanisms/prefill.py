@@ -1,4 +1,4 @@
-"""A prefill scheduler with hooks, optimistic prefill, preemption and prefix trimming."""
+"""Adds hooks, optimistic prefill, preemption and prefix trimming to prefill's scheduler."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvpoll.statemachine.ranks.rank import LIVE
 
 
 class DetailedPrefill(HookedScheduler, PrefillScheduler):
-    """The prefill scheduler of a run with mechanisms.
+    """Schedules a prefill rank in a run with mechanisms.
 
     yielded: the requests that gave their pages back, and wait for decode.
     in_forward: the requests in the running forward pass.

@@ -1,5 +1,5 @@
-"""vLLM's pull protocol: prefill holds finished KV under a lease, and the decode ranks read it and
-release it.
+"""Simulates vLLM's pull protocol: prefill holds finished KV under a lease, and the decode ranks
+read it and release it.
 
 This is a model of another protocol, for the races that were reported against it. kvpoll's runtime
 pushes, so no `Sender` or `Receiver` takes part; each worker has an idle one only because its engine
@@ -33,14 +33,14 @@ from kvpoll.statemachine.ranks.messages import AnyMessage
 
 HEARTBEATS_PER_LEASE: Final = 6
 EXTENSION: Final = 2 / 3
-"""The share of a lease's length that is left after a heartbeat, at least."""
+"""After a heartbeat, at least this share of a lease's length is left."""
 
 MARGIN: Final = 1 / 6
-"""The share of a lease's length that must be left for a read to start."""
+"""A read starts only if this share of a lease's length is left."""
 
 
 class Offer(NamedTuple):
-    """What prefill's answer carries to decode through the router.
+    """Tells decode, in prefill's answer through the router, where the KV is and until when.
 
     holder, own, pages: the prefill rank, and the incarnation and pages of the request there.
     made_s: the simulated time at which the lease began.
@@ -55,7 +55,7 @@ class Offer(NamedTuple):
 
 
 class Reads(Protocol):
-    """The transport of a reader: the simulator's, or the explorer's."""
+    """Posts a reader's reads, in the simulator or the explorer."""
 
     def post(
         self,
@@ -72,7 +72,7 @@ class Reads(Protocol):
 
 @dataclass
 class Lease:
-    """Finished KV that waits for its readers.
+    """Holds finished KV for its readers.
 
     readers: the decode ranks that have released it.
     is_registered: becomes true one scheduler step after prefill has answered.
@@ -85,7 +85,7 @@ class Lease:
 
 
 class PullWorker(Worker):
-    """What the holder and the readers share."""
+    """Implements what the holder and the readers share."""
 
     def __init__(self, stage: MechanismContext, engine: WorkerEngine, node: str) -> None:
         super().__init__(engine, node)
@@ -113,7 +113,7 @@ class PullWorker(Worker):
 
 
 class PullPrefill(PullWorker):
-    """A prefill rank that computes one prompt at a time, and holds each under a lease."""
+    """Computes one prompt at a time on a prefill rank, and holds each under a lease."""
 
     def __init__(
         self, stage: MechanismContext, engine: WorkerEngine, group: LockstepGroup, node: str
@@ -235,7 +235,7 @@ class PullPrefill(PullWorker):
 
 
 class Reading:
-    """A request on a decode replica.
+    """Tracks a request's reads and lease on a decode replica.
 
     valid_s: until when the lease is known to last, by the replica's own clock.
     running: the number of its reads that have not ended.
@@ -250,7 +250,7 @@ class Reading:
 
 
 class Read:
-    """One rank's read, as the transport's ``Writer``."""
+    """Receives the end of one rank's read, as the transport's ``Writer``."""
 
     unique_index = 0
 
@@ -266,7 +266,7 @@ class Read:
 
 
 class PullDecode(PullWorker):
-    """A decode rank.
+    """Reads leased KV into one decode rank.
 
     The first of a replica schedules for all of ``replica``; each reads and releases for itself.
     """

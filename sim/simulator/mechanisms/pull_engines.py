@@ -1,4 +1,4 @@
-"""The engines of the pull protocol. The simulator and the explorer run the same."""
+"""Defines the engines of the pull protocol. The simulator and the explorer run the same."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 
 
 class HolderEngine(PrefillEngine):
-    """A prefill server whose KV is read."""
+    """Simulates a prefill server whose KV is read."""
 
     def __init__(self, stage: MechanismContext, number: int, part: Place | None = None) -> None:
         super().__init__(stage.world, number, part)
@@ -21,7 +21,7 @@ class HolderEngine(PrefillEngine):
 
 
 class ReaderEngine(DecodeEngine):
-    """A decode server that reads."""
+    """Simulates a decode server that reads its KV from prefill."""
 
     def __init__(
         self, stage: MechanismContext, transport: Reads, number: int, part: Place | None = None

@@ -1,4 +1,4 @@
-"""A router with hooks, whose legs can be late, rejected or cut, and which retries."""
+"""Adds hooks, retries, and late, rejected or cut legs to the router."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ RESET: Final = "connection_reset"
 
 
 class RetryingRouter(Router):
-    """The router of a run with mechanisms. A retry is a new request, such as ``r0-retry``."""
+    """Routes and retries requests in a run with mechanisms.
+
+    A retry is a new request, such as ``r0-retry``.
+    """
 
     def __init__(self, stage: MechanismContext, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)

@@ -1,4 +1,4 @@
-"""The memory and the hooks that both schedulers of a run with mechanisms share."""
+"""Provides the memory and the hooks that both schedulers of a run with mechanisms share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 
 
 class HookedMemory(SourceMemory):
-    """Memory whose allocator is reached through the hooks ``allocate`` and ``free``."""
+    """Allocates and frees pages through the hooks ``allocate`` and ``free``."""
 
     hooks: Any
 
@@ -64,8 +64,9 @@ class HookedMemory(SourceMemory):
 
 
 class HookedScheduler(Scheduler):
-    """A scheduler whose steps go through ``hooks``. It comes before a plain scheduler among the
-    base classes.
+    """Passes a scheduler's steps through ``hooks``.
+
+    It comes before a plain scheduler among the base classes.
 
     waits: what hooks have recorded for L3 in this turn.
     """

@@ -1,4 +1,4 @@
-"""What the optional mechanisms of one run share: its switches, hooks and active faults."""
+"""Holds what the optional mechanisms of one run share: its switches, hooks and active faults."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ MESSAGE_FIELD: Final = "message_field"
 
 
 Waits = dict[Pair, tuple[str, tuple[Pair, ...]]]
-"""For each waiting request, the resource that it needs and the requests that hold it."""
+"""Maps each waiting request to the resource that it needs and the requests that hold it."""
 
 
 class MechanismContext:
-    """The state that all mechanisms of a run share.
+    """Holds the state that all mechanisms of a run share.
 
     model: the scenario's switches.
     chains, injector: the run's hooks and faults, which the cluster sets before the run starts.

@@ -1,4 +1,4 @@
-"""A transport that copies what the source pages really hold, in components, and through hooks."""
+"""Copies what the source pages really hold, in components, and through hooks."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 
 Copied = tuple[tuple[Pair, int], ...]
-"""For each page that a transfer has read: the request, and the page of its prompt."""
+"""Names the request, and the page of its prompt, for each page that a transfer has read."""
 
 
 class SourceMemory(KVMemory):
-    """Prefill's memory, which tracks what was computed into each page.
+    """Tracks what was computed into each page of prefill's memory.
 
     origin: for each page, the request and the index in its prompt that was last computed there.
     """
@@ -101,7 +101,7 @@ class Posted:
 
 
 class Submission:
-    """The ``Writer`` of one submitted component, which reports its end to the hooks."""
+    """Reports the end of one submitted component to the hooks, as its ``Writer``."""
 
     def __init__(
         self, write: hooks.Write, ended: Callable[[hooks.Write, WriteOutcome], None]
@@ -118,7 +118,7 @@ class Submission:
 
 
 class DetailedTransport(Transport):
-    """The transport of a run with mechanisms. ``transmit`` is the default of the hook ``send``."""
+    """Moves the KV in a run with mechanisms. ``transmit`` is the default of the hook ``send``."""
 
     def __init__(
         self,
