@@ -1,4 +1,4 @@
-"""The block pool of a simulated decode engine that pins failed loads, as vLLM's adapter does."""
+"""Pins the blocks of failed loads in a simulated decode engine, as vLLM's adapter does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.scheduling.pins import FailedLoads, Pins
 
 PinReport = tuple[list[Incarnation], list[Incarnation]]
-"""The loads that a rank asks the scheduler to pin, and those to unpin."""
+"""Lists the loads that a rank asks the scheduler to pin, and those to unpin."""
 
 
 class BlockPool:

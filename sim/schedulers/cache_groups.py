@@ -1,5 +1,4 @@
-"""The cache groups of a simulated model beside its attention cache: ``[topology.groups.NAME]`` of a
-scenario.
+"""Simulates a model's cache groups beside its attention cache (``[topology.groups.NAME]``).
 
 Each group has its own range of page numbers on a rank. Its pages are allocated with the attention
 pages that they belong to, as SGLang does for drafts and windows, so no group runs out before the
@@ -22,7 +21,7 @@ GROUPS_MAX: Final = 16
 
 @dataclass(frozen=True)
 class CacheGroup:
-    """One cache group of the model.
+    """Describes one cache group of the model.
 
     tokens: how many tokens at the end of a prompt it holds: a window, 1 for a state, 0 for all.
     on: the sides that have it.
@@ -38,7 +37,7 @@ class CacheGroup:
 
 
 class Run(NamedTuple):
-    """A request's pages in one cache group.
+    """Lists a request's pages in one cache group.
 
     part: the index of the first among all pages of the request, in decode's order.
     """
@@ -48,7 +47,7 @@ class Run(NamedTuple):
 
 
 class RankCache(NamedTuple):
-    """The cache groups of one rank beside its attention cache.
+    """Lays out the cache groups of one rank beside its attention cache.
 
     kinds: the groups, beginning with those that most prefill ranks write.
     firsts: the first page number of each group.

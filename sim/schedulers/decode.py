@@ -1,4 +1,4 @@
-"""A simulated decode scheduler, with SGLang's preallocation, transfer and running queues."""
+"""Simulates a decode scheduler, with SGLang's preallocation, transfer and running queues."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ READY: Final = REPORTS["WaitingForInput"]
 
 
 class DecodeScheduler(Scheduler):
-    """The scheduler of one decode rank.
+    """Schedules the requests of one decode rank.
 
     waiting: the requests that do not run yet, whose next step the ranks must agree on.
     """

@@ -20,7 +20,7 @@ DEEP: Final = 24
 
 
 class DeepQueues:
-    """The index of one scheduler's queues.
+    """Indexes one scheduler's queues, so that a turn reads only the requests that need it.
 
     arrival: the sequence number of each queued request.
     notable: the requests that the next turn has to read, with their numbers.

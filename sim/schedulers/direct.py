@@ -1,4 +1,4 @@
-"""An engine without batching, which makes each call of a request at a moment of its own.
+"""Simulates an engine without batching, which makes each call of a request at a moment of its own.
 
 A call that is due (admit, publish, send, commit, release) is a deferred call of the host. The
 explorer therefore tries it before and after every other event, including after the request has
@@ -26,7 +26,7 @@ from kvpoll.statemachine.ranks.host import Request
 
 
 class Call(Job):
-    """A request of a direct engine, with the calls that the engine makes for it.
+    """Makes a direct engine's calls for one request.
 
     node: its name in the lines of an order, as in "P0 r0 send".
     given: the number of pages that the rank has not returned yet.
@@ -118,7 +118,9 @@ class Call(Job):
 
 
 class PrefillCall(Call):
-    """A request on prefill. Its prompt is computed before or after its chunks are sent."""
+    """Makes prefill's calls for a request, which is computed before or after its chunks are
+    sent.
+    """
 
     worker: DirectPrefill
 
@@ -177,7 +179,7 @@ class PrefillCall(Call):
 
 
 class DecodeCall(Call):
-    """A request on decode."""
+    """Makes decode's calls for a request."""
 
     worker: DirectDecode
 
@@ -222,7 +224,7 @@ class DecodeCall(Call):
 
 
 class DirectWorker(Worker):
-    """One rank of a direct engine."""
+    """Drives one rank of a direct engine."""
 
     CALL: ClassVar[type[Call]]
     jobs: dict[str, Call]  # type: ignore[assignment]
@@ -292,7 +294,7 @@ class DirectWorker(Worker):
 
 
 class DirectPrefill(DirectWorker):
-    """The prefill side."""
+    """Drives one prefill rank of a direct engine."""
 
     CALL = PrefillCall
     rank: Sender
@@ -311,7 +313,7 @@ class DirectPrefill(DirectWorker):
 
 
 class DirectDecode(DirectWorker):
-    """The decode side."""
+    """Drives one decode rank of a direct engine."""
 
     CALL = DecodeCall
     rank: Receiver

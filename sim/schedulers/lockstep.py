@@ -1,5 +1,4 @@
-"""Ranks that run in lockstep: collectives that really block, and schedulers that cost nothing when
-idle.
+"""Runs ranks in lockstep, with collectives that really block, and at no cost while they are idle.
 
 A scheduler loop that turns without anything new to see changes nothing, so those turns are skipped:
 a rank rests until something wakes its group, then acts at its own next loop boundary. Boundaries
@@ -22,7 +21,7 @@ Then = Callable[[list[Any]], None]
 
 
 class Collectives:
-    """The collectives of one group. Each rank's k-th entry meets every other rank's k-th.
+    """Runs the collectives of one group. Each rank's k-th entry meets every other rank's k-th.
 
     blocked: the ranks have entered different collectives, and wait forever.
     """
@@ -92,8 +91,9 @@ class Collectives:
 
 
 class Turns:
-    """The scheduler iterations ("turns") that the ranks of one group take together. They sleep
-    while nothing changes.
+    """Paces the scheduler iterations ("turns") that the ranks of one group take together.
+
+    They sleep while nothing changes.
 
     Every rank takes every turn, so that their collectives pair up; an early rank waits in the
     collective. The state is the number of turns that each rank still owes.
@@ -142,7 +142,7 @@ def separate_stages(engine: str, sizes: Sizes) -> int:
 
 
 class LockstepGroup:
-    """The ranks that take their turns together: one prefill stage, or a decode replica.
+    """Joins the ranks that take their turns together: one prefill stage, or a decode replica.
 
     name: the name of their replica.
     names: the names of all ranks of that replica, stage by stage.

@@ -1,4 +1,4 @@
-"""The KV memory of a simulated engine on one rank: its page allocator, and what each page holds."""
+"""Simulates one rank's KV memory: its page allocator, and what each page holds."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from kvpoll.statemachine.ranks.host import Host
 from kvpoll.statemachine.ranks.pool import Pool
 
 RowOwner = tuple[Pair | None, str | None]
-"""The request for which an aux row was filled, and the prefill rank that filled it."""
+"""Names the request for which an aux row was filled, and the prefill rank that filled it."""
 
 
 class Placed(NamedTuple):
-    """The pages that one write has filled, with the tag that describes them."""
+    """Lists the pages that one write has filled, with the tag that describes them."""
 
     tag: PageTag
     pages: tuple[int, ...]
 
 
 class KVMemory(Pool):
-    """The KV page allocator of one rank, which also tracks what each page holds.
+    """Allocates the KV pages of one rank, and tracks what each page holds.
 
     contents: what each prefill rank last wrote to each page, regardless of its owner. This makes a
         stale or foreign write visible as wrong data.

@@ -1,4 +1,4 @@
-"""The messages that only simulated engines send.
+"""Defines the messages that only simulated engines send.
 
 They pass between pipeline stages, or belong to the model of vLLM's pull protocol. ``addressed``
 is the incarnation that a message is about.
@@ -20,7 +20,7 @@ Command = (
     | tuple[Literal["sampled"], str]
     | tuple[Literal["generated"], str]
 )
-"""A command to a scheduler: its name, and then its arguments.
+"""A command to a scheduler has its name first, and then its arguments.
 
 The router sends ("open", request), ("abort", request id, cause) and ("drain",). Decode's first
 rank sends its group ("sampled", request id) and ("generated", request id).
@@ -29,11 +29,11 @@ rank sends its group ("sampled", request id) and ("generated", request id).
 Commands = tuple[Command, ...]
 
 Changes = tuple[tuple[str, Verdict], ...]
-"""The verdicts that have changed in a turn, each with its request id."""
+"""Lists the verdicts that have changed in a turn, each with its request id."""
 
 
 class Work(NamedTuple):
-    """One request's chunk of a batch.
+    """Describes one request's chunk of a batch.
 
     first: the index of the chunk's first token in the prompt.
     tokens: the length of the chunk.

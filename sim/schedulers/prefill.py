@@ -1,4 +1,4 @@
-"""A simulated prefill scheduler, with SGLang's queues, batches, chunks and pipeline stages."""
+"""Simulates a prefill scheduler, with SGLang's queues, batches, chunks and pipeline stages."""
 
 from __future__ import annotations
 
@@ -39,16 +39,14 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict
 NOTHING = Step(commands=(), ring=Ring(), batch=())
 
 TAKEN_BY_TURNS = ("Step",)
-"""Messages that a rank only queues. Each turn consumes one of them."""
+"""A rank only queues these messages. Each turn consumes one of them."""
 
 REPLACED_BY_LATER = ("StageStatus",)
-"""Status messages: a later one about the same request supersedes an earlier one that is still
-unread.
-"""
+"""Such a message supersedes an earlier one about the same request that is still unread."""
 
 
 class PrefillScheduler(Scheduler):
-    """The scheduler of one prefill rank.
+    """Schedules the requests of one prefill rank.
 
     Stage 0 decides, and the later stages follow its steps. The reference protocol sends them
     verdicts. Under some defects they exchange polls and a ring message instead.

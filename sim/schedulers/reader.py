@@ -1,4 +1,4 @@
-"""The transfer library of a simulated decode rank, for the simulator and the explorer.
+"""Simulates the transfer library of a decode rank, for the simulator and the explorer.
 
 It runs the reads that ``statemachine.decode.reads`` takes, and decides nothing. Which reads can
 still place bytes is kept here, apart from that table, so that a mistake in the table lets bytes
@@ -15,16 +15,14 @@ from kvpoll.statemachine.decode.reads import FENCED, Reads
 from kvpoll.statemachine.ranks.host import Destination, Host
 
 READ_S: Final = 0.025
-"""How long a cancelled read takes to drain, and how long the rank takes to learn that a room has
-drained.
-"""
+"""A cancelled read takes this long to drain, and the rank as long to learn of a drained room."""
 
 Answer = Literal["completed", "failed", ""]
-"""What prefill receives for an offer; "" for nothing."""
+"""Prefill receives one of these for an offer; "" stands for no answer."""
 
 
 class Read(NamedTuple):
-    """An offer and its read. ``name`` distinguishes it from the others of its room."""
+    """Identifies an offer and its read. ``name`` distinguishes it from the others of its room."""
 
     room: Incarnation
     generation: int

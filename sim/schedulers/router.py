@@ -1,4 +1,4 @@
-"""The simulated router, which sends a request to both sides and joins their responses.
+"""Simulates the router, which sends a request to both sides and joins their responses.
 
 The request to one side is called a leg.
 """
@@ -18,15 +18,18 @@ from kvpoll.statemachine.ranks.host import Request, contacts, replica_names
 from kvpoll.statemachine.roles import Machines, Routed
 
 ROOM_BITS = 63
-"""The bits of a room that this router draws, as SGLang's does. A scenario may name any room up to
-``ROOM_MAX``.
+"""This router draws rooms of this many bits, as SGLang's does.
+
+A scenario may name any room up to ``ROOM_MAX``.
 """
 
 SIDES = ("prefill", "decode")
 
 
 class RouterHost(Protocol):
-    """What a router needs from the simulator, the explorer or a cluster of real processes."""
+    """Declares what a router needs from the simulator, the explorer or a cluster of real
+    processes.
+    """
 
     machines: Machines
 
@@ -45,7 +48,7 @@ class RouterHost(Protocol):
 
 
 class Fleet(Protocol):
-    """The engines that a router dispatches to.
+    """Describes the engines that a router dispatches to.
 
     prefill, decode: the shape of every engine of that side.
     load_balance: how prefill's controller picks a DP rank: by room, requests or tokens.

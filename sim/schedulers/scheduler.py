@@ -1,4 +1,6 @@
-"""What both schedulers share: turns in lockstep, agreement on polls, and freeing pages."""
+"""Implements what both schedulers share: turns in lockstep, agreement on polls, and freeing
+pages.
+"""
 
 from __future__ import annotations
 
@@ -35,16 +37,17 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, Verdicts
 NOTHING_TO_DO: Final = frozenset(
     {"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"}
 )
-"""Polls on which no scheduler acts. A turn that would see only these is skipped."""
+"""No scheduler acts on these polls. A turn that would see only these is skipped."""
 
 
 Column = dict[str, tuple[Verdict | None, ...]]
-"""For each request, the verdicts of one rank and of its counterparts in the later stages."""
+"""Maps each request to the verdicts of one rank and of its counterparts in the later stages."""
 
 
 class Scheduler(Worker):
-    """A worker whose loop runs in lockstep with its group. Rank 0 receives the router's commands
-    and shares them.
+    """Runs a worker's loop in lockstep with its group.
+
+    Rank 0 receives the router's commands and shares them.
 
     dropped: failed requests whose pages are held until the group agrees that they are free.
     verdicts: in a pipeline, the scheduler's only view of its transfers.

@@ -1,4 +1,4 @@
-"""The base of the simulator's and the explorer's host."""
+"""Implements what the simulator's and the explorer's hosts share."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvpoll.statemachine.ranks.messages import AnyMessage, Metadata
 from kvpoll.statemachine.roles import Machines
 
 GENERATION_S: Final = 0.2
-"""How long it takes to open or to close a generation."""
+"""It takes this long to open or to close a generation."""
 
 
 def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
@@ -39,7 +39,7 @@ def is_refused(destination: Destination, refused: Container[tuple[str, Incarnati
 
 
 class Simulated(EngineHost, ABC):
-    """A host that knows which processes are up, but reveals only what its transport could prove.
+    """Tracks which processes are up, but reveals to ranks only what a transport could prove.
 
     alive: whether each engine and bootstrap server is up.
     epochs: the latest process instance of each.
@@ -188,7 +188,10 @@ class Simulated(EngineHost, ABC):
 
 
 class _Closing:
-    """A generation that is being closed. The step is named after ``node`` in a counterexample."""
+    """Completes the closing of a generation.
+
+    The step is named after ``node`` in a counterexample.
+    """
 
     def __init__(self, host: Simulated, node: str, generation: int) -> None:
         self.host = host

@@ -1,4 +1,4 @@
-"""A simulated request as ``statemachine.scheduling.verdicts`` sees it."""
+"""Adapts a simulated request to ``statemachine.scheduling.verdicts``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, own_verd
 
 
 class StagedJob:
-    """One rank's part of a request in a pipeline.
+    """Tracks one rank's part of a request in a pipeline.
 
     It lives until the verdict is final, which may be long after the request was dropped.
 

@@ -1,4 +1,4 @@
-"""What every simulated engine keeps for one rank: its requests and its KV memory."""
+"""Keeps the requests and the KV memory of one rank, for every simulated engine."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ UNQUEUED: Final = roles.Queued()
 ROOM_IN_USE: Final = "room_in_use"
 
 OTHER_REQUEST: Final = -1
-"""The attempt in the tag of bytes that another request with the same room has computed."""
+"""Bytes that another request with the same room has computed are tagged with this attempt."""
 
 
 class EngineHost(Host, Protocol):
-    """The host of a simulated engine, which also carries its answers to the router."""
+    """Hosts a simulated engine, and carries its answers to the router."""
 
     def send(self, node: str, to: str, message: AnyMessage) -> None:
         """Send a message to another rank, or to its scheduler."""
@@ -43,7 +43,7 @@ class EngineHost(Host, Protocol):
 
 
 class WorkerEngine(Protocol):
-    """The engine that a worker belongs to. Its ranks start and stop together.
+    """Declares what a worker needs from its engine, whose ranks start and stop together.
 
     dp_attention, follows_room: the settings of a prefill engine, as in ``RankConfig``.
     prefill_first: the router sends a request to decode when prefill has answered.
@@ -116,7 +116,7 @@ def rank_config(
 
 
 class Job:
-    """A request in a simulated engine.
+    """Tracks a request in a simulated engine.
 
     request: the router's request.
     own: its incarnation on this rank.
@@ -152,7 +152,7 @@ class Job:
 
 
 class Worker(ABC):
-    """One rank's share of an engine, and that rank's ``Client``.
+    """Runs one rank's share of an engine, and is that rank's ``Client``.
 
     jobs: its requests, by request id.
     by_pair: its requests, by their (room, attempt) on this rank.
