@@ -8,10 +8,11 @@ import requests
 from asking import alone, is_free
 from routers import start_router
 from sglang.srt.managers.io_struct import GenerateReqInput
+from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang_legs import ADMIN_KEY, administer, half_sent, has_traced, traced
 from support.waiting import until
 
-from kvpoll.engines.sglang import samples
+from kvpoll.engines.sglang import refusals, samples
 from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
@@ -52,7 +53,7 @@ def committed_rooms(pair):
 
 
 def test_each_sample_keeps_the_fields_of_its_prompt():
-    request = GenerateReqInput(
+    request = batch_of(
         text=["a", "b"],
         rid=["first", "second"],
         lora_path=["tuned", None],
@@ -62,8 +63,6 @@ def test_each_sample_keeps_the_fields_of_its_prompt():
         bootstrap_host="prefill",
         bootstrap_room=7,
     )
-    request.normalize_batch_and_arguments()
-    samples.make_batch(request)
     batch = [request[index] for index in range(request.batch_size)]
     assert [(one.rid, one.text, one.lora_path, one.image_data) for one in batch] == [
         ("first_0", "a", "tuned", ["a.png"]),
@@ -76,6 +75,27 @@ def test_each_sample_keeps_the_fields_of_its_prompt():
     assert [one.bootstrap_room % 48 for one in batch] == [7, 7, 8, 8]
     # Servers with different releases of kvpoll must derive the same rooms.
     assert request.bootstrap_room == [7, 2375715784875713287, 8, 7358686257692689928]
+
+
+def batch_of(default_seed=None, **body):
+    request = GenerateReqInput(**body)
+    request.normalize_batch_and_arguments()
+    samples.make_batch(request, default_seed)
+    return request
+
+
+@pytest.mark.parametrize("rooms", [7, [70, 80]])
+def test_a_rejected_call_is_reported_with_the_rooms_that_the_other_server_uses(rooms):
+    body = {"text": ["a", "b"], "bootstrap_room": rooms, "sampling_params": {"n": 3}}
+    assert {leg.room for leg in refusals._legs_in(body)} == set(batch_of(**body).bootstrap_room)
+
+
+@pytest.mark.parametrize(("own", "default_seed"), [({"sampling_seed": 5}, 9), ({}, 5)])
+def test_samples_get_the_seeds_of_a_single_server(own, default_seed):
+    batch = batch_of(default_seed, text="a", bootstrap_room=7, sampling_params={"n": 3, **own})
+    seeds = [parameters["sampling_seed"] for parameters in batch.sampling_params]
+    assert seeds[0] == 5
+    assert len(set(seeds)) == (3 if hasattr(SamplingParams, "for_sample") else 1)
 
 
 def test_the_staging_buffer_of_a_recipe_gets_a_warning(pair):

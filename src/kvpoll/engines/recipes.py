@@ -30,6 +30,12 @@ VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
 MISSPELT_SIMILARITY: Final = 0.75
 """One wrong letter in the shortest options, such as ``host``, leaves this similarity."""
 
+MISPLACED_SIMILARITY: Final = 0.85
+"""This limit is higher, because the timeouts of all connectors have similar names."""
+
+OWN_PREFIXES: Final = ("kvpoll", "secret_", "token_", "bootstrap_", "transport_")
+"""A key such as ``secret_path`` is a guess at one of kvpoll's options, and must not be dropped."""
+
 
 class Translation(NamedTuple):
     """Declares how a setting of a built-in connector becomes one of kvpoll's options.
@@ -196,14 +202,15 @@ def _is_meant_for_kvpoll(name: str) -> bool:
     """Return whether a key is one of kvpoll's, even if it is misspelt, cut short or misplaced."""
     typed = name.strip().casefold()
     top_level = (*options.OPTIONS, *VLLM_ONLY)
-    if "kvpoll" in typed or any(option.startswith(typed) for option in top_level):
+    if typed.startswith(OWN_PREFIXES) or any(option.startswith(typed) for option in top_level):
         return True
     if difflib.get_close_matches(typed, top_level, cutoff=MISSPELT_SIMILARITY):
         return True
     # These belong below ``numbers`` or ``options``.
-    return typed in load().numbers or any(
-        typed in transports.option_names(kind) for kind in transports.NAMES
-    )
+    nested = list(load().numbers)
+    for kind in transports.NAMES:
+        nested += transports.option_names(kind)
+    return bool(difflib.get_close_matches(typed, nested, cutoff=MISPLACED_SIMILARITY))
 
 
 def _warning(names: Sequence[str], reason: str) -> str:

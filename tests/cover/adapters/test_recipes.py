@@ -189,7 +189,18 @@ def test_a_key_that_the_built_in_ignores_gets_a_warning(key):
 
 
 @pytest.mark.parametrize(
-    "key", ["transprot", "hots", "Port", "secret", "token-file", "waiting_timeout_s", "nics"]
+    "key",
+    [
+        "transprot",
+        "hots",
+        "Port",
+        "secret",
+        "token-file",
+        "secret_path",
+        "transport_options",
+        "waiting_timeout",
+        "nic",
+    ],
 )
 def test_a_misspelt_or_misplaced_option_is_an_error(key):
     with pytest.raises(BadInput, match=f"unknown option '{key}'"):

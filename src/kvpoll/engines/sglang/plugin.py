@@ -164,7 +164,10 @@ def separate_samples(
     """Give each sample of a request with ``n`` > 1 its own room."""
     result = original(request, *args, **kwargs)
     if _is_selected() and samples.needs_rooms(request):
-        samples.make_batch(request)
+        from sglang.srt.runtime_context import get_serving
+
+        preferred = get_serving().preferred_sampling_params or {}
+        samples.make_batch(request, default_seed=preferred.get("sampling_seed"))
     return result
 
 

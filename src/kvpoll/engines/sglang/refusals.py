@@ -79,6 +79,8 @@ def _legs_in(body: dict[str, object]) -> list[endings.Leg]:
     In a batch, each field has a list, or one value for all requests.
     """
     rooms, *others = (body.get(name) for name in endings.FIELDS)
+    if type(rooms) is int:  # SGLang numbers the prompts of a batch from this room on.
+        rooms = list(range(rooms, rooms + _prompt_count(body)))
     columns = [value if isinstance(value, list) else repeat(value) for value in others]
     rows = zip(rooms if isinstance(rooms, list) else [rooms], *columns, strict=False)
     legs = [leg for row in rows if (leg := endings.leg_from(*row))]
@@ -92,6 +94,14 @@ def _legs_in(body: dict[str, object]) -> list[endings.Leg]:
         for sample in range(1, count)
     )
     return [*legs, *islice(further, SAMPLE_LEGS_MAX)]
+
+
+def _prompt_count(body: dict[str, object]) -> int:
+    """Return the number of prompts in an unparsed call. A list of tokens is one prompt."""
+    prompts = body.get("text") or body.get("input_ids") or body.get("prompt")
+    if isinstance(prompts, list) and prompts and not isinstance(prompts[0], int):
+        return len(prompts)
+    return 1
 
 
 def _sample_count(body: dict[str, object]) -> int:

@@ -48,8 +48,11 @@ def needs_rooms(request: GenerateReqInput) -> bool:
     return any(host != FAKE_HOST and room is not None for host, room in places)
 
 
-def make_batch(request: GenerateReqInput) -> None:
-    """Turn a normalized request into a batch of its samples, in the order of SGLang's answer."""
+def make_batch(request: GenerateReqInput, default_seed: int | None = None) -> None:
+    """Turn a normalized request into a batch of its samples, in the order of SGLang's answer.
+
+    default_seed: the server's sampling seed, for a request that has none.
+    """
     count = request.parallel_sample_num
     size = request.batch_size * count
     rids = request.rid
@@ -62,7 +65,7 @@ def make_batch(request: GenerateReqInput) -> None:
         if room is not None:
             request.bootstrap_room[index] = room_of(room, sample)
         parameters = {**request.sampling_params[index], "n": 1}
-        seed = parameters.get("sampling_seed")
+        seed = parameters.get("sampling_seed", default_seed)
         if isinstance(seed, int):
             parameters["sampling_seed"] = releases.seed_of_sample(seed, sample)
         request.sampling_params[index] = parameters

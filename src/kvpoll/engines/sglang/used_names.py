@@ -252,6 +252,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "making a batch of a request's samples": [
+        Use("srt.arg_groups.fields.serving:Serving", "preferred_sampling_params"),
         Mention("srt.managers.io_struct", "_sub_obj_cache"),
         Use("srt.sampling.sampling_params:SamplingParams", "sampling_seed"),
         Use("srt.sampling.sampling_params:SamplingParams", "for_sample", since="1.0.1"),
