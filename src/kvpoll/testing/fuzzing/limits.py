@@ -86,6 +86,20 @@ CONFLICTS: Final = (
         handling=Handling.NOT_RUN,
     ),
     Conflict(
+        scope=VLLM,
+        first="decode pp",
+        second="speculation",
+        why="the stub drafts before a pipeline has returned its token, and then reads wrong KV",
+        handling=Handling.NOT_GENERATED,
+    ),
+    Conflict(
+        scope=VLLM,
+        first="blocks_first",
+        second="kernel_blocks or larger_prefill_blocks",
+        why="a kernel can divide only a contiguous block",
+        error="contiguous pages",
+    ),
+    Conflict(
         scope="ExampleConnector",
         first="prefill tp or decode tp",
         second="the connector ExampleConnector",
@@ -111,6 +125,13 @@ CONFLICTS: Final = (
         first="context_parallel",
         second="unequal tp",
         why="both sides must divide a context in the same way",
+        error="mismatch",
+    ),
+    Conflict(
+        scope="KvpollConnector",
+        first="larger_decode_blocks or larger_prefill_blocks",
+        second="context_parallel or saving_partner",
+        why="a divided context, and a window that a partner stores, need equal block sizes",
         error="mismatch",
     ),
     Conflict(

@@ -110,16 +110,20 @@ def _is_in_progress(handle: nixl_xfer_handle) -> bool:
     return not handle.is_released and handle.posted is not None and handle.posted.is_ok is None
 
 
+def _is_for_peer(agent: object, agent_name: str | bytes, *rest: object, **keywords: object) -> bool:
+    return text_of(agent_name) not in ("", "NIXL_INIT_AGENT")
+
+
 def agent_calls(bindings: ModuleType) -> dict[str, Behavior]:
     """Return the interface of ``nixl_agent``, with the exceptions of these bindings.
 
     The errors are those of NIXL's ``src/core/nixl_agent.cpp`` over any backend. Its bindings turn
-    each into an exception, except in ``invalidateRemoteMD`` and ``checkRemoteMD``.
+    each into an exception, except in ``invalidateRemoteMD`` and ``checkRemoteMD``. Errors that only
+    wrong arguments or a missing backend cause are not injected.
     """
     backend_error = raises(bindings.nixlBackendError, "NIXL_ERR_BACKEND")
     in_backend = Behavior(failure=backend_error)
     connects = Behavior(failure=backend_error, waits_for_peer=True)
-    not_found = Behavior(failure=raises(bindings.nixlNotFoundError, "NIXL_ERR_NOT_FOUND"))
     # Older releases of NIXL have no telemetry.
     no_telemetry = getattr(bindings, "nixlNoTelemetryError", bindings.nixlBackendError)
     return {
@@ -131,9 +135,13 @@ def agent_calls(bindings: ModuleType) -> dict[str, Behavior]:
         "get_serialized_descs": LOCAL,
         "deserialize_descs": LOCAL,
         "register_memory": in_backend,
-        "deregister_memory": not_found,
-        "prep_xfer_dlist": not_found,
-        "get_agent_metadata": in_backend,
+        "deregister_memory": BLOCKS,
+        # NIXL forgets a peer's memory when it notices a disconnect.
+        "prep_xfer_dlist": Behavior(
+            failure=raises(bindings.nixlNotFoundError, "NIXL_ERR_NOT_FOUND"),
+            fails_only_if=_is_for_peer,
+        ),
+        "get_agent_metadata": BLOCKS,
         "add_remote_agent": connects,
         "remove_remote_agent": BLOCKS,
         "check_remote_metadata": BLOCKS,

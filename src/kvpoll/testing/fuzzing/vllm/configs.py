@@ -125,7 +125,7 @@ def arguments(case: Case, site: Site) -> Config:
     batch = given.get("max_num_batched_tokens") or (
         CHUNK_TOKENS if is_chunked else 2 * tags.TOKENS_MAX
     )
-    parallel = {}
+    parallel: dict[str, int] = {}
     if (dp := case.topology.engine(site.side).dp) > 1:
         parallel["data_parallel_size"] = dp
     if "context_parallel" in options:

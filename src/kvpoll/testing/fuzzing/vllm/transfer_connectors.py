@@ -180,6 +180,8 @@ class Kvpoll(_Transfer):
         """
         connector = import_module("kvpoll.engines.vllm.connector").KvpollConnector
         connector._event = lambda self: current_stream().record_event()
+        # The stub's backend has the CPU's name, but indexes a cache by its axes as a GPU's does.
+        vars(import_module("kvpoll.engines.vllm.block_sizes"))["PLAIN_BACKENDS"] += ("CPU_ATTN",)
 
     def configure(self, config: Config, site: Site) -> None:
         super().configure(config, site)
