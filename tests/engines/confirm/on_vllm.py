@@ -1,5 +1,5 @@
-"""The findings in vLLM's connectors. Blocks, chunks and the window of every other layer have 32
-tokens.
+"""The findings in vLLM's connectors. Blocks and prefill chunks have 32 tokens, and so has the
+window of every other layer. In the model with chunked local attention, its chunks have 64.
 """
 
 import asyncio
@@ -110,6 +110,16 @@ PLAIN = {CONTROL: partial(of_lengths, (23, 50, 62, 64, 70, 90, 94, 96))}
 WINDOW = {"A prompt ends one token before a block does": partial(of_lengths, (63, 95) * 4)}
 RETRY = {"The proxy repeats decode's leg": repeated_leg}
 CHUNKS = {"Two prompts share a prefill chunk": chunked_together}
+OFF_BOUNDARY = {CONTROL: partial(of_lengths, (32, 63, 65, 96, 127, 129, 160, 200))}
+ON_BOUNDARY = {
+    "A prompt is a multiple of the attention chunk": partial(of_lengths, (64, 128, 192, 256) * 2)
+}
+LLAMA_4 = {
+    "kind": "llama4_text",
+    "attention_chunk_size": 64,
+    "intermediate_size_mlp": 512,
+    "interleave_moe_layer_step": 8,  # This is more than its layers, so none has experts.
+}
 DEPLOYMENTS = {
     "window": Deployment(
         partial(make, sliding_window=32, layer_types=["sliding_attention", "full_attention"] * 2),
@@ -121,5 +131,11 @@ DEPLOYMENTS = {
             "kvpoll": PLAIN | WINDOW | RETRY | CHUNKS,
             "NixlPushConnector": PLAIN | WINDOW,
         },
-    )
+    ),
+    "chunked": Deployment(
+        make=partial(make, **LLAMA_4),
+        single=lambda model, logs: VLLM("single", model, logs, {}, FLAGS),
+        pair=Pair,
+        probes=dict.fromkeys(("NixlConnector", "kvpoll"), OFF_BOUNDARY | ON_BOUNDARY),
+    ),
 }
