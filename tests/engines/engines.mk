@@ -116,7 +116,7 @@ test-pairs: test-pair-vllm test-pair-sglang
 IN_CI := -m 'ci and not long'
 test-pair-vllm: $(NEWEST_VLLM_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest $(IN_CI) \
-	    $(VLLM_TESTS) tests/engines/test_releases_vllm.py tests/engines/test_caches_vllm.py $(ARGS)
+	    $(VLLM_TESTS) tests/engines/test_releases_vllm.py tests/engines/test_caches_vllm.py tests/engines/test_block_sizes_vllm.py $(ARGS)
 
 test-pair-sglang: $(NEWEST_SGLANG_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest $(IN_CI) $(SGLANG_TESTS) $(ARGS)
@@ -133,7 +133,9 @@ test-deployments-vllm: $(SGLANG)/.deployments
 
 # These are the tests that test-deployments-vllm skips for want of NIXL. They need no RDMA, and with UCX's module for
 # it, NIXL 1.5.1 loads its own libnl beside the system's and crashes pytest's exit.
-test-deployments-nixl: $(VLLM)/nixl/.unpacked
+test-deployments-nixl: $(VLLM)/nixl/.unpacked $(NEWEST_VLLM_UNPACKED)
+	@UCX_MODULES=^ib $(call ON_VLLM,$(VLLM_NEWEST)):'$(abspath $(VLLM))/nixl' \
+	    $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_block_sizes_vllm.py $(ARGS)
 	@UCX_MODULES=^ib PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
 
 test-deployments-sglang: $(SGLANG)/.deployments
@@ -265,10 +267,11 @@ incidents-vllm incidents-sglang: incidents-%: .venv-%/.installed
 	    $(ALONE) .venv-$*/bin/python tests/engines/incidents.py $* $$connector reports/engines.json $(ARGS) || exit 1; done
 
 # $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.
+# A second argument is the start of its PYTHONPATH.
 .PHONY: day test-day
 DAY_OF ?= vllm sglang
 DAY_NEEDS := $(SGLANG)/.deployments $(SGLANG)/harmony/.unpacked $(VLLM)/nixl/.unpacked
-IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath tests/engines):$(abspath tests/compat):$(abspath tests)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
+IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(2)$(abspath tests/engines):$(abspath tests/compat):$(abspath tests)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
     $(ALONE) .venv-$(1)/bin/python -P
 day: $(DAY_NEEDS) $(FULL_STAMP)
 	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/day.json || worse=1; done; \
@@ -287,8 +290,18 @@ combinations: $(DAY_NEEDS)
 	@failed=0; for engine in $(COMBINATIONS_OF); do $(call IN_DAY,$$engine) -m combinations $$engine $(ARGS) || failed=1; done; \
 	    $(if $(filter vllm,$(COMBINATIONS_OF)),test -n '$(ARGS)' || $(FUZZED_ROW) || failed=1;) exit $$failed
 
+.PHONY: combinations-newest combinations-newest-vllm combinations-newest-sglang
+combinations-newest: $(COMBINATIONS_OF:%=combinations-newest-%)
+
+combinations-newest-vllm: $(DAY_NEEDS) $(NEWEST_VLLM_UNPACKED)
+	@TRITON_INTERPRET=1 $(call IN_DAY,vllm,$(abspath $(VLLM))/releases/$(VLLM_NEWEST):) -m combinations vllm $(ARGS)
+
+combinations-newest-sglang: $(DAY_NEEDS) $(NEWEST_SGLANG_UNPACKED)
+	@$(call IN_DAY,sglang,$(abspath $(SGLANG))/releases/$(SGLANG_NEWEST):) -m combinations sglang $(ARGS)
+
 help::
 	@echo '  make combinations     every pair of deployment features, into reports/combinations.md (resumes; ARGS=--help)'
+	@echo '  make combinations-newest  the same on the newest release of each engine'
 
 .PHONY: log-messages
 LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 $(SGLANG_NEWEST)) $(addprefix $(VLLM)/releases/,0.29.0 $(VLLM_NEWEST))

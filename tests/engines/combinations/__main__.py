@@ -37,7 +37,8 @@ def main():
         False,
     )
     for number in given.rows or rows:
-        row, records = rows[number], results.load()
+        row = rows[number]
+        records = runner.stored()
         print(f"row {number} of {len(rows)}: {row.name}", flush=True)
         record = records.pop(row.name, None)
         if (

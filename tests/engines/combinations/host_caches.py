@@ -6,6 +6,7 @@ logged.
 
 import contextlib
 import ctypes
+from importlib.util import find_spec
 from types import SimpleNamespace
 
 STORED, LOADED = "host cache: stored", "host cache: loaded"
@@ -50,12 +51,70 @@ def install_sglang():
 
 
 def install_vllm():
+    if find_spec("vllm.v1.kv_offload.cpu.platforms"):
+        worker = _install_vllm_runtime()
+    else:
+        worker = _replace_vllm_kernel()
+    log_calls(worker, "submit_store", STORED)
+    log_calls(worker, "submit_load", LOADED)
+
+
+def _copy(sources, targets, sizes, **_):
+    for target, source, size in zip(
+        targets.tolist(), sources.tolist(), sizes.tolist(), strict=True
+    ):
+        ctypes.memmove(target, source, size)
+
+
+class _ImmediateCopies:
+    """Stands in for vLLM's ``CopyStream``."""
+
+    def submit(self, batch, num_ops):
+        _copy(batch.src_ptrs[:num_ops], batch.dst_ptrs[:num_ops], batch.sizes[:num_ops])
+
+    def done(self):
+        return True
+
+    def elapsed_seconds(self):
+        return 1.0
+
+    def synchronize(self, *_):
+        """No-op: nothing is ever in flight."""
+
+    wait_for = wait_for_compute = make_compute_wait = abort = synchronize
+
+
+def _install_vllm_runtime():
+    """Give vLLM 0.36 a ``DeviceRuntime`` for the CPU. Returns the class of its worker."""
+    import numpy as np
+    from vllm.v1.kv_offload.cpu import spec, worker
+    from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine
+    from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
+
+    class Engine(CopyEngine):
+        def __init__(self, device_to_cpu):
+            self.device_to_cpu = device_to_cpu
+
+        def new_stream(self):
+            return _ImmediateCopies()
+
+        def new_batch(self, num_ops):
+            return CopyBatch(*np.zeros((3, num_ops), np.uint64))
+
+    class Runtime(DeviceRuntime):
+        capabilities = RuntimeCapabilities(cpu_offload=True)
+
+        def create_copy_engine(self, *, device_to_cpu, **_):
+            return Engine(device_to_cpu)
+
+    spec.get_device_runtime = Runtime
+    return worker.CPUOffloadingWorker
+
+
+def _replace_vllm_kernel():
+    """Patch the GPU's worker of vLLM 0.32. Returns its class."""
     import torch
     from vllm.v1.kv_offload.cpu import gpu_worker, spec
-
-    def copy(sources, targets, sizes, **_):
-        for each in zip(targets.tolist(), sources.tolist(), sizes.tolist(), strict=True):
-            ctypes.memmove(*each)
 
     def make_worker(self, caches):
         torch.Tensor.is_cuda = True  # the handlers assert it
@@ -68,8 +127,7 @@ def install_vllm():
     gpu_worker.current_platform = SimpleNamespace(is_xpu=bool, **streams)
     gpu_worker.torch = SimpleNamespace(**vars(torch) | {"Event": Finished})
     gpu_worker._select_swap_blocks_fn, spec.CPUOffloadingSpec.get_worker = (
-        lambda *_, **__: copy,
+        lambda *_, **__: _copy,
         make_worker,
     )
-    log_calls(gpu_worker.CPUOffloadingWorker, "submit_store", STORED)
-    log_calls(gpu_worker.CPUOffloadingWorker, "submit_load", LOADED)
+    return gpu_worker.CPUOffloadingWorker

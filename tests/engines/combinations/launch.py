@@ -3,6 +3,7 @@
 import functools
 import os
 import time
+from types import SimpleNamespace
 
 from day import launch
 
@@ -58,11 +59,34 @@ def vllm(arguments):
 
     if "OffloadingConnector" in str(arguments):
         host_caches.install_vllm()
+    if os.environ.get("TRITON_INTERPRET") == "1":
+        allow_integer_masks()
+        sample_with_torch()
     if "--enforce-eager" not in arguments:
         allow_eager_pipeline()
         arguments.append("--enforce-eager")
     entry.main = lambda: launch.vllm_serve(arguments)
     serve(arguments)
+
+
+def allow_integer_masks():
+    """Let Triton's interpreter run the kernel of structured output, whose mask it gets as ints."""
+    from triton.runtime.interpreter import InterpreterBuilder
+
+    store = InterpreterBuilder.create_masked_store
+
+    def store_with_bools(builder, pointers, values, mask, *rest):
+        as_bools = SimpleNamespace(data=mask.data.astype(bool))
+        return store(builder, pointers, values, as_bools, *rest)
+
+    InterpreterBuilder.create_masked_store = store_with_bools
+
+
+def sample_with_torch():
+    """Replace the top-k operator of vLLM 0.36, which the compiled operators of 0.32 lack."""
+    from vllm.v1.sample.ops import topk_topp_sampler
+
+    topk_topp_sampler.apply_top_k_top_p_cpu = topk_topp_sampler.apply_top_k_top_p_pytorch
 
 
 def allow_eager_pipeline():
@@ -75,9 +99,10 @@ def allow_eager_pipeline():
 
     def allocate_and_warm_up(worker):
         runner = worker.model_runner
-        runner.intermediate_tensors = runner.model.make_empty_intermediate_tensors(
-            runner.max_num_tokens, runner.dtype, runner.device
-        )
+        if runner.intermediate_tensors is None:  # vLLM 0.36 allocates them with the model.
+            runner.intermediate_tensors = runner.model.make_empty_intermediate_tensors(
+                runner.max_num_tokens, runner.dtype, runner.device
+            )
         return warm_up(worker)
 
     CPUWorker.compile_or_warm_up_model = allocate_and_warm_up

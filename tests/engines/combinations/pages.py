@@ -39,8 +39,22 @@ def verdict(row, records):
     )
 
 
-def support_table(records):
-    def cell(engine, side, feature):
+def releases_of(engine, by_release):
+    """Return the records of one engine, by the title of each release."""
+    return {
+        release.replace(engine, ENGINES[engine]): records
+        for release, records in by_release.items()
+        if release.startswith(f"{engine} ")
+    }
+
+
+def support_tables(by_release):
+    return "\n".join(support_table(engine, releases_of(engine, by_release)) for engine in ENGINES)
+
+
+def support_table(engine, releases):
+    def cell(release, side, feature):
+        records = releases[release]
         found = Counter(
             verdict(row, records) for row in rows_of(engine) if feature in row.features(side)
         )
@@ -48,9 +62,9 @@ def support_table(records):
             f"{count} {each}" for each, count in found.items()
         )
 
-    columns = [(engine, side) for engine in ENGINES for side in SIDES]
+    columns = [(release, side) for release in releases for side in SIDES]
     return table(
-        ["Rows with this feature", *(f"{ENGINES[engine]}, {side}" for engine, side in columns)],
+        ["Rows with this feature", *(f"{release}, {side}" for release, side in columns)],
         *(
             [f"{title} (`{name}`)", *(cell(*each, name) for each in columns)]
             for name, title in FEATURES.items()
@@ -110,15 +124,17 @@ def cases_table(engine, records):
 
 def texts():
     """What each of the two files should contain."""
-    records, manual = results.load(), MANUAL.read_text(encoding="utf-8")
+    by_release = results.load()
+    manual = MANUAL.read_text(encoding="utf-8")
     parts = (
-        f"## {title}\n\n{rows_table(each, records)}\n{cases_table(each, records)}"
-        for each, title in ENGINES.items()
+        f"## {title}\n\n{rows_table(engine, records)}\n{cases_table(engine, records)}"
+        for engine in ENGINES
+        for title, records in releases_of(engine, by_release).items()
     )
     before, after = manual[: manual.index(BEGIN)], manual[manual.index(END) :]
     return {
         REPORT: "\n".join([INTRODUCTION, *parts]),
-        MANUAL: f"{before}{BEGIN}\n{support_table(records)}\n{after}",
+        MANUAL: f"{before}{BEGIN}\n{support_tables(by_release)}\n{after}",
     }
 
 

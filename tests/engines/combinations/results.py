@@ -14,16 +14,16 @@ RIGHT = "right"
 
 
 def load():
-    """The records by the name of their row."""
+    """Return the records by the engine's release, such as "vllm 0.32.0", and by row name."""
     return json.loads(FILE.read_text(encoding="utf-8")) if FILE.exists() else {}
 
 
 def store(name, record):
+    by_release = load()
+    records = by_release.get(record["engine"], {}) | {name: record}
+    by_release[record["engine"]] = dict(sorted(records.items()))
     new = FILE.with_suffix(".new")
-    new.write_text(
-        json.dumps(dict(sorted((load() | {name: record}).items())), indent=1) + "\n",
-        encoding="utf-8",
-    )
+    new.write_text(json.dumps(dict(sorted(by_release.items())), indent=1) + "\n", encoding="utf-8")
     new.replace(FILE)
 
 

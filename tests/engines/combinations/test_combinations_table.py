@@ -56,7 +56,19 @@ def test_a_missed_case_fails_unless_both_others_are_known_to_miss_it(own, anothe
 
 def test_a_row_that_has_not_run_says_so():
     records = {ROWS[0].name: record(RIGHT), ROWS[1].name: record("HTTP 500")}
-    assert "1 passed, 1 **failed**, 1 **not run**" in pages.support_table(records)
+    engine = ROWS[0].engine
+    text = pages.support_tables({f"{engine} 1": records, f"{engine} 2": {}})
+    assert "1 passed, 1 **failed**, 1 **not run**" in text
+    assert "| 3 **not run** |" in text, "another release has results of its own"
+
+
+def test_a_result_replaces_only_that_of_its_own_release(tmp_path, monkeypatch):
+    monkeypatch.setattr(results, "FILE", tmp_path / "results.json")
+    older = record(RIGHT)
+    newer = record("HTTP 500") | {"engine": "vllm 2"}
+    results.store("row", older)
+    results.store("row", newer)
+    assert results.load() == {"vllm 1": {"row": older}, "vllm 2": {"row": newer}}
 
 
 def test_the_pages_show_the_stored_results():

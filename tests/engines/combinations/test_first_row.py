@@ -10,8 +10,10 @@ from .table import rows_of
 
 
 def test_no_case_fails(tmp_path):
-    row, records = rows_of("vllm" if find_spec("vllm") else "sglang")[0], results.load()
-    record = Runner(row.engine, tmp_path).run(row, records)
+    row = rows_of("vllm" if find_spec("vllm") else "sglang")[0]
+    runner = Runner(row.engine, tmp_path)
+    records = runner.stored()
+    record = runner.run(row, records)
     assert results.failures(record, records) == {}
     assert set(results.missed(record[results.KVPOLL])) <= set(
         results.missed(records[row.name][results.KVPOLL])

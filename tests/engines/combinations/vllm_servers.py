@@ -32,7 +32,12 @@ FLAGS = {
 }
 """Without and with each feature."""
 
-VARIABLES = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo"}
+VARIABLES = {
+    "UCX_TLS": "tcp,self",
+    "UCX_NET_DEVICES": "lo",
+    # vLLM 0.36 wants a NUMA node for each DP rank, unless this has any value.
+    "VLLM_CPU_SIM_MULTI_NUMA": "0",
+}
 OFFLOADING = {
     "kv_connector": "OffloadingConnector",
     "kv_role": "kv_both",
