@@ -168,7 +168,7 @@ def store(title, seed, result):
 
 def with_tables(page, results):
     lines = []
-    for half in ("held out", "tuning"):
+    for half in ("unscreened", "held out", "tuning"):
         bugs = [each for each in BUGS.values() if each["half"] == half]
         lines += [
             f"## {half.capitalize()}",
