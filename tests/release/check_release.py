@@ -197,7 +197,9 @@ def check(root, names, again):
             print(f"{heading}: not run, because this machine has no {part.needs}", flush=True)
         else:
             print(f"{heading}: make {shlex.join(part.make)}", flush=True)
-            row = rows[part.name] = run(root, part)
+            row = run(root, part)
+            # Another call may have recorded other parts meanwhile.
+            rows = read_rows(root) | {part.name: row}
             (root / TABLE).write_text(table(parts, rows), encoding="utf-8")
             print(f"\n{heading}: {row.result} in {row.minutes} minutes", flush=True)
             if row.result == FAILED:
