@@ -406,7 +406,6 @@ NOT_ASKED_OF_US = {
     # deferred release
     "abort_notified", "bootstrap_infos", "clear_deferred_abort_state", "ensure_abort_notified",
     "attn_cp_rank", "attn_cp_size",  # context parallelism
-    "deregister_buffer_to_engine", "register_buffer_to_engine",  # asked for with hasattr
     "conclude_state",  # allocation policy "prefill_complete", which SGLang refuses
 }  # fmt: skip
 """What SGLang's scheduler may ask of a backend, but not of one that has no such thing."""

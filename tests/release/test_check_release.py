@@ -164,3 +164,11 @@ def test_bad_input_is_refused_before_any_part_runs(checkout, capfd, arguments, f
     (checkout.root / file).write_text(text)
     assert checkout.check(*arguments, status=2) == []
     assert problem in capfd.readouterr().err
+
+
+def test_a_result_of_another_call_meanwhile_is_kept(checkout):
+    nested = PARTS.replace('slow = "slow"', 'slow = "check-release ARGS=first"')
+    (checkout.root / check_release.PARTS).write_text(nested)
+    checkout.commit()
+    checkout.check("slow")
+    assert checkout.results()["first"] == checkout.results()["slow"] == "passed"
