@@ -288,7 +288,9 @@ def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_trans
         Case(Topology(decode=sizes), tuple(requests[:count]), setup=mamba)
         for sizes, count in ((Engine(), 3), (Engine(tp=2), 3), (Engine(dp=2), 5))
     ]
-    cases.append(read_case(Path(__file__).parents[2] / "reports/fuzz/kvpoll-retraction.jsonl"))
+    stored = read_case(Path(__file__).parents[2] / "reports/fuzz/kvpoll-retraction.jsonl")
+    # Only some orders of kvpoll's threads lead to a retraction, and the stored one does not.
+    cases += [msgspec.structs.replace(stored, interleaving=seed) for seed in (1, 3)]
     for found in played("kvpoll", cases):
         assert not found.broken, found
         assert any(

@@ -100,6 +100,14 @@ CONFLICTS: Final = (
         error="contiguous pages",
     ),
     Conflict(
+        scope=VLLM,
+        first="mamba",
+        second="decode tp above the KV heads",
+        why="with drafts, vLLM can give decode smaller blocks than prefill's, which must fit in",
+        handling=Handling.LIFTED,
+        error="not divisible by remote block size|page size .tokens. differs",
+    ),
+    Conflict(
         scope="ExampleConnector",
         first="prefill tp or decode tp",
         second="the connector ExampleConnector",
@@ -366,6 +374,14 @@ CONFLICTS: Final = (
         second="the backend kvpoll or the backend mori",
         why="only Mooncake and NIXL have the policy",
         error="prefill_complete",
+    ),
+    Conflict(
+        scope=SGLANG,
+        first="mamba",
+        second="prefix_cache or decode_cache",
+        why="on a CPU, the cache needs `page_size_1` and no overlap scheduling",
+        handling=Handling.LIFTED,
+        error="extra_buffer|Page size mismatch",
     ),
     Conflict(
         scope="mori",

@@ -13,11 +13,11 @@ from typing import Final
 import msgspec
 
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.case import Case, Data
+from kvpoll.testing.fuzzing.case import Case, Data, Fault
 from kvpoll.testing.fuzzing.given import Given
 
 FORMAT: Final = 2
-"""The second has the cases of the fifth format of findings."""
+"""The second adds the faults of any library call. A corpus without one keeps the first."""
 
 FILE_BYTES_MAX: Final = 32 << 20
 
@@ -78,7 +78,9 @@ def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
     plain = dict.fromkeys(msgspec.structs.replace(each, given=Given()) for each in cases)
     lines = ",".join(f"\n{msgspec.json.encode(each).decode()}" for each in plain)
     tested = json.dumps(_name(title))
-    text = f'{{"kvpoll_corpus": {FORMAT}, "tested": {tested}, "cases": [{lines}\n]}}\n'
+    faults = (step for case in plain for step in case.steps if isinstance(step, Fault))
+    number = FORMAT if any(fault.aims_at_call for fault in faults) else 1
+    text = f'{{"kvpoll_corpus": {number}, "tested": {tested}, "cases": [{lines}\n]}}\n'
     try:
         new = path.resolve().with_name(f"{path.name}.{os.getpid()}")
         new.write_text(text, "utf-8")
