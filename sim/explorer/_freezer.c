@@ -49,7 +49,7 @@ static int put(Addresses *table, void *key, long number) {
 
 typedef struct {
     PyObject_HEAD
-    PyObject *describe; /* type -> (kind, slots, forgettable attributes, settle or None) */
+    PyObject *describe; /* type -> (kind, slots, forgettable attributes, normalize or None) */
     PyObject *atoms;    /* by number; templates are among them, as (type, dict, other attributes, slots, key) */
     PyObject *numbers;  /* key of an atom -> its number */
     PyObject *reprs;    /* atom number -> its repr, by which keys are sorted */
@@ -306,9 +306,9 @@ static int walk_object(Freezer *f, PyObject *value, PyObject *plan) {
     long number = number_at(&f->met_at, value);
     if (number >= 0) return emit(f, MET, number);
     if (put(&f->met_at, value, PyList_Size(f->met)) || PyList_Append(f->met, value)) return FAILED;
-    PyObject *slots = PyTuple_GetItem(plan, 1), *settle = PyTuple_GetItem(plan, 3), *name, *each;
-    if (settle != Py_None) {
-        if (!(each = PyObject_CallFunctionObjArgs(settle, value, NULL))) return FAILED;
+    PyObject *slots = PyTuple_GetItem(plan, 1), *normalize = PyTuple_GetItem(plan, 3), *name, *each;
+    if (normalize != Py_None) {
+        if (!(each = PyObject_CallFunctionObjArgs(normalize, value, NULL))) return FAILED;
         Py_DECREF(each);
     }
     PyObject *fields = fields_of(value, slots, PyTuple_GetItem(plan, 2));

@@ -409,7 +409,8 @@ def test_images_without_hashes_are_refused_unless_that_check_is_skipped(
     monkeypatch.setattr(
         support, "get_parallel", lambda: SimpleNamespace(pp_size=1, dp_size=1, attn_dp_size=1)
     )
-    monkeypatch.setattr(support, "get_disagg", "get_exec", mock.Mock())
+    monkeypatch.setattr(support, "get_disagg", mock.Mock())
+    monkeypatch.setattr(support, "get_exec", mock.Mock())
     start(True)
     monkeypatch.setenv("SGLANG_MM_SKIP_COMPUTE_HASH", "1")
     with pytest.raises(BadInput, match=r'SGLANG_MM_SKIP_COMPUTE_HASH.*skip_checks to \["images"\]'):
