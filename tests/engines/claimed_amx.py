@@ -17,6 +17,9 @@ from kvpoll.staging.servers.server import START_S, running
 COUNT = 8
 SITE = Path(__file__).with_name("amx_site")
 
+VLLM_FLAGS = ["--no-enable-prefix-caching"]
+"""On a CPU, vLLM 0.32 crashes in Mamba-2 with a prefix cache, also without a connector."""
+
 
 def generate(engine, model, folder, prompt):
     """Return the tokens that a single server of "vllm" or "sglang" generates there."""
@@ -33,7 +36,7 @@ def main(engine, model, folder, prompt):
     if engine == "vllm":
         from kvpoll.staging.servers.vllm import VLLM
 
-        server = VLLM("single", Path(model), Path(folder), {}, [])
+        server = VLLM("single", Path(model), Path(folder), {}, VLLM_FLAGS)
     else:
         from kvpoll.staging.servers.sglang import SGLang
 

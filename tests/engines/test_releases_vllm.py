@@ -74,7 +74,7 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
 def test_a_mamba_model_serves_on_a_cpu_that_reports_amx(tmp_path: Path) -> None:
     """There vLLM 0.31 would choose a convolution that has no float32."""
     make(tmp_path / "model", **MODELS["granite"])
-    with running(VLLM("usual", tmp_path / "model", tmp_path, {}, [])) as usual:
+    with running(VLLM("usual", tmp_path / "model", tmp_path, {}, claimed_amx.VLLM_FLAGS)) as usual:
         wanted = asyncio.run(usual.complete(BEGIN, claimed_amx.COUNT))["choices"][0]["token_ids"]
     assert len(set(wanted)) > 2, "a model that repeats itself proves nothing"
     assert claimed_amx.generate("vllm", tmp_path / "model", tmp_path, BEGIN) == wanted
