@@ -12,6 +12,7 @@ from vllm import envs, forward_context
 from vllm.config import vllm as vllm_config
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer import kv_transfer_state
+from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.platforms import current_platform
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.attention.backend import MultipleOf
@@ -110,6 +111,8 @@ def install() -> None:
     # slow, for each HTTP client
     vars(ssl)["create_default_context"] = functools.cache(ssl.create_default_context)
     envs.disable_envs_cache()
+    # The calling process may have read this setting before the fuzzer set its variable.
+    mamba_utils.get_conv_state_layout.cache_clear()
     for name in GROUPS:
         private.variable(parallel_state, name)
     private.variable(kv_transfer_state, "_KV_CONNECTOR_AGENT")

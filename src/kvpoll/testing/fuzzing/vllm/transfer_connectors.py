@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from importlib import import_module
 from typing import Final
+from unittest.mock import patch
 
 from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options, kvpoll_paths
@@ -179,7 +180,8 @@ class Kvpoll(_Transfer):
         memory.
         """
         connector = import_module("kvpoll.engines.vllm.connector").KvpollConnector
-        connector._event = lambda self: current_stream().record_event()
+        # Unlike an assignment, this raises if the method has been renamed.
+        patch.object(connector, "_record_event", lambda _: current_stream().record_event()).start()
         # The stub's backend has the CPU's name, but indexes a cache by its axes as a GPU's does.
         vars(import_module("kvpoll.engines.vllm.block_sizes"))["PLAIN_BACKENDS"] += ("CPU_ATTN",)
 
