@@ -181,6 +181,8 @@ def test_every_suite_of_make_help_runs_in_ci_or_before_a_release():
     exempt = " ".join(NOT_SUITES.values()).split()
     # The other test checks the suites that are divided by their files.
     called = {word for step in all_steps() for word in step} | {"test-deployments"}
+    if {"combinations-newest-vllm", "combinations-newest-sglang"} <= called:
+        called.add("combinations-newest")  # Its parts pass arguments, so their commands differ.
     commands = {line for step in all_steps() for line in printed_by_make(*step).splitlines()}
     assert set(exempt) <= listed
     suites = listed - set(exempt) - called
