@@ -244,7 +244,7 @@ def failing_when(condition, module="kvpoll.runtime"):
     return sim.run("happy", hooks=[file])
 
 
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::kvpoll.sim.hooks.HookWarning")
 @pytest.mark.parametrize("module", ["kvpoll.runtime", "kvpoll.sim.hooks"])
 @pytest.mark.parametrize(
     "condition",

@@ -10,6 +10,7 @@ import gzip
 import itertools
 import json
 import sys
+import weakref
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,7 +48,9 @@ class Trace:
         self._file: Any = sys.stdin.buffer
         if path != "-":
             try:
-                self._file = Path(path).open("rb")  # noqa: SIM115  (closed with the process, which has no other)
+                self._file = Path(path).open("rb")  # noqa: SIM115
+                # A reader may stop early, and asks for the position after the last line.
+                weakref.finalize(self, self._file.close)
                 self.size = Path(path).stat().st_size
             except OSError as error:
                 problem = f"{path}: cannot be read: {error.strerror}"

@@ -4,6 +4,7 @@ trace at all.
 
 from __future__ import annotations
 
+import gc
 import gzip
 import io
 import json
@@ -355,3 +356,12 @@ def test_an_interrupt_says_how_far_it_came(tell: Any, monkeypatch: pytest.Monkey
     monkeypatch.setattr(trace_file.Trace, "__iter__", interrupted)
     status, lines = tell("good.jsonl")
     assert status == 130 and lines[0] == "note: interrupted at line 21"
+
+
+@pytest.mark.parametrize("lines", [REFERENCE, [{"no": "header"}]], ids=["valid", "refused"])
+def test_the_file_of_a_trace_is_closed(tmp_path, recwarn, lines):
+    path = tmp_path / "trace.jsonl"
+    path.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    main(["validate", str(path)])
+    gc.collect()
+    assert not [warning for warning in recwarn if str(path) in str(warning.message)]
