@@ -155,6 +155,14 @@ def test_the_padding_of_a_window_stays_out_of_the_prefix_cache(start):
         assert not continues_rightly("control")
 
 
+@pytest.mark.ci
+def test_a_prompt_that_fits_its_window_is_cached(start):
+    pair = start(Case(by_token.some_windows, blocks=(32, 64)))
+    assert is_right(pair, "first", prompt(by_token.WINDOW - 10))
+    cached = [block for block in pair.decode.pool.blocks if block.block_hash]
+    assert len(cached) == 2, "one block of the window, and one of full attention"
+
+
 def test_blocks_that_have_left_the_window_are_not_sent(start):
     pair = start(CASES["windows"])
     secret = 0x77

@@ -226,7 +226,7 @@ class Loads:
         request.kv_transfer_params["do_remote_prefill"] = False
         if external > 0 and self.awaits_blocks(load):
             if load.may_be_padded:
-                self._keep_padding_uncached(rid, blocks)
+                self._keep_padding_uncached(rid, blocks, load.tokens)
             # A block with a hash is a hit in the prefix cache, and needs no load.
             new = [
                 [block.block_id for block in group if not (block.is_null or block.block_hash)]
@@ -247,14 +247,15 @@ class Loads:
         else:
             self._decline(rid, load)
 
-    def _keep_padding_uncached(self, rid: str, blocks: KVCacheBlocks) -> None:
+    def _keep_padding_uncached(self, rid: str, blocks: KVCacheBlocks, tokens: int) -> None:
         """Keep the first block of each window out of the prefix cache.
 
         Prefill may have dropped its first tokens. This request does not attend to them, but one
-        that continues from a shorter prefix would.
+        that continues from a shorter prefix would. A prompt that fits its window is complete.
         """
         for index, group in enumerate(self._groups):
-            if kinds.keeps(group) == "window":
+            is_window = kinds.keeps(group) == "window"
+            if is_window and self._scheduler.tokens_before_window(group=index, tokens=tokens):
                 dropped = sum(block.is_null for block in blocks.blocks[index])
                 self._scheduler.skip_caching(rid, group=index, blocks=dropped + 1)
 

@@ -147,6 +147,11 @@ class Scheduler:
             {number for group in self.blocks(rid) for number in group}
         )
 
+    def tokens_before_window(self, group: int, tokens: int) -> int:
+        """Return how many of a prompt's ``tokens`` a group no longer attends to."""
+        manager = self.wrapped.kv_cache_manager.coordinator.single_type_managers[group]
+        return int(manager.get_num_skipped_tokens(tokens))
+
     def skip_caching(self, rid: str, group: int, blocks: int) -> None:
         """Keep vLLM from adding a request's first blocks of one group to the prefix cache."""
         manager = self.wrapped.kv_cache_manager.coordinator.single_type_managers[group]

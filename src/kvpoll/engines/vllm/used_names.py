@@ -108,7 +108,10 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("v1.attention.backends.cpu_attn", "isa vec vec16"),
         Use("v1.core.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
         Use("v1.core.kv_cache_manager:KVCacheManager", "coordinator"),
-        Use("v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager", "num_cached_block"),
+        Use(
+            "v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager",
+            "num_cached_block get_num_skipped_tokens",
+        ),
         Use("v1.worker.worker_base:WorkerBase", "vllm_config"),
     ],
     "counting each layer's KV heads": [
