@@ -127,21 +127,6 @@ def _releases(
     return " or ".join(sorted({cell.get("kvpoll", default) for cell in own}))
 
 
-def _pinning_note(cells: Mapping[tuple[str, str, str], Any]) -> str:
-    """Name the rows from release 0.5.0, which let NixlConnector pin both servers to one core."""
-    rows = [
-        f"`{scenario}`"
-        for (scenario, _, connector), cell in cells.items()
-        if connector == "nixl" and cell.get("kvpoll") == "0.5.0" and "why_not" not in cell
-    ]
-    if not rows:
-        return ""
-    return (
-        f" In {', '.join(rows)}, its two servers shared one core, "
-        "so do not compare those times or counts with kvpoll's."
-    )
-
-
 def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) -> str:
     """The whole page as Markdown."""
     protocol = load()
@@ -167,7 +152,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "300 s, and its "
         "failure in `prefill-paused` follows from a configurable heartbeat limit. "
         "NixlConnector holds blocks in "
-        "`decode-killed` by design, until their lease ends." + _pinning_note(cells),
+        "`decode-killed` by design, until their lease ends.",
         "",
         DIFFERENCES,
         "## All incidents",
