@@ -81,7 +81,7 @@ def test_a_mamba_model_serves_on_a_cpu_that_reports_amx(tmp_path: Path) -> None:
 
 
 def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Path) -> None:
-    """From 0.36 on, a pause that does not keep requests refuses new ones. Every release does so
+    """From 0.33 on, a pause that does not keep requests refuses new ones. Every release does so
     while it shuts down.
     """
 
@@ -102,7 +102,7 @@ def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Pat
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"ready_port": (port := free_port())},
     }
-    refuses = Version(releases.version()).release >= (0, 36)
+    refuses = Version(releases.version()).release >= (0, 33)
     pausable = Launch(variables={"VLLM_SERVER_DEV_MODE": "1"})
     with running(
         VLLM("both", model, tmp_path, transfer, ["--shutdown-timeout", "600"], pausable)

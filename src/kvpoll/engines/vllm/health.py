@@ -125,7 +125,7 @@ def answer_in_engine_core(core: EngineCore, given: Mapping[str, Any]) -> None:
 def _refusal(core: EngineCore) -> str:
     """Return why an engine refuses every new request, or "" if it does not.
 
-    Requests are only queued during sleep, a pause in the mode "keep", and any pause before 0.36.
+    Requests are only queued during sleep, a pause in the mode "keep", and any pause before 0.33.
     """
     if core.shutdown_state.name != "RUNNING":
         return "is shutting down"
