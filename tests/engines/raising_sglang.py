@@ -21,7 +21,7 @@ import multiprocess_metrics  # noqa: F401
 from sglang.srt.runtime_context import get_disagg, get_parallel
 
 from kvpoll.engines.sglang import backend as sglang
-from kvpoll.engines.sglang import caches, quarantine, recompute, releases, stages
+from kvpoll.engines.sglang import caches, quarantine, recompute, releases, reporting, stages
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.endpoint import Endpoint
@@ -40,7 +40,7 @@ def own_file(verb: str, name: str) -> Path:
     )
 
 
-def confirmed_snapshot(*arguments: Any, take: Any = sglang.snapshot) -> Iterator[Any]:
+def confirmed_snapshot(*arguments: Any, take: Any = reporting.snapshot) -> Iterator[Any]:
     """A generator, so that its end runs after the exporter has applied the last sample."""
     file = own_file("export", "metrics")
     was_asked = file.exists()
@@ -70,7 +70,7 @@ def raising_store(parallel: Any, make: Any = releases.stage_store) -> Any:
     return store
 
 
-sglang.snapshot = confirmed_snapshot
+reporting.snapshot = confirmed_snapshot
 for owner, names in (
     (Transfer, "poll abort release"),
     (PrefillTransfer, "send"),
@@ -79,7 +79,8 @@ for owner, names in (
     (DecodeEndpoint, "admit"),
     (Endpoint, "progressed"),
     (caches.Rows, "start_reading write"),
-    (sglang, "prompt_digest snapshot"),
+    (sglang, "prompt_digest"),
+    (reporting, "snapshot"),
     (sglang.Sender, "_total_bytes"),
     (quarantine.Quarantine, "watch"),
     (quarantine, "free_in_group"),

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 from fabric import LOGS, NICS, switch
-from support import host_engine, host_soak
+from support import host_engine, waiting
 from support.host_network import Host, Network
 
 from kvpoll.runtime import (
@@ -36,7 +36,8 @@ NUMBERS = {
 a lost one.
 """
 
-host_soak.PAUSE_S = 0.25  # asking more often would leave the emulated CPU no time for the work
+# Asking more often would leave the emulated CPU no time for the work.
+waiting.PAUSE_MIN_S = waiting.PAUSE_MAX_S = 0.25
 
 WHOLE = Layout((0, 1), pages=64, page_tokens=16, heads=4, head_dim=64, rows=4)
 
