@@ -11,7 +11,11 @@ import pytest
 from support import processes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "transformers_serving"
-ADMIT = "    async with endpoint.admit(room, bootstrap, on_pages_reusable=freeing(engine, request)) as transfer:\n"
+ADMIT = """\
+    async with endpoint.admit(
+        room, bootstrap, on_pages_reusable=freeing(engine, request)
+    ) as transfer:
+"""
 PUBLISH = "expect=digest(prompt))\n"
 FREES_AT_FAILED = (
     PUBLISH
