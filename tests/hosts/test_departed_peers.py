@@ -94,6 +94,11 @@ def test_all_that_peers_and_aborted_requests_held_comes_back(transport):
         replace_peers(
             ["killed", "killed" if transport in ONE_HOST else "vanished", "killed", "idle"]
         )
+        if transport == "nixl":
+            # A live agent keeps the heap of its busiest moment, and an idle peer's end does not
+            # replace it. So prefill's heap is compared after one more peer, whose end does.
+            until(lambda: excess().keys() <= {("prefill", "heap_kib")}, excess, limit_s=90)
+            replace_peers(["vanished"])
         until(lambda: not excess(), excess, limit_s=90)
         fleet.serve(prefill, decode)
         assert prefill.call("health")["ok"] and decode.call("health")["ok"]
