@@ -134,7 +134,8 @@ class Collector:
         if not hasattr(item.cls, "known_failures"):
             return
         parameters = item.callspec.params if hasattr(item, "callspec") else {}
-        self.checks[item.name] = item.function.__doc__.format(**parameters).rstrip(".")
+        in_one_line = " ".join(item.function.__doc__.split())
+        self.checks[item.name] = in_one_line.format(**parameters).rstrip(".")
         failures = self.failures.setdefault(item.cls.__name__, {})
         if (
             call.excinfo is not None
