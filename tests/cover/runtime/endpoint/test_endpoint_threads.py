@@ -184,6 +184,9 @@ class Request:
         for side, end in self.ends.items():
             polls = self.polls[side]
             causes = ("client_left", "never_opened: this prefill drains") if self.aborted_on else ()
+            if side == "decode" and self.aborted_on == self.run.drained_side == "prefill":
+                # Prefill can abort a request and leave before decode has asked for it.
+                causes += ("prefill_lost",)
             if end.failure not in (None, *causes):
                 found.append(f"room {self.room} has failed on {side}: {end.failure}")
             elif end.is_over and (
@@ -201,6 +204,7 @@ class Run:
     def __init__(self, seed: int) -> None:
         self.switcher = switcher = Switcher(seed, SWITCHED, self.note_call)
         self.trespasses: set[str] = set()
+        self.drained_side = None
         self.fabric = Fabric()
         server = BootstrapServer(PROTOCOL, REFERENCE, port=0)
         server.start()
@@ -345,6 +349,7 @@ class Run:
             )
         self.switcher.until(lambda: all(len(each.ends) == 2 for each in self.requests))
         side = self.switcher.rng.choice(("prefill", "decode"))
+        self.drained_side = side
         assert getattr(self, side).drain(LIMIT_S)
         assert all(each.ends[side].is_over for each in self.requests), (
             "drained, and a request is not over"
