@@ -1,6 +1,7 @@
 """What ``make sameness`` counts as simulated: the reference protocol in every shipped scenario, a
 few swarm seeds, and the beginning of some explorations, each with the scenario's own settings and
-as both adapters; and the exploration of path proofs. No unit test is run.
+as both adapters; a sample of the scripted simulations; and the explorations of path proofs and of
+single parts. No unit test is run.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import dataclasses
 import sys
 from collections.abc import Iterator
 
-from support import proof_model
+from support import part_models, proof_model, scripted
+from support.scripted.cases import problems
 
 from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.campaigns.swarm import draw_swarm
@@ -23,7 +25,7 @@ from kvpoll.spec.protocol import REFERENCE, load
 PROTOCOL = load()
 PROFILE = PROTOCOL.profile(REFERENCE)
 
-SIMULATED = ("", "engines", "field", "small")
+SIMULATED = ("", "engines", "field", "pairing", "small")
 """The folders of scenarios. The others have large fleets, the pull protocol, or no end."""
 
 SWARM, SWARM_SEEDS, HOSTILE_S = "main", 3, 40.0
@@ -39,6 +41,9 @@ EXPLORED = (
     "pipeline-small",
 )
 LIMITS = Limits(states=1_000, liveness=False)
+
+SCRIPT_STRIDE = 21
+"""One in so many scripted simulations runs. Neighbours differ little."""
 
 
 def variants(name: str) -> Iterator[Scenario]:
@@ -82,9 +87,13 @@ def main() -> None:
         explore(scenario, PROTOCOL, PROFILE, LIMITS)
     for name in proof_model.SETUPS:
         proof_model.marks_of(name)
-    sys.stdout.write(
-        f"{len(runs)} simulations, {len(explored) + len(proof_model.SETUPS)} explorations\n"
-    )
+    for model in part_models.MODELS:
+        assert not set(model())
+    cases = [case for family in scripted.FAMILIES for case in list(family())[::SCRIPT_STRIDE]]
+    for case in cases:
+        assert not problems(case), case.name
+    explorations = len(explored) + len(proof_model.SETUPS) + len(part_models.MODELS)
+    sys.stdout.write(f"{len(runs) + len(cases)} simulations, {explorations} explorations\n")
 
 
 if __name__ == "__main__":
