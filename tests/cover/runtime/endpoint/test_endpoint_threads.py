@@ -184,7 +184,8 @@ class Request:
         for side, end in self.ends.items():
             polls = self.polls[side]
             causes = ("client_left", "never_opened: this prefill drains") if self.aborted_on else ()
-            if side == "decode" and self.aborted_on == self.run.drained_side == "prefill":
+            prefill_drains = self.run.drained_side == "prefill"
+            if side == "decode" and self.aborted_on == "prefill" and prefill_drains:
                 # Prefill can abort a request and leave before decode has asked for it.
                 causes += ("prefill_lost",)
             if end.failure not in (None, *causes):
