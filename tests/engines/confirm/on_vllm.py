@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from functools import partial
 from importlib import import_module
-from types import SimpleNamespace
 
 # sets the environment of vLLM's import
 from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair, serve
@@ -18,13 +17,26 @@ from confirm import CONTROL, COUNT, Deployment, outcome
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Launch, prompt
 from kvpoll.testing.fuzzing.vllm.catalogue import DECLARED
-from kvpoll.testing.fuzzing.vllm.declaration import HOST, Call
+from kvpoll.testing.fuzzing.vllm.declaration import HOST, Call, Site
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import side_channels
 
 TITLE = f"vLLM {__version__}"
 FLAGS = ("--max-num-batched-tokens", "32", "--num-gpu-blocks-override", "200")
+# The proxies read neither a site's pool nor its folder.
 SITES = {
-    side: SimpleNamespace(engine_id=side, host=HOST, port=port, tp=1, pp=1, timeout_s=30)
+    side: Site(
+        side=side,
+        engine_id=side,
+        host=HOST,
+        port=port,
+        tp=1,
+        pp=1,
+        options=frozenset(),
+        timeout_s=30,
+        pages=0,
+        page_bytes=0,
+        folder="",
+    )
     for side, port in (("prefill", 5600), ("decode", 5700))
 }
 SETTINGS = {"HostBufferConnector": {"kv_connector_module_path": "confirm.host_buffer"}}
