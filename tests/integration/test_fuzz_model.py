@@ -3,7 +3,6 @@
 import inspect
 import json
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -132,13 +131,51 @@ def test_a_replay_lists_the_outcome_of_each_request(fuzzer, tmp_path):
 
 
 def test_new_cases_get_most_of_a_budget_however_many_severe_violations_wait():
-    search = Search(
-        toy_engines.Correct, seed=0, began=time.monotonic(), budget_s=60, coverage=False
-    )
+    search = Search(toy_engines.Correct, seed=0, began=0, budget_s=100, coverage=False)
     report = search.report
-    for _ in range(100):
+    for second in range(100):
+        report.elapsed_s = second
         if search._may_shrink(is_urgent=True, is_familiar=False):
             report.shrinking_cpu_s += 1
         else:
             report.exploring_cpu_s += 1
     assert 60 <= report.exploring_cpu_s <= 80
+
+
+@pytest.mark.parametrize(
+    ("budget_s", "is_familiar", "allowed_s"),
+    [(60, False, 12), (300, False, 60), (86400, False, 60), (300, True, 0)],
+)
+def test_the_first_new_violations_do_not_wait_for_further_cases(budget_s, is_familiar, allowed_s):
+    search = Search(toy_engines.Correct, seed=0, began=0, budget_s=budget_s, coverage=False)
+    report = search.report
+    report.elapsed_s = report.exploring_cpu_s = 1
+    while search._may_shrink(is_urgent=False, is_familiar=is_familiar):
+        report.shrinking_cpu_s += 1
+        report.elapsed_s += 1
+    assert report.shrinking_cpu_s == pytest.approx(allowed_s, abs=1)
+
+
+def interrupt_after_a_case(report):
+    if report.cases:
+        assert not report.findings
+        raise KeyboardInterrupt
+
+
+def interrupt_after_a_finding(report):
+    if report.findings:
+        raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize(
+    ("engine", "interrupt", "expected"),
+    [
+        (toy_engines.AlwaysKeepsRecords, interrupt_after_a_case, [(["R1"], False)]),
+        (toy_engines.AlwaysKeepsRecords, interrupt_after_a_finding, [(["R1"], True)]),
+        (toy_engines.Correct, interrupt_after_a_case, []),
+    ],
+)
+def test_an_interrupted_search_reports_each_violation_once(fuzzer, engine, interrupt, expected):
+    report = fuzzer.fuzz(engine, cases=3, progress=interrupt)
+    assert report.interrupted
+    assert [(finding.broken, finding.is_shrunk) for finding in report.findings] == expected

@@ -242,6 +242,9 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             coverage=not arguments.no_coverage,
             **options,
         )
+        if report.interrupted:
+            # The interruption has added the unshrunk findings, which must be saved too.
+            progress(report)
     if arguments.update_known:
         add_known(
             arguments.known,

@@ -35,6 +35,7 @@ from kvpoll.testing.fuzzing.playing.refusals import Explainer
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
 from kvpoll.testing.fuzzing.searching.search import Report as Report
 from kvpoll.testing.fuzzing.searching.search import Search
+from kvpoll.testing.fuzzing.searching.updates import Follower, Update, updates_of
 from kvpoll.testing.fuzzing.system.namespace import isolated
 from kvpoll.testing.fuzzing.targets import configured as configured
 from kvpoll.testing.fuzzing.targets import driver_of as driver_of
@@ -49,9 +50,6 @@ from kvpoll.testing.fuzzing.vllm.declaration import Proxy as Proxy
 from kvpoll.testing.fuzzing.vllm.declaration import Site as Site
 
 JOBS_MAX: Final = 256
-
-_Update = tuple[Report, list[Finding], list[Any]]
-"""A report without its findings, the new findings, and what has changed in the earlier ones."""
 
 
 def _check_counts(jobs: int, cases: int | None) -> None:
@@ -94,52 +92,42 @@ def fuzz(
     * coverage: false leaves the tested code without probes, and the report without branches and
       functions.
 
-    Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be
-    imported, if it transfers no KV, or if no case has run.
+    Ctrl-C ends the search and returns its report, with the violations that were not shrunk yet.
+    Raises BadInput if the backend cannot be imported, if it transfers no KV, or if no case has run.
     """
     _check_counts(jobs, cases)
-    began, driver, report = time.monotonic(), driver_of(backend), Report()
+    began = time.monotonic()
+    driver = driver_of(backend)
+    follower = Follower()
     limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
     causes = None if known is None else load_known(Path(known))
     stored = load_corpus(Path(corpus)) if corpus else None
 
-    def search() -> Iterator[_Update]:
+    def search() -> Iterator[Update]:
         prepare(driver)
         kept = stored.cases_for(driver.title, Path(corpus)) if stored and corpus else None
-        return _updates(Search(driver, seed, began, *limits, jobs, causes, coverage, kept))
+        return updates_of(
+            Search(driver, seed, began, *limits, jobs, causes, coverage, kept), driver
+        )
 
     def tick() -> None:
         if progress:
-            progress(replace(report, elapsed_s=time.monotonic() - began))
+            progress(replace(follower.report, elapsed_s=time.monotonic() - began))
 
     try:
         with contextlib.closing(isolated(search, log, tick)) as updates:
-            for counts, new, changes in updates:
-                report = replace(counts, findings=report.findings + new)
-                for finding, (seen, known_as, variants) in zip(
-                    report.findings, changes, strict=False
-                ):
-                    finding.seen, finding.causes = seen, known_as
-                    finding.variants += variants
-                    new += variants
+            for update in updates:
+                new = follower.apply(update)
                 if progress:
-                    progress(report)
+                    progress(follower.report)
                 if until and any(map(until, new)):
                     break
     except KeyboardInterrupt:
-        report.interrupted = True
+        follower.interrupt()
+    report = follower.report
     if corpus and report.corpus:
         save_corpus(Path(corpus), report.tested, report.corpus)
     return report
-
-
-def _updates(search: Search) -> Iterator[_Update]:
-    sent: list[int] = []  # the number of each finding's variants
-    for each in search:
-        earlier = zip(each.findings, sent, strict=False)
-        changes = [(one.seen, one.causes, one.variants[count:]) for one, count in earlier]
-        yield replace(each, findings=[]), each.findings[len(sent) :], changes
-        sent = [len(one.variants) for one in each.findings]
 
 
 def replay(

@@ -50,6 +50,11 @@ FAMILIAR: Final = 0.15
 cases: for the first of a severe symptom, for another new one, and for one that resembles a finding.
 """
 
+ADVANCE_MAX_S: Final = 150.0
+"""For a new violation, half of the budget counts in advance as time for new cases, up to this much.
+Otherwise the many symptoms that a search sees at its start would wait minutes to be reported.
+"""
+
 
 @dataclass
 class Report:
@@ -96,6 +101,16 @@ class Report:
 
 def _size(suspect: Suspect) -> int:
     return len(suspect.cause.needs) + len(suspect.case.steps)
+
+
+def _worst_and_smallest_first(suspect: Suspect) -> tuple[int, int]:
+    return -SEVERITY.get(suspect.cause.invariant, 1), _size(suspect)
+
+
+def is_reported(cause: Cause, findings: Sequence[Finding]) -> bool:
+    """Return whether one of the findings has this symptom and place in the code."""
+    reported = (other for finding in findings for other in finding.causes)
+    return any(other.key == cause.key and other.is_same(cause) for other in reported)
 
 
 def _trace(driver: type[Cluster], coverage: bool) -> tuple[Tracer | None, str]:
@@ -155,7 +170,7 @@ class Search:
         self._main: list[Cause] = []  # what each finding was shrunk for
         self._refusals = 0
         self._shrinks: Counter[Symptom] = Counter()
-        self._shrinking: dict[Child, Symptom] = {}
+        self._shrinking: dict[Child, Suspect] = {}
 
     def __iter__(self) -> Iterator[Report]:
         """Search until the budget is used. Yields the report after each case, and after each
@@ -197,28 +212,42 @@ class Search:
         self._finish()
         yield report
 
+    def unreported(self) -> list[Suspect]:
+        """Return a violation for each symptom and place in the code that no finding has.
+
+        The worst come first. Those that are being shrunk are included.
+        """
+        suspects = [suspect for waiting in self._suspects.values() for suspect in waiting]
+        for suspect in self._shrinking.values():
+            if not (self._known and self._known.entry_for(suspect.cause, suspect.run)):
+                suspects.append(suspect)
+        smallest: dict[tuple[Symptom, str | None], Suspect] = {}
+        for suspect in sorted(suspects, key=_worst_and_smallest_first):
+            smallest.setdefault((suspect.cause.key, suspect.cause.code), suspect)
+        findings = self.report.findings
+        return [
+            suspect for suspect in smallest.values() if not is_reported(suspect.cause, findings)
+        ]
+
     def _next_task(self, worker: Child) -> Any:
         if time.monotonic() >= self._end_t:
             return None
         found = [cause for finding in self.report.findings for cause in finding.causes]
-        waiting = [
-            key
-            for key, each in self._suspects.items()
-            if each and key not in self._shrinking.values()
-        ]
+        in_progress = {suspect.cause.key for suspect in self._shrinking.values()}
+        waiting = [key for key, each in self._suspects.items() if each and key not in in_progress]
         for rank, is_familiar, key in sorted((*self._rank(key, found), key) for key in waiting):
             is_urgent = rank <= 1 / max(SEVERITY.values())
             if self._may_shrink(is_urgent, is_familiar):
                 self._shrinks[key] += 1
-                self._shrinking[worker] = key
-                return self._suspects[key].pop(0), found, self._known
+                self._shrinking[worker] = self._suspects[key].pop(0)
+                return self._shrinking[worker], found, self._known
         self._worsened = [
             each for each in self._worsened if not any(map(each.cause.is_same, found))
         ]
         if self._worsened and not (self._is_counted and self._cases_left):
             self._worsened.sort(key=_size)
-            self._shrinking[worker] = self._worsened[0].cause.key
-            return self._worsened.pop(0)
+            self._shrinking[worker] = self._worsened.pop(0)
+            return self._shrinking[worker]
         if not (self._cases_left and self._plan.is_ready):
             return None
         batch = self._plan.take(worker)
@@ -237,7 +266,20 @@ class Search:
         multiple = FAMILIAR if is_familiar else NEW
         if is_urgent:
             multiple = URGENT
-        return self.report.shrinking_cpu_s <= multiple * self.report.exploring_cpu_s
+        exploring_s = self.report.exploring_cpu_s
+        if not is_familiar:
+            exploring_s = max(exploring_s, self._advance_s())
+        return self.report.shrinking_cpu_s <= multiple * exploring_s
+
+    def _advance_s(self) -> float:
+        """Return the CPU time that counts for new cases before they have had it."""
+        report = self.report
+        used_s = report.exploring_cpu_s + report.shrinking_cpu_s
+        if not (used_s and report.elapsed_s):
+            return 0.0
+        # The budget is wall time, which gives less CPU time on a busy machine.
+        expected_s = (self._end_t - self._began) * used_s / report.elapsed_s
+        return min(expected_s / 2, ADVANCE_MAX_S)
 
     def _rank(self, key: Symptom, found: list[Cause]) -> tuple[float, bool]:
         """Put a symptom's most promising suspect first. Returns its rank, of which the lowest is
@@ -388,8 +430,7 @@ class Search:
         report.outcomes, report.unexamined = self._outcomes, report.unexamined + len(self._worsened)
         for key in sorted(self._suspects, key=lambda key: -SEVERITY.get(key[0], 1)):
             for suspect in sorted(self._suspects[key], key=_size):
-                causes = (cause for finding in report.findings for cause in finding.causes)
-                if any(cause.key == key and cause.is_same(suspect.cause) for cause in causes):
+                if is_reported(suspect.cause, report.findings):
                     report.unexamined += 1
                 else:
                     self._add(suspect, is_shrunk=False)
