@@ -147,10 +147,12 @@ def page():
     text = HEAD + "".join(row(number, each) for number, each in results.items())
     if few := [f"#{number}" for number, each in results.items() if len(each["searches"]) < SEEDS]:
         text += f"\nSeeds count from 0. For {' and '.join(few)}, too few were run to show how reliably the race is found.\n"
-    if older := [
-        f"#{number}" for number, each in results.items() if "kvpoll" not in each["searches"]["0"]
-    ]:
-        text += f"\nThe seeds and times of {', '.join(older)} were measured with the generator of kvpoll 0.2.0.\n"
+    by_version = {}
+    for number, each in results.items():
+        # Release 0.2.0 did not store its version.
+        by_version.setdefault(each["searches"]["0"].get("kvpoll", "0.2.0"), []).append(f"#{number}")
+    for version, races in by_version.items():
+        text += f"\nThe searches for {', '.join(races)} ran with kvpoll {version}.\n"
     for number, each in results.items():
         topology, *steps = describe(found_cases(each)[0])
         text += f"\n## #{number}, {RACES[number].title}\n\n[The smallest case](upstream/{number}.jsonl): {topology}.\n\n"
