@@ -198,18 +198,22 @@ class IgnoresEvents(Mooncake):
     """Sends the first two prompts without the event that SGLang has left in the sender."""
 
     def opened(self, transfer, prompt):
+        # SGLang 1.0 has the second name.
+        no_event = dict.fromkeys(["_early_send_wait_event", "_next_send_wait_event"])
         if prompt in (b"prompt 0", b"prompt 1") and (send := getattr(transfer, "send", None)):
             transfer.send = lambda *given, **named: (
-                vars(transfer).update(_early_send_wait_event=None) or send(*given, **named)
+                vars(transfer).update(no_event) or send(*given, **named)
             )
 
 
 class PublishesAtOnce(Kvpoll):
-    """kvpoll's backend as in release 0.4.0."""
+    """Does not wait for the pass in flight, which is left to the scheduler from SGLang 1.0 on."""
 
     def make_manager(self, *arguments):
         manager = super().make_manager(*arguments)
         manager.streams.before_publish = lambda: None
+        queue = import_module("sglang.srt.disaggregation.decode").DecodePreallocQueue
+        queue._send_waits_for_forward = lambda *_, **__: False
         return manager
 
 
@@ -372,8 +376,8 @@ def test_an_outage_after_a_served_request_is_reported(played):
 class IgnoresResults(Mooncake):
     def make_manager(self, *arguments):
         manager = super().make_manager(*arguments)
-        transfer = manager._transfer_data
-        manager._transfer_data = lambda *given: 0 * transfer(*given)
+        transfer = manager.engine.batch_transfer_sync
+        manager.engine.batch_transfer_sync = lambda *given: 0 * transfer(*given)
         return manager
 
 
