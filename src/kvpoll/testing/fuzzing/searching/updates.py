@@ -29,7 +29,7 @@ class Update(NamedTuple):
 
     counts: the report without its findings.
     changes: one for each earlier finding.
-    unshrunk: what to report for each cause if the search is interrupted, or None if it is as before.
+    unshrunk: what to report for each cause if the search is interrupted, or None if unchanged.
     """
 
     counts: Report
