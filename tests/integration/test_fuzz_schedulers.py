@@ -294,7 +294,7 @@ def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_trans
     ]
     stored = read_case(Path(__file__).parents[2] / "reports/fuzz/kvpoll-retraction.jsonl")
     # Only some orders of kvpoll's threads lead to a retraction, and the stored one does not.
-    cases += [msgspec.structs.replace(stored, interleaving=seed) for seed in (1, 3)]
+    cases += [msgspec.structs.replace(stored, interleaving=seed) for seed in (1, 4)]
     for found in played("kvpoll", cases):
         assert not found.broken, found
         assert any(
