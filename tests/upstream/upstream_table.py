@@ -24,6 +24,7 @@ from kvpoll.spec import invariants
 from kvpoll.spec.protocol import load
 from kvpoll.testing.fuzzing.api import replay, replay_all
 from kvpoll.testing.fuzzing.case import Case, Fault, describe, ingredients
+from kvpoll.testing.fuzzing.findings.finding import read_case
 
 RELEASES = Path(sys.prefix) / "releases"
 SEEDS = 10
@@ -34,7 +35,7 @@ HEAD = f"""# Five races, predicted and observed
 
 [The fuzzer](../docs/fuzz.md) searched unmodified SGLang releases from PyPI, with the Mooncake backend.
 For the last two races, it also ran SGLang's schedulers. It uses one
-generator for all races and is not told what to look for.
+generator for all races and is not told what to look for. Each race's smallest case is kept, so it can be from an earlier search.
 
 - **Predicted**: the invariants that the simulator's scenario violates under the `before-` and the `after-` profile. Those
   that the fuzzer cannot observe are left out.
@@ -76,6 +77,17 @@ def found_cases(results):
     return sorted(cases, key=lambda case: (faults[case], len(ingredients(case)), len(case.steps)))
 
 
+def smallest_case(number):
+    """Return a race's stored case, which its remark explains, or else the smallest one found."""
+    path = FOLDER / f"{number}.jsonl"
+    if path.exists():
+        return read_case(path)
+    cases = found_cases(stored(number))
+    if not cases:
+        sys.exit(f"no seed found #{number} in SGLang {RACES[number].present}; raise --seeds")
+    return cases[0]
+
+
 def observe(number, when):
     """Run the cases that were found in this process's release. when: "before" or "after"."""
     race, results, protocol = RACES[number], stored(number), load()
@@ -84,13 +96,14 @@ def observe(number, when):
         found_cases(results),
         protocol.profile(f"{when}-sglang-{number}"),
     )
+    smallest = smallest_case(number)
     waits = any(defect.name == "router-waits-for-both-legs" for defect in profile.defects)
-    topology = msgspec.structs.replace(cases[0].topology, router_cancels=not waits)
+    topology = msgspec.structs.replace(smallest.topology, router_cancels=not waits)
     alike = msgspec.structs.replace(
-        cases[0], topology=topology, timeout_s=round(profile.number("waiting_timeout_s"))
+        smallest, topology=topology, timeout_s=round(profile.number("waiting_timeout_s"))
     )
     *findings, compared = replay_all(cluster, [*cases, alike])
-    real = replay(cluster, cases[0], real_time=True)
+    real = replay(cluster, smallest, real_time=True)
     if when == "before":
         real.save(FOLDER / f"{number}.jsonl", race.backend)
     observed = invariants.judge(
@@ -146,7 +159,7 @@ def page():
     }
     text = HEAD + "".join(row(number, each) for number, each in results.items())
     if few := [f"#{number}" for number, each in results.items() if len(each["searches"]) < SEEDS]:
-        text += f"\nSeeds count from 0. For {' and '.join(few)}, too few were run to show how reliably the race is found.\n"
+        text += f"\nSeeds count from 0. For {', '.join(few)}, too few were run to show how reliably the race is found.\n"
     by_version = {}
     for number, each in results.items():
         # Release 0.2.0 did not store its version.
@@ -154,7 +167,7 @@ def page():
     for version, races in by_version.items():
         text += f"\nThe searches for {', '.join(races)} ran with kvpoll {version}.\n"
     for number, each in results.items():
-        topology, *steps = describe(found_cases(each)[0])
+        topology, *steps = describe(smallest_case(number))
         text += f"\n## #{number}, {RACES[number].title}\n\n[The smallest case](upstream/{number}.jsonl): {topology}.\n\n"
         text += "".join(
             f"{place}. {step}\n"
@@ -188,8 +201,6 @@ def main():
                 store(number, {"searches": {}})
             in_release(release, "upstream_search.py", "0", str(arguments.seeds - 1), *together)
     for number in numbers:
-        if not found_cases(stored(number)):
-            sys.exit(f"no seed found #{number} in SGLang {RACES[number].present}")
         for when, release in (("before", RACES[number].present), ("after", RACES[number].absent)):
             print(f"#{number}: replaying in SGLang {release}", flush=True)
             in_release(release, "upstream_table.py", "--observe", when, number)
