@@ -166,7 +166,7 @@ def page():
         by_version.setdefault(each["searches"]["0"].get("kvpoll", "0.2.0"), []).append(f"#{number}")
     for version, races in by_version.items():
         text += f"\nThe searches for {', '.join(races)} ran with kvpoll {version}.\n"
-    for number, each in results.items():
+    for number in results:
         topology, *steps = describe(smallest_case(number))
         text += f"\n## #{number}, {RACES[number].title}\n\n[The smallest case](upstream/{number}.jsonl): {topology}.\n\n"
         text += "".join(
