@@ -78,7 +78,6 @@ RACES = {
     ),
     "25125": Race(
         "late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers,
-        "L8 cannot be observed in this case, because the fuzzer checks it only for requests before the first fault.",
     ),
     "22901": Race(
         "DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank,
