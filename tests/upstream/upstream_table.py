@@ -162,8 +162,8 @@ def page():
         text += f"\nSeeds count from 0. For {', '.join(few)}, too few were run to show how reliably the race is found.\n"
     by_version = {}
     for number, each in results.items():
-        # Release 0.2.0 did not store its version.
-        by_version.setdefault(each["searches"]["0"].get("kvpoll", "0.2.0"), []).append(f"#{number}")
+        version = each["searches"]["0"]["kvpoll"]
+        by_version.setdefault(version, []).append(f"#{number}")
     for version, races in by_version.items():
         text += f"\nThe searches for {', '.join(races)} ran with kvpoll {version}.\n"
     for number in results:
