@@ -78,7 +78,7 @@ help::
 	@echo '  make reductions       compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo '  make tlc              check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
 	@echo '  make sameness         the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
-	@echo '  make recall           fuzz for 42 fixed bugs of both engines, into reports/recall.md (two hours; ARGS="7 vllm": seed, selection)'
+	@echo '  make recall           fuzz for fixed bugs of both engines, into reports/recall.md (hours; ARGS="7 vllm": seed, selection)'
 	@echo '  make upstream         fuzz five races in the SGLang releases that had them, into reports/upstream.md (test-upstream: one race)'
 	@echo '  make log-messages     check the log messages that kvpoll list races knows against the sources of both engines'
 	@echo
