@@ -61,7 +61,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     """S9. The result that a client gets matches what happened on the ranks.
 
     A success requires that all of the request's decode ranks have committed it, and that no rank
-    has failed it.
+    has failed it. A dummy prefill rank may fail, because it sends no KV and decode does not wait
+    for it.
 
     A failure must report the first cause. Causes are compared up to the first colon, and are:
 
@@ -196,6 +197,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             if self._stopped_at and self.excuse(node, admitted.t):
                 self._tally.relax("rank_stopped", admitted.pair)
                 continue
+            if node in running.failed and _is_dummy(node, admitted):
+                self._tally.relax("dummy_rank", admitted.pair)
+                continue
             if node in running.failed:
                 return f"the client was told success, but {node} failed ({running.failed[node]})"
             if node in admitted.decode and node not in running.committed:
@@ -220,6 +224,13 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
                 self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)
             return None
         return f"the client was told {told!r}, but the first cause was {first}"
+
+
+def _is_dummy(node: str, admitted: trace.Admitted) -> bool:
+    """Return whether this is a prefill rank that is known to send no KV for the request."""
+    if node not in admitted.prefill or not admitted.writers:
+        return False
+    return not any(node in writers for writers in admitted.writers)
 
 
 def _cause_name(cause: str | None) -> str:

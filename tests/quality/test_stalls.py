@@ -1,7 +1,7 @@
 """Both adapters' settings in the simulator: the original races, lost messages, leaks and load."""
 
 import pytest
-from generated import runs, violations
+from generated import runs, swarm, violations
 
 from kvpoll import sim
 from kvpoll.commands.demo import ORIGINAL
@@ -220,3 +220,10 @@ def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fa
         {},
         [],
     ) and "transfer_timeout" not in outcome.causes
+
+
+def test_a_request_may_succeed_although_a_dummy_rank_fails():
+    """In this run, a slow prefill rank that sends no KV suspects decode after the commit."""
+    result = sim.run(swarm(1445), adapter="sglang")
+    assert not result.violations
+    assert result.coverage["S9"].relaxed["dummy_rank"] == 1
