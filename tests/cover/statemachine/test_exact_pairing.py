@@ -138,6 +138,16 @@ def test_a_rejected_leg_that_nobody_takes_ends_the_request_after_the_wait(nodes,
     assert not any(prefill.rank.kept().values())
 
 
+@pytest.mark.parametrize(("rejected", "other"), [(0, 1), (1, 0)])
+def test_another_attempt_does_not_take_over_a_rejected_leg(rejected, other):
+    prefill = Prefill()
+    prefill.admit(attempt=rejected, is_computing=True)
+    prefill.gets_abort("D0", attempt=rejected, cause=DRAINING)
+    prefill.gets_metadata("D1", attempt=other)
+    prefill.wait(WAIT_S + 0.1)
+    assert prefill.state() == f"Failed {DRAINING}"
+
+
 def test_a_message_of_the_rejected_leg_does_not_overtake_its_abort():
     prefill = Prefill()
     prefill.admit()
