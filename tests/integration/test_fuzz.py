@@ -5,6 +5,7 @@ clock, but no SGLang.
 import asyncio
 import contextlib
 import json
+import os
 import queue
 import socket
 import sys
@@ -158,6 +159,12 @@ class Waiter:
         return time.monotonic() - began
 
 
+# The virtual clock moves on when every thread sleeps. A thread that is late on a busy machine stays
+# runnable, but one that `make delays` holds up sleeps, so it seems to have finished its work.
+@pytest.mark.skipif(
+    "delays.so" in os.environ.get("LD_PRELOAD", ""),
+    reason="the virtual clock cannot tell an injected delay from an idle thread",
+)
 def test_a_timed_wait_ends_when_the_virtual_clock_reaches_it():
     def run():
         clock.install()
