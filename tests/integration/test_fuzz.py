@@ -28,6 +28,13 @@ from kvpoll.testing.fuzzing.system import clock, messages
 from kvpoll.testing.fuzzing.system.namespace import isolated
 from kvpoll.testing.fuzzing.system.processes import Processes
 
+# The virtual clock moves on when every thread sleeps. A thread that is late on a busy machine stays
+# runnable, but one that `make delays` holds up sleeps, so it seems to have finished its work.
+pytestmark = pytest.mark.skipif(
+    "delays.so" in os.environ.get("LD_PRELOAD", ""),
+    reason="the virtual clock cannot tell an injected delay from an idle thread",
+)
+
 SERVER = ("127.0.0.1", 8998)
 LATE = Case(steps=(Fault("late_start", "bootstrap", 0.5),))
 
@@ -159,12 +166,6 @@ class Waiter:
         return time.monotonic() - began
 
 
-# The virtual clock moves on when every thread sleeps. A thread that is late on a busy machine stays
-# runnable, but one that `make delays` holds up sleeps, so it seems to have finished its work.
-@pytest.mark.skipif(
-    "delays.so" in os.environ.get("LD_PRELOAD", ""),
-    reason="the virtual clock cannot tell an injected delay from an idle thread",
-)
 def test_a_timed_wait_ends_when_the_virtual_clock_reaches_it():
     def run():
         clock.install()
