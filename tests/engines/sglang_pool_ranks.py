@@ -217,6 +217,9 @@ class Servers:
             lambda: self.polls(side) <= {wanted, "Failed", "Success"} or self.has_failed(wanted),
             LIMIT_S,
         )
+        if wanted != "Failed" and "Failed" in self.polls(side):
+            # Prefill can fail before decode has heard of it, so decode may have no cause yet.
+            until(lambda: self.polls("decode") == {"Failed"}, LIMIT_S)
         assert self.polls(side) == {wanted}, self.call("decode", "cause", self.number)
 
     def has_failed(self, wanted):
