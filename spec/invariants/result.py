@@ -17,6 +17,7 @@ from kvpoll.spec.invariants.monitor import (
     shows_prefill_first,
 )
 from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import DECLINED, DRAINING
 
 ENDED: Final = ("Success", "Failed")
 """From these polls, a step to Retired adds no failure cause."""
@@ -36,25 +37,52 @@ No prefill room fails with them.
 UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 """A request that meets a dead process fails with one of these causes."""
 
+TURNED_AWAY: Final = (DRAINING, DECLINED, "never_opened")
+"""The causes that are recorded for a leg which a router may give to another replica."""
+
 
 class _Running:
     """Keeps the history of one admitted request.
 
     failed: the cause on each rank that has failed it.
     causes: (time, cause) of each failure that did not just follow from another.
+    failed_over_t: when its decode leg last went to another replica, or -inf.
     is_relayed: the router passes a failure on to the other side.
     is_shared: another request has used its room, on ranks without attempt numbers.
     """
 
-    __slots__ = ("admitted", "causes", "committed", "failed", "is_relayed", "is_shared")
+    __slots__ = (
+        "admitted",
+        "causes",
+        "committed",
+        "failed",
+        "failed_over_t",
+        "is_relayed",
+        "is_shared",
+    )
 
     def __init__(self, admitted: trace.Admitted) -> None:
         self.admitted = admitted
         self.committed: set[str] = set()
         self.failed: dict[str, str | None] = {}
         self.causes: list[tuple[float, str]] = []
+        self.failed_over_t = -math.inf
         self.is_relayed = True
         self.is_shared = False
+
+    def first_cause(self) -> tuple[float, str]:
+        """Return the earliest cause. A rejection before a failover counts only if it is alone."""
+        fatal = [
+            (t, cause)
+            for t, cause in self.causes
+            if t > self.failed_over_t or cause not in TURNED_AWAY
+        ]
+        return min(fatal or self.causes)
+
+    def has_left(self, node: str) -> bool:
+        """Return whether a failover has taken the request away from this rank."""
+        ranks = (*self.admitted.prefill, *self.admitted.decode)
+        return self.failed_over_t > -math.inf and node not in (self.admitted.node, *ranks)
 
 
 class TruthfulResult(RequestMonitor, OutageMonitor):
@@ -79,6 +107,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     * It belongs to another request with the same room, and a rank has received it. Ranks without
       attempt numbers cannot tell the two requests apart.
 
+    A rejection that the router answers with a failover does not end the request, so the client may
+    get the next cause instead.
+
     Ranks that have stopped since the admission are not checked, but their earlier causes still
     count. Events after the response, such as a late abort, are ignored.
     """
@@ -96,6 +127,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         if earlier is not None and earlier.admitted.rid == event.rid:
             running = earlier
             running.admitted = event
+            running.failed_over_t = event.t
         if self._down and not self._down.isdisjoint((*event.prefill, *event.decode)):
             running.causes += [(event.t, cause) for cause in UNREACHABLE]
         self._running.remember(event.pair, running)
@@ -140,6 +172,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     def _record_failure(self, event: trace.Stepped, pair: Pair) -> None:
         running = self._running.get(pair)
         cause = _cause_name(event.cause)
+        if running is not None and running.has_left(event.node):
+            self._remember_for_room(pair[0], cause)
+            return
         if running is not None:
             running.failed.setdefault(event.node, event.cause)
         if event.fact not in PEER_FAILURES or event.cause in REFUSALS:
@@ -215,7 +250,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
                 causes += [(stopped_at, cause) for cause in UNREACHABLE]
         if not causes:
             return f"the client was told {told!r}, but nothing had failed by itself"
-        first_t, first = min(causes)
+        first_t, first = running.first_cause()
         sent_t = max(first_t, self.cut_off_until((*admitted.prefill, *admitted.decode)))
         is_untimed = self.bounds.pulls or not running.is_relayed
         heard_at = math.inf if is_untimed else sent_t + self.bounds.propagate_s
