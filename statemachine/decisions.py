@@ -156,6 +156,13 @@ def tells_failure(profile: Profile, room: Searched) -> bool:
     return has_failed and searches_late(profile) and is_awaited
 
 
+SUSPENDED: Final = 423
+"""A lookup has this HTTP status while prefill's ranks have left, and have announced their return.
+
+Their engine holds its requests meanwhile. So only ``bootstrap_timeout_s`` limits the wait, and the
+lookup does not count as an attempt.
+"""
+
 MISMATCH: Final = "mismatch"
 """A lookup has this status if prefill's topology can never be used, because its page size, dtype or
 parallel sizes do not fit.

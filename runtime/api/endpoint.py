@@ -198,6 +198,16 @@ class PrefillEndpoint(Endpoint):
         )
         return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
+    def suspend(self) -> None:
+        """Close this endpoint, and announce that a new one will take its place.
+
+        For an engine that holds new requests while it replaces its KV memory. Decode then waits up
+        to ``bootstrap_timeout_s`` for the successor, however many lookups that takes.
+        That needs kvpoll 0.7.0 on decode and on the bootstrap server.
+        """
+        self.host.lookups.is_suspended = True
+        self.close()
+
     def wait_registered(self, timeout_s: float) -> None:
         """Block until the bootstrap server lists this rank, for at most ``timeout_s`` seconds.
 

@@ -101,11 +101,16 @@ class BootstrapClient:
         """PUT /route: register a rank. body: the server's epoch, or None from SGLang's server."""
         return await self._ask("PUT", "/route", payload=info.as_json())
 
-    async def unregister(self, place: Coordinate, epoch: int | None = None) -> Reply:
+    async def unregister(
+        self, place: Coordinate, epoch: int | None = None, is_suspended: bool = False
+    ) -> Reply:
         """DELETE /route: remove this instance of a rank. SGLang's server lacks this route, and
-        answers 405.
+        answers 405. is_suspended: a successor will register; a server before 0.7.0 ignores that.
         """
-        return await self._ask("DELETE", "/route", query={**_query(place), "process_epoch": epoch})
+        query = {**_query(place), "process_epoch": epoch}
+        if is_suspended:
+            query["suspended"] = 1
+        return await self._ask("DELETE", "/route", query=query)
 
     async def topology(self) -> Reply:
         """GET /route for the whole engine. body: Topology."""

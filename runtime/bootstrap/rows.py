@@ -288,13 +288,14 @@ class RoomQuery(Struct, frozen=True):
 
 @decodable
 class Place(Struct, frozen=True):
-    """The query string that names a rank."""
+    """The query string that names a rank. suspended: it unregisters, but will register again."""
 
     prefill_dp_rank: Annotated[int, Meta(ge=-1, le=65_535)]
     prefill_cp_rank: Annotated[int, Meta(ge=-1, le=65_535)]
     target_tp_rank: Annotated[int, Meta(ge=-1, le=65_535)]
     target_pp_rank: Annotated[int, Meta(ge=-1, le=65_535)]
     process_epoch: Number | None = None
+    suspended: bool = False
 
     @property
     def coordinate(self) -> Coordinate:

@@ -564,7 +564,7 @@ class BootstrapServer:
     async def _delete_route(self, request: web.Request) -> web.Response:
         self._require_token(request)
         asked = read(Place, request.query)
-        self.table.unregister(asked.coordinate, asked.process_epoch)
+        self.table.unregister(asked.coordinate, asked.process_epoch, asked.suspended)
         return web.Response(text="OK")
 
     async def _register_dp_rank(self, request: web.Request) -> web.Response:

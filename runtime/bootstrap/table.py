@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Refused, Topology
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.statemachine.decisions import SUSPENDED
 from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.roles import Machines, Registry
@@ -50,6 +51,7 @@ class RankTable:
         self._rows: dict[Coordinate, RankInfo] = {}
         self._engines: dict[Coordinate, Topology] = {}  # as each rank sees it
         self._engine: Topology | None = None
+        self._is_suspended = False
         self.registry = Registry()
 
     @property
@@ -117,12 +119,15 @@ class RankTable:
             raise _over(place, epoch, listed)
         self.registry = after
         self._rows[place], self._engines[place], self._engine = info, info.topology, None
+        if self.is_ready:
+            self._is_suspended = False
 
-    def unregister(self, place: Coordinate, epoch: int | None) -> None:
+    def unregister(self, place: Coordinate, epoch: int | None, is_suspended: bool = False) -> None:
         """Remove a rank. Raises Refused: 404 if it is unknown, 409 if another instance is
         registered.
 
         ``epoch`` is None for a rank that registered without one, and only for such a rank.
+        With ``is_suspended``, lookups get ``SUSPENDED`` in place of 503 until the engine is ready.
         """
         known = self._rows.get(place)
         if epoch is None and known is not None and known.process_epoch is not None:
@@ -141,6 +146,7 @@ class RankTable:
         self.registry = after
         del self._rows[place], self._engines[place]
         self._engine = None
+        self._is_suspended = is_suspended
 
     def topology(self) -> Topology:
         """The engine's sizes. Raises Refused (503) until it is ready."""
@@ -172,6 +178,8 @@ class RankTable:
     def _require_route(self, rank: str | None, what: str) -> None:
         _, orders = self._step(self.registry, "RouteRequested", rank)
         answer = orders[0][0]
+        if answer == "AnswerNotReady" and self._is_suspended:
+            raise Refused(SUSPENDED, "suspended", "prefill is suspended; resume it")
         if answer == "AnswerNotReady":
             text = (
                 f"Prefill server not fully registered yet ({len(self._rows)} workers registered)."

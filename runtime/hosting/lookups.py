@@ -113,6 +113,7 @@ class Lookups:
         self.mismatches: dict[str, str] = {}
         self.server_problems: dict[str, str] = {}
         self.last_answer: str | None = None
+        self.is_suspended = False  # The unregistration announces a successor.
         self._rank = rank
         self._loop = loop
         self._layout = layout
@@ -213,7 +214,9 @@ class Lookups:
             return client.register(self._info)
         if route == "DELETE /route":
             assert self._info is not None
-            return client.unregister(self._info.coordinate, self._info.process_epoch)
+            return client.unregister(
+                self._info.coordinate, self._info.process_epoch, self.is_suspended
+            )
         if route == "GET /route":
             return client.topology() if detail is None else client.endpoint(*coordinate(detail))
         if route == "POST /register_dp_rank":

@@ -18,6 +18,7 @@ from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import (
     MISMATCH,
+    SUSPENDED,
     asks_together,
     entry_key,
     fences,
@@ -210,6 +211,9 @@ class Finder:
             # The single item, 0, is its ``repeat`` argument.
             self.rank.timers.spread(partial(self._query, engine, unresolved), [0])
             return
+        if status == SUSPENDED:
+            # Each request's count of attempts starts again.
+            asking = dict.fromkeys(asking, attempt)
         for entry, since in asking.items():
             is_exhausted = gives_up(profile, attempt - since, attempt, status)
             if status == MISMATCH or (is_exhausted and self._is_open(entry)):
@@ -448,10 +452,11 @@ class Finder:
         profile = self.host.profile
         asking = self._fetching[query]
         # A server that lists a lost process may soon list its successor, so no limit applies.
-        is_listed = status == 200
+        awaits_successor = status in (200, SUSPENDED)
+        counts_as_attempt = status != SUSPENDED
         for entry, (dp, failures) in list(asking.items()):
-            asking[entry] = (dp, failures + 1 if self._is_open(entry) else 1)
-            is_exhausted = not is_listed and gives_up_endpoint(profile, failures + 1, status)
+            asking[entry] = (dp, failures + 1 if counts_as_attempt and self._is_open(entry) else 1)
+            is_exhausted = not awaits_successor and gives_up_endpoint(profile, failures + 1, status)
             if not self._renew_lookup(entry):
                 del asking[entry]
             elif problem is not None:

@@ -207,7 +207,7 @@ class Manager(BaseKVManager):
             settings = replace(settings, epoch=settings.epoch + self._memory_saver.release_requests)
         self.endpoint = PrefillEndpoint(settings) if self._is_prefill else DecodeEndpoint(settings)
         self.openings = Openings(self.endpoint)
-        self.endings.endpoint = self.endpoint
+        self.endings.attach(self.endpoint)
         self.weights.on_uncompared = self.endpoint.metrics.uncompared.update
 
     def deregister_buffer_to_engine(self) -> None:
@@ -222,7 +222,10 @@ class Manager(BaseKVManager):
         for engine in list(lookups.plans):
             self._earlier_dp_ranks[engine] = lookups.dp_ranks(engine)
         self._reporting.detach()
-        self.endpoint.close()
+        if isinstance(self.endpoint, PrefillEndpoint) and releases.holds_requests_while_released():
+            self.endpoint.suspend()
+        else:
+            self.endpoint.close()
 
     def register_buffer_to_engine(self) -> None:
         """Open a new endpoint, now that the memory saver has allocated the cache again."""

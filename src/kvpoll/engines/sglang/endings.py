@@ -9,6 +9,7 @@ the scheduler (``refusals``).
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -116,6 +117,14 @@ class Endings:
     def __init__(self, transfer_of: Callable[[Req], PageUser | None]) -> None:
         self._transfer_of = transfer_of
         self._without_transfer: dict[str, Leg] = {}
+        self._postponed: deque[tuple[Leg, str]] = deque(maxlen=WITHOUT_TRANSFER_MAX)
+
+    def attach(self, endpoint: PrefillEndpoint | DecodeEndpoint) -> None:
+        """Use a new endpoint, and decline the requests that have ended while there was none."""
+        self.endpoint = endpoint
+        for _ in range(len(self._postponed)):
+            with logged("reporting a request that has ended"):
+                self._decline(*self._postponed.popleft())
 
     @property
     def hooks(self) -> dict[str, Hook]:
@@ -203,7 +212,9 @@ class Endings:
     def _decline(self, leg: Leg, cause: str) -> None:
         """Make the other server fail a request for which this one has no transfer."""
         endpoint = self.endpoint
-        if isinstance(endpoint, PrefillEndpoint):
+        if endpoint.is_closed:  # The memory is released, and the other server waits for it.
+            self._postponed.append((leg, cause))
+        elif isinstance(endpoint, PrefillEndpoint):
             name, _, details = cause.partition(": ")
             endpoint.do(endpoint.rank.decline, leg.room, name, details, leg.dp)
         elif leg.host:

@@ -2,7 +2,8 @@
 
 The memory saver keeps the cache's addresses and replaces the memory behind them. A transfer library
 would go on using the old memory, so the manager closes its endpoint for the release, and opens a
-new one afterwards. To its peers, the server has restarted.
+new one afterwards. To its peers, the server has restarted. SGLang 1.0 holds new requests meanwhile,
+so its prefill asks decode to wait (``PrefillEndpoint.suspend``).
 """
 
 from __future__ import annotations

@@ -436,6 +436,12 @@ def is_paused(scheduler: Scheduler) -> bool:
     return bool(scheduler._engine_paused)
 
 
+def holds_requests_while_released() -> bool:
+    """Return whether a request waits while the memory saver has released the cache, as in 1.0."""
+    scheduler = import_module("sglang.srt.managers.scheduler").Scheduler
+    return hasattr(scheduler, "maybe_init_kv_release_gate")
+
+
 def stops_receiving() -> bool:
     """Return whether decode leaves its transfers alone while a retracted request waits.
 

@@ -97,6 +97,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
         Use("srt.disaggregation.base.conn:KVArgs", "kv_layout", since="0.5.23"),
         Use("srt.disaggregation.base.conn:KVArgs", "draft_kv_ring_paged", since="1.0.1"),
+        Use("srt.managers.scheduler:Scheduler", "maybe_init_kv_release_gate", since="1.0.1"),
         Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "state", since="1.0.1"),
         Use("srt.mem_cache.kv.state_storage:StateStorage", "pool", since="1.0.1"),
         Use("srt.mem_cache.kv.storage:KVStorage", "owner view _allocator", since="1.0.1"),
