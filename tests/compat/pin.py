@@ -59,6 +59,9 @@ FINDINGS = (
     "fuzz/vllm-push-blocks",
     "fuzz/nixl-pipeline",
     "fuzz/pegaflow-logprobs",
+    "fuzz/sglang-hicache-optimistic-mamba",
+    "fuzz/vllm-pull-chunked",
+    "upstream/25125",
 )
 
 BRIEF = """\

@@ -9,7 +9,7 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 
-LAST_COMMIT, LAST_VERSION = "2c7cb269", "0.5.0"
+LAST_COMMIT, LAST_VERSION = "8c2897ef", "0.6.0"
 """The last release, which the tests on real servers upgrade from and compare with."""
 
 

@@ -44,7 +44,7 @@ PUBLIC = {
     "kvpoll.runtime": "*",
     "kvpoll.runtime.endpoint": "*",
     "kvpoll.runtime.logs": "to_json stop",
-    "kvpoll.runtime.transports": "NAMES make allocate",
+    "kvpoll.runtime.transports": "NAMES Properties make allocate",
     "kvpoll.runtime.transports.interface": "Caps Copies Death Progress Region Tag Transport TransportError Wake",
     "kvpoll.runtime.transports.shm": "*",
     "kvpoll.sim": "*",

@@ -16,7 +16,7 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Sett
 from kvpoll.spec.protocol import load
 
 RANK = Path(__file__).with_name("mixed_rank.py")
-COMMITS = ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269")
+COMMITS = ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269", "8c2897ef")
 ROLES = ("prefill", "decode")
 RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
 
@@ -37,6 +37,7 @@ CASES = [
             "8503b66d": ("nixl", "mooncake"),
             "69f41d4e": ("nixl", "mooncake"),
             "2c7cb269": ("nixl", "mooncake"),
+            "8c2897ef": ("nixl", "mooncake"),
         }.items()
         for old in ROLES
         for kind in kinds

@@ -15,7 +15,15 @@ RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/interfac
 
 def test_the_pinned_releases_are_found() -> None:
     pinned = {release.name for release in RELEASES}
-    assert pinned >= {"fe572e7", "64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"}
+    assert pinned >= {
+        "fe572e7",
+        "64d13b9",
+        "5966bdc",
+        "8503b66d",
+        "69f41d4e",
+        "2c7cb269",
+        "8c2897ef",
+    }
 
 
 @pytest.mark.parametrize("part", quick(PARTS, *PARTS.keys() - {"json_keys"}))

@@ -49,7 +49,7 @@ def test_every_bundled_scenario_of_a_release_meets_its_expectations(
     ``quality/``.
     """
     distinct = {}
-    for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"):
+    for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269", "8c2897ef"):
         paths = sorted(
             (unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob(
                 "*.toml"
