@@ -351,6 +351,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
         "a request does not take the attempt that decode has announced"
 ), "retry-reaches-decode-first",
      "statemachine.prefill.attempts.Attempts.takes_announced", no),
+    ("L12", "the router cancels no leg", "dynamo-13691",
+     "sim.schedulers.router.Router._cancel", nothing),
     ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",
      "statemachine.prefill.sender.Sender.arm_deadline", announce_for_ever),
     ("R3", "a server is asked again a hundred times a second", (

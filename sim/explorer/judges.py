@@ -30,6 +30,7 @@ NOT_JUDGED: Final = {
     "L6": "how long a step waits needs a clock",
     "L7": "which of two timers is longer needs a clock",
     "L10": "how long ago a fault has ended needs a clock",
+    "L12": "how long a request outlives its client needs a clock",
 }
 """The invariants that need a clock, with the reason. Only the simulator checks them."""
 

@@ -61,7 +61,7 @@ ANY = "*"
 
 SIDES = ("client", "prefill", "decode", "both")
 
-WIDENED: Final = ("L8", "L9", "L10", "L11")
+WIDENED: Final = ("L8", "L9", "L10", "L11", "L12")
 """The invariants that see more than those of a release did, so that its files could not
 list them.
 """

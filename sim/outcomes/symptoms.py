@@ -34,6 +34,7 @@ SYMPTOMS: Final = {
     "L9": "a request stalled although both sides were up and connected",
     "L10": "a request failed or stalled because of a fault elsewhere",
     "L11": "a retry failed because of an earlier attempt in its room",
+    "L12": "a request kept running after its client had disconnected",
     "R1": "requests or pages were held too long, or leaked on an idle node",
     "R2": "state piled up for rooms that no request owns",
     "R3": "control requests were retried too often",

@@ -140,6 +140,10 @@ class Injector(Generic[Cluster_co]):
         self.acted.add(fault.id)
         self.world.mark(fault.target, f"fault:{fault.kind.name}")
 
+    def spent(self, fault: Fault) -> None:
+        """End a fault that has used up its count, so that it excuses no later request."""
+        self.world.after(0.0, self.end, fault)
+
     def defer(self, fault: Fault, call: Callable[[], None]) -> None:
         """Postpone a call until the pause ``fault`` ends."""
         if fault.id not in self.acted:
@@ -299,6 +303,8 @@ def _lose_messages(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
         if matches and len(lost) < fault.parameters["count"]:
             lost.append(message)
             injector.fired(fault)
+            if len(lost) >= fault.parameters["count"]:
+                injector.spent(fault)
             return True
         return False
 
@@ -383,9 +389,19 @@ def _strike_writes(injector: Injector[FaultCluster], fault: Fault) -> Iterator[N
 
 
 def _fail_allocations(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
-    fail = functools.partial(injector.fired, fault)
-    for worker in _targeted_workers(injector.cluster, fault):
-        worker.kv.fail_next += [fail] * int(fault.parameters["count"])
+    workers = _targeted_workers(injector.cluster, fault)
+    count = int(fault.parameters["count"])
+    failures_left = count * len(workers)
+
+    def fail() -> None:
+        nonlocal failures_left
+        injector.fired(fault)
+        failures_left -= 1
+        if not failures_left:
+            injector.spent(fault)
+
+    for worker in workers:
+        worker.kv.fail_next += [fail] * count
     yield
     for worker in _targeted_workers(injector.cluster, fault):
         worker.kv.fail_next = [failure for failure in worker.kv.fail_next if failure is not fail]

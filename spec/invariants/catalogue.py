@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from kvpoll.spec.invariants.cycles import NoCycle
+from kvpoll.spec.invariants.disconnect import ClientLeaves
 from kvpoll.spec.invariants.isolation import Isolated, Served
 from kvpoll.spec.invariants.leak import BoundedMaps, QuiesceZero, RetryBudget
 from kvpoll.spec.invariants.liveness import (
@@ -238,6 +239,14 @@ _BUILT_IN: Final = (
         monitor=RoomRecovers,
         sentence="Once both sides have ended a room's earlier attempts and nothing is in flight, "
         "a clean retry succeeds.",
+    ),
+    Invariant(
+        id="L12",
+        name="client-leaves",
+        klass="liveness",
+        monitor=ClientLeaves,
+        sentence="Within seconds of a client's disconnect, both sides have ended its request "
+        "and stopped working on it.",
     ),
     Invariant(
         id="R1",

@@ -12,9 +12,11 @@ from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.monitor import (
     DRAIN,
     Cut,
+    Kind,
     Recent,
     RequestMonitor,
     TimedMonitor,
+    dummy_ranks,
     with_servers,
 )
 from kvpoll.spec.node_name import NodeName
@@ -81,7 +83,8 @@ class HealthyRequests(RequestMonitor):
     its bootstrap server stops, a fault acts on one of them or on a link between them, or its engine
     is not ready again after such a fault. It is not healthy either if it is admitted in such a
     state, or less than ``heartbeat_s + propagate_s`` after its end, which is how long peers may
-    need to notice. A drain harms no request that was admitted before it.
+    need to notice. A drain harms no request that was admitted before it, and a fault of the
+    bootstrap server none whose decode ranks have all published their pages.
 
     A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the
     rank has Released its pages, or until the client has received its failure if the rank has none.
@@ -100,6 +103,8 @@ class HealthyRequests(RequestMonitor):
         # Where each outage acts, and until when it excuses requests.
         self._outages: dict[_Outage, tuple[Cut, float]] = {}
         self._draining: set[str] = set()
+        # The decode ranks that have published pages for each healthy request.
+        self._published: Recent[Pair, frozenset[str]] = Recent()
         self._failed_t: Recent[int, float] = Recent()  # by room
         self._was_disturbed = False
 
@@ -123,6 +128,7 @@ class HealthyRequests(RequestMonitor):
         """Stop following a request, under the named exemption."""
         if pair in self._healthy:
             del self._healthy[pair]
+            self._published.pop(pair, None)
             self._tally.exempt(name, pair)
 
     def is_crowded(self, admitted: trace.Admitted) -> bool:
@@ -134,6 +140,10 @@ class HealthyRequests(RequestMonitor):
 
     def on_admitted(self, event: trace.Admitted) -> None:
         is_followed = event.share and (self._isolates or not self._was_disturbed)
+        if event.pair[1] and not is_followed:
+            # A drain spares the earlier request in this room, which this one may still fail.
+            for rival in self._unfinished_in(event.pair[0]):
+                self.exempt("room_shared", rival)
         if self.applies_to(event):
             self._tally.count(event.pair)
             if is_followed:
@@ -195,6 +205,11 @@ class HealthyRequests(RequestMonitor):
             return "own_fault"
         return next(iter(exemptions), None)
 
+    def on_addressed(self, event: trace.Addressed) -> None:
+        pair = self.request_of(event.node, event.incarnation)
+        if self._isolates and pair in self._healthy:
+            self._published.remember(pair, self._published.get(pair, frozenset()) | {event.node})
+
     def on_reserved(self, event: trace.Reserved) -> None:
         if event.pool == "kv" and self._isolates:
             self._holders.add((event.node, self.request_of(event.node, event.incarnation)))
@@ -213,6 +228,7 @@ class HealthyRequests(RequestMonitor):
 
     def on_resulted(self, event: trace.Resulted) -> None:
         admitted = self._healthy.pop(event.pair, None)
+        self._published.pop(event.pair, None)
         if event.ok:
             return
         if admitted is not None and self._is_overload(event, admitted):
@@ -241,7 +257,9 @@ class HealthyRequests(RequestMonitor):
         if event.kind in OF_REQUESTS and self._isolates:
             return
         targets = event.severs or (event.node,)
-        if event.node == "R":
+        if event.kind == DRAIN:
+            targets = (engine_of(event.node),)
+        elif event.node == "R":
             # Every request passes through the router.
             targets = ("*",)
         self._begin_outage(
@@ -313,7 +331,11 @@ class HealthyRequests(RequestMonitor):
             self._loads.clear()
         if spares_admitted:
             return
+        ends = map(NodeName.parse, (outage.node, cut.peer))
+        harms_only_lookups = outage.reason == UNREADY or any(end.is_bootstrap for end in ends)
         for pair, admitted in list(self._healthy.items()):
+            if harms_only_lookups and set(admitted.decode).issubset(self._published.get(pair, ())):
+                continue
             if cut.hits(self.needs(admitted)):
                 self.exempt(outage.exemption, pair)
 
@@ -339,9 +361,66 @@ class Served(HealthyRequests):
 
     L11 checks two kinds of retry instead: one that comes within ``end_s`` of a failure in the same
     room, and one that is refused as ``room_in_use``.
+
+    Nor does a healthy request fail on a prefill rank that sends no KV. Decode does not wait for
+    such a rank, so the request is followed beyond its response until those ranks have ended it.
     """
 
     invariant = "L8"
+
+    def begin(self) -> None:
+        super().begin()
+        # The dummy ranks on which each request has not succeeded, with their failure if any.
+        self._dummies: Recent[Pair, dict[str, str | None]] = Recent()
+        self._answered: Recent[Pair, None] = Recent()
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        super().on_admitted(event)
+        if event.pair in self._healthy and (dummies := dummy_ranks(event)):
+            self._dummies.remember(event.pair, dict.fromkeys(sorted(dummies)))
+
+    @staticmethod
+    def heeds(step: Kind) -> bool:
+        return step.role == "sender" and step.was_live and not step.is_live
+
+    def on_stepped(self, event: trace.Stepped) -> None:
+        if not self._dummies:
+            return
+        pair = self.request_of(event.node, event.incarnation)
+        dummies = self._dummies.get(pair, {})
+        if event.node not in dummies:
+            return
+        if event.poll_after == "Failed":
+            dummies[event.node] = str(event.cause)
+        else:
+            del dummies[event.node]
+        if pair in self._answered:
+            self._check_dummies(event.t, pair)
+
+    def on_resulted(self, event: trace.Resulted) -> None:
+        if event.ok and event.pair in self._dummies:
+            self._answered.remember(event.pair, None)
+            self._check_dummies(event.t, event.pair)
+        else:
+            self._dummies.pop(event.pair, None)
+            super().on_resulted(event)
+
+    def _check_dummies(self, t: float, pair: Pair) -> None:
+        """Check a request that has succeeded for its client, once its dummy ranks have ended it."""
+        if None in self._dummies[pair].values():
+            return
+        failures = self._dummies.pop(pair)
+        del self._answered[pair]
+        self._published.pop(pair, None)
+        admitted = self._healthy.pop(pair, None)
+        if admitted is None:
+            return
+        for node, cause in failures.items():
+            text = (
+                f"request {admitted.rid} failed on a rank that sends no KV ({cause}), "
+                "and nothing had been done to it"
+            )
+            self.violate(t, node, pair, text)
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
         if _is_refused_retry(event):

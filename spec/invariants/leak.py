@@ -23,6 +23,9 @@ from kvpoll.spec.trace import Pair
 WINDOW_S: Final = 1.0 - 1e-9
 """The window is half open, so two requests exactly a second apart are in different windows."""
 
+CROSSING_S: Final = 0.1
+"""Longest time in which the router's cancellation may cross prefill's answer."""
+
 
 class _Holding:
     """Tracks the pages that one admitted request holds.
@@ -35,6 +38,7 @@ class _Holding:
     is_hindered: a fault stops the clock.
     failed_in_lookup: decode failed the request before it had found prefill.
     may_miss_end: a rank may never learn that the request has ended.
+    is_unclaimed: under the pull protocol, prefill holds a lease that decode has not acted on.
     """
 
     __slots__ = (
@@ -42,6 +46,7 @@ class _Holding:
         "failed_in_lookup",
         "holders",
         "is_hindered",
+        "is_unclaimed",
         "keeps",
         "may_miss_end",
         "ranks",
@@ -59,6 +64,7 @@ class _Holding:
         self.is_hindered = False
         self.failed_in_lookup = False
         self.may_miss_end = False
+        self.is_unclaimed = False
 
     @property
     def needs(self) -> Collection[str]:
@@ -76,7 +82,8 @@ class QuiesceZero(PatientMonitor):
 
     The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout
     frees the pages: one of its ranks has stopped, or decode had to refuse its room, and so cannot
-    name it to prefill.
+    name it to prefill. Under the pull protocol, only the lease's expiry frees them if a message
+    about it is lost, or if the request ends between prefill's answer and its arrival at decode.
 
     A write counts for the request whose pages it fills, and for the one whose pages it reads.
     Without attempt numbers these can be two requests with one room.
@@ -136,6 +143,7 @@ class QuiesceZero(PatientMonitor):
         if holding is None:
             return
         holding.holders.add(event.node)
+        holding.is_unclaimed = False
         # Without a clock no write is late, so the owners of pages are not needed.
         if self.bounds.has_clock and event.node not in holding.keeps:
             owners = self._owners.setdefault(event.node, {})
@@ -181,7 +189,27 @@ class QuiesceZero(PatientMonitor):
                     self._restart_clock(event.t, pair, holding)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
-        if event.cause == "room_in_use" and (holding := self._holdings.get(event.pair)):
+        holding = self._holdings.get(event.pair)
+        if holding is None:
+            return
+        if event.cause == "room_in_use":
+            holding.may_miss_end = True
+        if event.node in holding.ranks:
+            holding.is_unclaimed = False
+
+    def _leased(self, event: trace.Computed | trace.Lost) -> _Holding | None:
+        """Return the event's request, if a lease with a time limit holds its pages."""
+        if self.bounds.pulls and self.bounds.has_clock:
+            return self._holdings.get(event.incarnation.pair)
+        return None
+
+    def on_computed(self, event: trace.Computed) -> None:
+        if holding := self._leased(event):
+            is_cancel_overdue = holding.due is not None and event.t > holding.since + CROSSING_S
+            holding.is_unclaimed = holding.is_hindered or not is_cancel_overdue
+
+    def on_lost(self, event: trace.Lost) -> None:
+        if holding := self._leased(event):
             holding.may_miss_end = True
 
     def on_resulted(self, event: trace.Resulted) -> None:
@@ -208,7 +236,8 @@ class QuiesceZero(PatientMonitor):
             if late:
                 self._tally.relax("write_unsettled" if holding.writes else "hindered", pair)
             return
-        bound_s = self.bounds.end_s if holding.may_miss_end else self.bounds.stall_s
+        needs_timeout = holding.may_miss_end or holding.is_unclaimed
+        bound_s = self.bounds.end_s if needs_timeout else self.bounds.stall_s
         if late and deadline < holding.since + bound_s:
             self._tally.relax("end_not_reported", pair)
             holding.due = self.allow(deadline, pair)

@@ -21,6 +21,7 @@ from kvpoll.spec.invariants.monitor import (
     TimedMonitor,
     ends,
 )
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 
@@ -57,8 +58,12 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
     completed write counts as a renewal once the scheduler of a rank that still has the request has
     been paused for ``engine_stall_s``.
 
-    A rank that is down or stopped since the admission is excused. So is one that never opened the
-    room, once the client has its answer: the request can no longer reach it.
+    A rank that is down or stopped since the admission is excused, unless its new process opens the
+    room. So is one that never opened the room, once the client has its answer: the request can no
+    longer reach it.
+
+    The pull protocol has no rooms, so only the client's answer is due. A request counts as renewed
+    there while prefill computes it, and while another request holds pages on one of its ranks.
 
     While a fault cuts an engine off from the router, the request cannot reach it, nor its answer
     the client. For those two the time counts from the end of that fault. A rank that has the
@@ -71,6 +76,38 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
         self._endings: dict[Pair, _Ending] = {}
         # When renewals must stop, by engine and fault.
         self._stalls: dict[tuple[str, str], float] = {}
+        # Under the pull protocol: who holds pages on each rank, and whether they are computed.
+        self._pages: dict[tuple[str, Pair], bool] = {}
+
+    def on_node_stopped(self, event: trace.NodeStopped) -> None:
+        super().on_node_stopped(event)
+        self._pages = {key: done for key, done in self._pages.items() if key[0] != event.node}
+        for ending in self._endings.values():
+            if event.node in ending.pending:
+                ending.pending[event.node] = False
+
+    def on_reserved(self, event: trace.Reserved | trace.Computed) -> None:
+        if not self.bounds.pulls or not self.bounds.has_clock:
+            return
+        self._pages[event.node, event.incarnation.pair] = isinstance(event, trace.Computed)
+        ending = self._endings.get(event.incarnation.pair)
+        # A long wait that ends just before the deadline must leave time for the next step.
+        if ending is not None and event.t > ending.admitted_t + self.bounds.stall_s:
+            ending.renewed = True
+
+    on_computed = on_reserved
+
+    def on_released(self, event: trace.Released) -> None:
+        if self._pages:
+            self._pages.pop((event.node, event.incarnation.pair), None)
+
+    def _is_queued_or_computing(self, pair: Pair, ending: _Ending) -> bool:
+        """Return whether a request of the pull protocol has a reason to wait."""
+        for (node, holder), is_computed in self._pages.items():
+            is_computing = NodeName.parse(node).is_prefill and not is_computed
+            if node in ending.ranks and (holder != pair or is_computing):
+                return True
+        return False
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         super().on_fault_began(event)
@@ -97,6 +134,8 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
     def on_admitted(self, event: trace.Admitted) -> None:
         self._tally.count(event.pair)
         ending = _Ending(event)
+        if self.bounds.pulls:
+            ending.pending.clear()
         self._endings[event.pair] = ending
         self.expect(event.t + self.bounds.end_s, (event.pair, ending))
 
@@ -120,7 +159,7 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
                 ending.since_t = event.t
                 if event.t > ending.admitted_t + self.bounds.stall_s:
                     ending.renewed = True
-            ending.pending[event.node] = True
+            ending.pending[event.node] = event.node not in self._down
             if "RenewDeadline" in event.actions and self._may_renew(event, ending):
                 ending.renewed = True
         elif ends(event):
@@ -152,14 +191,13 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
         pair, ending = expected
         if self._endings.get(pair) is not ending:
             return
+        if self._is_queued_or_computing(pair, ending):
+            ending.renewed = True
         is_renewed = (
             ending.renewed
             and deadline - ending.since_t < self.bounds.limit_s + self.bounds.end_s / 2
         )
-        is_open = any(
-            opened and not self.excuse(node, ending.admitted_t)
-            for node, opened in ending.pending.items()
-        )
+        is_open = any(ending.pending.values())
         if is_renewed or (not is_open and self._cut_until(ending) >= deadline - self.bounds.end_s):
             self._tally.relax("renewed" if is_renewed else "cut_off", pair)
             ending.renewed = False
@@ -168,10 +206,10 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
         del self._endings[pair]
         age = f"{round(deadline - ending.admitted_t, 6):g} s after admission"
         for node, opened in ending.pending.items():
-            if ending.resulted and not opened:
-                self._tally.relax("never_arrived", pair)
-            elif self.excuse(node, ending.admitted_t):
+            if not opened and self.excuse(node, ending.admitted_t):
                 self._tally.relax("rank_stopped", pair)
+            elif not opened and ending.resulted:
+                self._tally.relax("never_arrived", pair)
             else:
                 state = "has not ended" if opened else "was never opened"
                 self.violate(deadline, node, pair, f"the room {state} {age}")
@@ -328,7 +366,8 @@ class HonestTimer(RequestMonitor, OutageMonitor):
     A receiver that was paused at any time since it opened the room is excused, because its own
     timeout, which would have ended the request first, was paused too. The same holds if a rank of
     the request was cut off in that time: the receiver then waited for a message, or could not send
-    its keep-alives.
+    its keep-alives. A fault that ended over a quarter of ``end_s`` ago is no excuse, because a
+    keep-alive was due since.
     """
 
     invariant = "L7"
@@ -389,9 +428,10 @@ class HonestTimer(RequestMonitor, OutageMonitor):
         elif event.detail == "bootstrap" and pair in self._holding:
             cut_t = self.cut_off_until(self._ranks.get(pair, ()))
             waiting = [node for node, t in self._holding[pair].items() if event.t - t >= NOTICE_S]
-            opened_t = {node: self._opened_t[node, pair] for node in waiting}
+            recent_t = event.t - self.bounds.end_s / 4
+            since_t = {node: max(self._opened_t[node, pair], recent_t) for node in waiting}
             held = {
-                node for node, t in opened_t.items() if t > cut_t and not self.was_paused(node, t)
+                node for node, t in since_t.items() if t > cut_t and not self.was_paused(node, t)
             }
             if held:
                 text = (

@@ -18,6 +18,7 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import nearest
 from kvpoll.spec.trace import (
     EVENTS,
+    Admitted,
     Assigned,
     FaultBegan,
     FaultEnded,
@@ -80,7 +81,8 @@ class Bounds(NamedTuple):
     ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist without being
         opened (R2).
     limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
-    pulls: the pull protocol is used, which always dispatches to prefill first (S9).
+    pulls: the pull protocol is used, which always dispatches to prefill first (S9), and has no
+        rooms (L1, R1).
     stall_s: the longest that a request waits only for messages (L9), and keeps pages after its
         response (R1).
     engine_stall_s: how long keep-alives may renew a request whose scheduler is paused (L1); 0 is no
@@ -139,6 +141,13 @@ def with_servers(ranks: Collection[str]) -> set[str]:
     """Return these ranks, and the bootstrap servers of those that belong to prefill."""
     names = map(NodeName.parse, ranks)
     return {*ranks, *(name.bootstrap_server for name in names if name.is_prefill)}
+
+
+def dummy_ranks(admitted: Admitted) -> set[str]:
+    """Return the prefill ranks that are known to send no KV for a request."""
+    if not admitted.writers:
+        return set()
+    return set(admitted.prefill).difference(*admitted.writers)
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:

@@ -97,7 +97,9 @@ class HealthTruth(OutageMonitor, TimedMonitor):
         self.violate(t, engine, None, text)
 
     def _record_evidence(self, t: float, engine: str, why: str) -> None:
-        if engine not in self._broken:
+        known = self._broken.get(engine)
+        # A registration undoes only the evidence that a rank is missing, so any other replaces it.
+        if known is None or (known[1] == UNREGISTERED and why != UNREGISTERED):
             self._broken[engine] = (t, why)
             self.expect(t + self.bounds.propagate_s, (engine, t))
 
@@ -149,7 +151,8 @@ class HealthTruth(OutageMonitor, TimedMonitor):
         """
         super().on_node_stopped(event)
         engine = engine_of(event.node)
-        self._forget_unregistered(_prefill_numbered_as(engine))
+        if NodeName.parse(engine).is_bootstrap:
+            self._forget_unregistered(_prefill_numbered_as(engine))
         self._reports.pop(engine, None)
         self._broken.pop(engine, None)
         self._meetings.forget(engine)

@@ -15,7 +15,7 @@ from kvpoll.spec.invariants.monitor import (
     shows_prefill_first,
     with_servers,
 )
-from kvpoll.spec.trace import Pair
+from kvpoll.spec.trace import Pair, engine_of
 from kvpoll.spec.vocabulary import DRAINING
 
 
@@ -36,7 +36,7 @@ class Propagate(RequestMonitor, TimedMonitor):
     * when a fault that cut off one of the request's ranks ends. No deadline applies during it.
     * when one of the request's ranks stops or starts.
     * ``heartbeat_s`` after a message about the room is lost, because the next heartbeat reveals the
-      loss. A further loss restarts it again.
+      loss. A further loss between the same engines restarts it again.
 
     The request's ranks are those that it was admitted to, is live on, or has failed on. The
     bootstrap server counts too while a decode rank has not found its prefill ranks, even if that
@@ -56,8 +56,8 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._holders: dict[Pair, dict[str, str]] = {}
         # The ranks on which each request has failed, by role.
         self._failed: Recent[Pair, dict[str, set[str]]] = Recent()
-        # When a heartbeat will reveal the last lost message of each room.
-        self._noticed_t: dict[int, float] = {}
+        # When a heartbeat will reveal the last lost message of each room, by pair of engines.
+        self._noticed_t: dict[frozenset[str], dict[int, float]] = {}
         # By when each rank must have ended a request that has failed on the other side.
         self._due_t: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], Cut] = {}
@@ -178,7 +178,8 @@ class Propagate(RequestMonitor, TimedMonitor):
             self._due_t[expected] = math.inf
             return
         room, _ = pair
-        noticed_t = self._noticed_t.get(room, -math.inf)
+        noticed_times = [losses[room] for losses in self._noticed_t.values() if room in losses]
+        noticed_t = max(noticed_times, default=-math.inf)
         if deadline < noticed_t + self.bounds.propagate_s:
             self._tally.relax("message_lost", pair)
             self._due_t[expected] = min(noticed_t, deadline) + self.bounds.propagate_s
@@ -207,14 +208,18 @@ class Propagate(RequestMonitor, TimedMonitor):
     def on_lost(self, event: trace.Lost) -> None:
         """Extend the deadline after a lost message."""
         room, _ = self.request_of(event.node, event.incarnation)
+        link = frozenset({engine_of(event.sender), engine_of(event.node)})
+        losses = self._noticed_t.pop(link, {})
         # Old entries are dropped whenever the size is a power of two, which keeps that cheap.
-        has_doubled = room not in self._noticed_t and len(self._noticed_t).bit_count() == 1
+        has_doubled = room not in losses and len(losses).bit_count() == 1
         if has_doubled or not room:
             oldest_t = event.t - self.bounds.propagate_s
-            self._noticed_t = {known: t for known, t in self._noticed_t.items() if t >= oldest_t}
+            losses = {known: t for known, t in losses.items() if t >= oldest_t}
         # A message without a room may be the heartbeat that would have revealed the other losses.
-        rooms = [room] if room else list(self._noticed_t)
-        self._noticed_t |= dict.fromkeys(rooms, event.t + self.bounds.heartbeat_s)
+        rooms = [room] if room else list(losses)
+        losses |= dict.fromkeys(rooms, event.t + self.bounds.heartbeat_s)
+        if losses:
+            self._noticed_t[link] = losses
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.severs:

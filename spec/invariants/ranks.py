@@ -29,14 +29,15 @@ TAKEN: Final[frozenset[str]] = frozenset({"Announced", "Bootstrapping", "Waiting
 class _Waiting:
     """Tracks an admitted request that has not ended on every decode rank.
 
+    since_t: when it was admitted, or when a decode that has restarted since then published pages.
     decode: the decode ranks on which it has not ended.
     wrong_peers: the prefill ranks, other than its own, that they have addressed.
     """
 
-    __slots__ = ("admitted_t", "decode", "prefill", "wrong_peers")
+    __slots__ = ("decode", "prefill", "since_t", "wrong_peers")
 
     def __init__(self, event: trace.Admitted) -> None:
-        self.admitted_t = event.t
+        self.since_t = event.t
         self.prefill = event.prefill
         self.decode = set(event.decode)
         self.wrong_peers: set[str] = set()
@@ -50,7 +51,7 @@ class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
     on the wrong peer.
 
     The last ``REMEMBERED`` admitted pairs are checked, each until its last decode rank has ended.
-    Decode ranks that are down or stopped since the admission are excused. Only the request's own
+    Decode ranks that are down or have stopped with the request are excused. Only the request's own
     prefill can end the mistake, so, as in L2, the clock starts again when a fault that severs one
     of the request's ranks ends.
     """
@@ -79,7 +80,11 @@ class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
 
     def on_addressed(self, event: trace.Addressed) -> None:
         waiting = self._waiting.get(self.request_of(event.node, event.incarnation))
-        if waiting is not None and event.peer not in waiting.prefill:
+        if waiting is None:
+            return
+        if self.bounds.has_clock and self.excuse(event.node, waiting.since_t):
+            waiting.since_t = event.t
+        if event.peer not in waiting.prefill:
             waiting.wrong_peers.add(event.peer)
 
     def _record_end(self, pair: Pair, node: str) -> None:
@@ -112,7 +117,7 @@ class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
 
     def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
         node, pair, waiting, mistake = expected
-        left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
+        left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.since_t))
         reachable_t = self.cut_off_until((*waiting.prefill, *left))
         later = min(reachable_t, deadline) + self.bounds.propagate_s
         if len(left) < len(waiting.decode):

@@ -14,6 +14,7 @@ from kvpoll.spec.invariants.monitor import (
     OutageMonitor,
     Recent,
     RequestMonitor,
+    dummy_ranks,
     shows_prefill_first,
 )
 from kvpoll.spec.trace import Pair
@@ -47,6 +48,7 @@ class _Running:
     failed: the cause on each rank that has failed it.
     causes: (time, cause) of each failure that did not just follow from another.
     failed_over_t: when its decode leg last went to another replica, or -inf.
+    heard_t: when the first cause was due at the router, if a fault has begun since; else inf.
     is_relayed: the router passes a failure on to the other side.
     is_shared: another request has used its room, on ranks without attempt numbers.
     """
@@ -57,6 +59,7 @@ class _Running:
         "committed",
         "failed",
         "failed_over_t",
+        "heard_t",
         "is_relayed",
         "is_shared",
     )
@@ -67,6 +70,7 @@ class _Running:
         self.failed: dict[str, str | None] = {}
         self.causes: list[tuple[float, str]] = []
         self.failed_over_t = -math.inf
+        self.heard_t = math.inf
         self.is_relayed = True
         self.is_shared = False
 
@@ -90,7 +94,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
 
     A success requires that all of the request's decode ranks have committed it, and that no rank
     has failed it. A dummy prefill rank may fail, because it sends no KV and decode does not wait
-    for it.
+    for it; L8 checks that it had a reason.
 
     A failure must report the first cause. Causes are compared up to the first colon, and are:
 
@@ -110,8 +114,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     A rejection that the router answers with a failover does not end the request, so the client may
     get the next cause instead.
 
-    Ranks that have stopped since the admission are not checked, but their earlier causes still
-    count. Events after the response, such as a late abort, are ignored.
+    A rank that has stopped since the admission may have lost its last events, so it need not show a
+    commit. Events after the response, such as a late abort, are ignored.
     """
 
     invariant = "S9"
@@ -128,6 +132,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             running = earlier
             running.admitted = event
             running.failed_over_t = event.t
+            running.heard_t = math.inf
         if self._down and not self._down.isdisjoint((*event.prefill, *event.decode)):
             running.causes += [(event.t, cause) for cause in UNREACHABLE]
         self._running.remember(event.pair, running)
@@ -229,17 +234,34 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     def _false_success(self, running: _Running) -> str | None:
         admitted = running.admitted
         for node in (*admitted.prefill, *admitted.decode):
-            if self._stopped_at and self.excuse(node, admitted.t):
-                self._tally.relax("rank_stopped", admitted.pair)
-                continue
-            if node in running.failed and _is_dummy(node, admitted):
+            if node in running.failed and node in dummy_ranks(admitted):
                 self._tally.relax("dummy_rank", admitted.pair)
                 continue
             if node in running.failed:
                 return f"the client was told success, but {node} failed ({running.failed[node]})"
             if node in admitted.decode and node not in running.committed:
-                return f"the client was told success, but {node} never committed"
+                if not self.excuse(node, admitted.t):
+                    return f"the client was told success, but {node} never committed"
+                self._tally.relax("rank_stopped", admitted.pair)
         return None
+
+    def on_fault_began(self, event: trace.FaultBegan) -> None:
+        """Keep a fault from excusing a report that was overdue before it began."""
+        if event.severs and self.bounds.has_clock:
+            for running in self._running.values():
+                if not running.causes or running.first_cause()[1] in TURNED_AWAY:
+                    continue
+                due_t = self._report_due_t(running)
+                # A scheduler passes a failure on only between two of its steps.
+                if due_t + self.bounds.stall_s < event.t:
+                    running.heard_t = due_t
+        super().on_fault_began(event)
+
+    def _report_due_t(self, running: _Running) -> float:
+        """Return by when the first cause must have reached the router."""
+        first_t, _ = running.first_cause()
+        reachable_t = self.cut_off_until((*running.admitted.prefill, *running.admitted.decode))
+        return min(running.heard_t, max(first_t, reachable_t) + self.bounds.propagate_s)
 
     def _false_cause(self, running: _Running, told: str | None) -> str | None:
         admitted = running.admitted
@@ -251,21 +273,13 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         if not causes:
             return f"the client was told {told!r}, but nothing had failed by itself"
         first_t, first = running.first_cause()
-        sent_t = max(first_t, self.cut_off_until((*admitted.prefill, *admitted.decode)))
         is_untimed = self.bounds.pulls or not running.is_relayed
-        heard_at = math.inf if is_untimed else sent_t + self.bounds.propagate_s
+        heard_at = math.inf if is_untimed else self._report_due_t(running)
         if times := [t for t, cause in causes if cause == _cause_name(told) and t <= heard_at]:
             if min(times) > first_t + self.bounds.propagate_s:
                 self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)
             return None
         return f"the client was told {told!r}, but the first cause was {first}"
-
-
-def _is_dummy(node: str, admitted: trace.Admitted) -> bool:
-    """Return whether this is a prefill rank that is known to send no KV for the request."""
-    if node not in admitted.prefill or not admitted.writers:
-        return False
-    return not any(node in writers for writers in admitted.writers)
 
 
 def _cause_name(cause: str | None) -> str:

@@ -110,7 +110,21 @@ def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> 
 
 
 def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies():
-    may_not_apply = {"L2", "S2", "S7", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "R2", "R3"}
+    may_not_apply = {
+        "L2",
+        "S2",
+        "S7",
+        "L3",
+        "L4",
+        "L5",
+        "L6",
+        "L7",
+        "L10",
+        "L11",
+        "L12",
+        "R2",
+        "R3",
+    }
     names = [
         "one-room-small",
         "notices",

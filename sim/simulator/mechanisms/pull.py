@@ -141,8 +141,15 @@ class PullPrefill(PullWorker):
             case ("abort", rid, cause) if rid in self.jobs:
                 # Once prefill has answered, only decode or the reaper ends the lease.
                 if self.jobs[rid].pair not in self.leases:
-                    self.jobs[rid].aborted = cause
+                    self._abort(self.jobs[rid], cause)
         self._start()
+
+    def _abort(self, job: Job, cause: str) -> None:
+        """Give a request up. A prompt of several chunks stops after one more of them."""
+        job.aborted = cause
+        chunk_tokens = self.host.topology.chunk_tokens
+        if job.pages and job.request.input_tokens > chunk_tokens:
+            self.host.after(chunk_tokens / self.engine.shape.tokens_per_s, self._finish, job)
 
     def _start(self) -> None:
         """Begin to compute the next prompt, if the rank is idle and has the pages."""
@@ -164,7 +171,7 @@ class PullPrefill(PullWorker):
             self.host.after(duration_s, self._finish, job)
 
     def _finish(self, job: Job) -> None:
-        if self.rank.stopped:
+        if self.rank.stopped or job.request.rid not in self.jobs:
             return
         self._is_computing = False
         now = self.host.now

@@ -67,6 +67,8 @@ class MechanismContext:
             return False
         self._times_fired[fault.id] += 1
         self.injector.fired(fault)
+        if self._times_fired[fault.id] >= fault.parameters["count"]:
+            self.injector.spent(fault)
         return True
 
     def altered(self, node: str, message: str, parts: Any) -> Any:

@@ -302,7 +302,7 @@ def tell(
 def test_what_people_see(tell: Any) -> None:
     status, lines = tell("good.jsonl")
     assert status == 0 and lines[0].startswith("explained by reference; no invariant broke (")
-    assert "of 28 invariants on this trace; not exercised: " in lines[1] and len(lines) == 4
+    assert "of 29 invariants on this trace; not exercised: " in lines[1] and len(lines) == 5
     _, lines = tell("good.jsonl", "--verbose")
     assert lines[2].startswith("checked 8 requests: S1 page-lifetime")
     assert any(line.startswith("warning: nothing to check for") for line in lines)

@@ -136,7 +136,9 @@ def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
         f"{name}-0",
         f"{name}-0",
     )
-    assert (began.t, ended.t) == (BEGINS_S, BEGINS_S + LASTS_S)
+    strikes_s = [event.t for event in run.of(trace.Marked) if event.mark == f"fault:{name}"]
+    ends_s = strikes_s[-1] if "count" in kind.parameters else BEGINS_S + LASTS_S
+    assert (began.t, ended.t) == (BEGINS_S, ends_s)
     assert bool(began.severs) == kind.severs
     assert run.outcome.unfired == []
     assert run.outcome.marks[f"fault:{name}"] >= 1

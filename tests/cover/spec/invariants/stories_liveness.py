@@ -18,6 +18,7 @@ from cover.spec.invariants.invariant_traces import (
     end,
     failed,
     forgotten,
+    incarnation,
     opened,
     paused,
     released,
@@ -83,6 +84,24 @@ def gave_back(t: float, pair: Pair) -> list[Any]:
     return [released(t, node, pair, 1, free=9) for node in ("P0", "D0")]
 
 
+def left(t: float) -> list[Any]:
+    """Both sides have the request, and its client disconnects."""
+    gone = [trace.GivenUp(t, "R", A, "client_left"), resulted(t, False, "client_left")]
+    return [admitted(0), *both(0), *gone]
+
+
+def computed(t: float) -> trace.Computed:
+    return trace.Computed(t, "P0", incarnation(A), 0, (1,))
+
+
+def lost(t: float, node: str, pair: Pair = (0, 0)) -> trace.Lost:
+    """A message from P0 is lost. One without a room is a heartbeat."""
+    return trace.Lost(t, node, "P0", "any", incarnation(pair), 0)
+
+
+WITH_DUMMY = admitted(0, prefill=("P0/tp0", "P0/tp1"), writers=(("P0/tp0",),), share=0.1)
+SERVER_FAULT = trace.FaultBegan(2, "B0", "slow", "bootstrap_slow", ("B0",))
+
 STORIES: dict[str, list[Story]] = {
     "L1": [
         Story("one rank of two never ends",
@@ -115,6 +134,9 @@ STORIES: dict[str, list[Story]] = {
         Story("a rank that is back when the request comes is expected to end",
             [stopped(0, "P0"), started(1, "P0"), admitted(2, decode=()), opened(3, "P0"), resulted(4, True), end(103)],
             [("L1", 102.0, "P0", A)]),
+        Story("a restart does not excuse the new process, which gets the request",
+            [admitted(0, prefill=()), stopped(1, "D0"), started(2, "D0"), opened(3, "D0"), resulted(4, False), end(101)],
+            [("L1", 100.0, "D0", A)]),
     ],
     "L2": [
         Story("prefill fails and decode waits for its own timer",
@@ -165,6 +187,10 @@ STORIES: dict[str, list[Story]] = {
             [*ONE_FAILED, stopped(2, "P1"), started(3.5, "P1"), failed(5.5, "D0"), end(20)], []),
         Story("the restart of somebody else is no excuse",
             [*ONE_FAILED, stopped(2, "P2"), started(2.5, "P2"), end(20)], [("L2", 3.0, "D0", A)]),
+        Story("the notice is lost, and so is the heartbeat that would reveal that",
+            [*both(0), failed(1, "P0"), lost(1, "D0", A), lost(3, "D0"), failed(7, "D0"), end(20)], []),
+        Story("a lost heartbeat to another engine is no excuse",
+            [*both(0), failed(1, "P0"), lost(1, "D0", A), lost(3, "D1"), failed(7, "D0")], [("L2", 5.0, "D0", A)]),
     ],
     "L4": [
         Story("a request after the faults fails",
@@ -238,6 +264,9 @@ STORIES: dict[str, list[Story]] = {
             [addressed(1), stopped(2, "D0"), opened(3, "D0"),
              timed_out(9, "D0", A, "Bootstrapping", "waiting")],
             [("L7", 9, "D0", A)]),
+        Story("a short pause long before the timeout is no excuse",
+            [*both(0), resolved(1, "D0", A), paused(2), went_on(3), timed_out(60, "P0", A, "Bootstrapping", "bootstrap")],
+            [("L7", 60, "P0", A)]),
     ],
     "L3": [
         Story("each holds on one side what the other needs",
@@ -269,6 +298,15 @@ STORIES: dict[str, list[Story]] = {
             [admitted(0, share=0.1), *gave_back(1, A), resulted(1, False, "transfer_error")], [("L8", 1, "R", A)]),
         Story("the fault is long over",
             [severed(1), restored(2), admitted(30, share=0.1), resulted(31, False, "lost")], [("L8", 31, "R", A)]),
+        Story("a rank without KV fails before the success",
+            [WITH_DUMMY, failed(1, "P0/tp1"), resulted(2, True)], [("L8", 2, "P0/tp1", A)]),
+        Story("a rank without KV fails after the success",
+            [WITH_DUMMY, resulted(2, True), failed(9, "P0/tp1")], [("L8", 9, "P0/tp1", A)]),
+        Story("a rank without KV fails after a fault", [WITH_DUMMY, resulted(2, True), severed(3), failed(9, "P0/tp1")], []),
+        Story("a rank without KV succeeds late", [WITH_DUMMY, resulted(2, True), succeeded(9, "P0/tp1")], []),
+        Story("decode still needs the bootstrap server", [admitted(0, share=0.1), SERVER_FAULT, resulted(3, False, "lost")], []),
+        Story("decode no longer needs the bootstrap server",
+            [admitted(0, share=0.1), addressed(1), SERVER_FAULT, resulted(3, False, "lost")], [("L8", 3, "R", A)]),
         Story("its client left",
             [admitted(0, share=0.1), trace.GivenUp(1, "R", A, "client_left"), resulted(1, False, "client_left")],
             []),
@@ -311,5 +349,14 @@ STORIES: dict[str, list[Story]] = {
         Story("prefill never got the first attempt", [*aborted_attempt("D0"), *failing_retry(4)], []),
         Story("that is long ago", [*aborted_attempt("D0"), *failing_retry(200)], [("L11", 201, "R", A_AGAIN)]),
         Story("the retry meets a fault", [*aborted_attempt("P0", "D0"), severed(3, "P0"), *failing_retry(4)], []),
+    ],
+    "L12": [
+        Story("neither side is told", [*left(1), end(50)], [("L12", 11, "D0", A), ("L12", 11, "P0", A)]),
+        Story("both end it, and a running chunk finishes", [*left(1), failed(2, "P0"), failed(2, "D0"), computed(3), end(50)], []),
+        Story("both end it, and prefill computes on", [*left(1), failed(2, "P0"), failed(2, "D0"), computed(12)], [("L12", 12, "P0", A)]),
+        Story("a paused prefill excuses itself, and not for ever",
+            [*left(1), paused(2, "P0"), went_on(25, "P0"), computed(26), end(50)], [("L12", 11, "D0", A), ("L12", 41, "P0", A)]),
+        Story("decode restarts, and cannot notify prefill", [*left(1), stopped(2, "D0"), started(3, "D0"), end(50)], []),
+        Story("a dead decode does not excuse the computation", [*left(1), stopped(2, "D0"), computed(12)], [("L12", 12, "P0", A)]),
     ],
 }  # fmt: skip

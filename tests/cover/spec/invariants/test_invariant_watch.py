@@ -48,7 +48,7 @@ def test_watch_of_everything_has_a_monitor_for_each_invariant() -> None:
     [
         ("s1", "(did you mean 'S1'?)"),
         ("L77", "(did you mean 'L7'?)"),
-        ("zzzz", "(valid: L1, L10, L11, L2, L3, L4, L5, L6, L7, L8, L9, O1, ...)"),
+        ("zzzz", "(valid: L1, L10, L11, L12, L2, L3, L4, L5, L6, L7, L8, L9, ...)"),
     ],
 )
 def test_wrong_id_is_told_with_the_nearest(name: str, mend: str) -> None:

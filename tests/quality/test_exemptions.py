@@ -1,0 +1,81 @@
+"""In whole runs, an exemption hides no bug beyond its fault, and a healthy wait raises no alarm."""
+
+import pytest
+
+from kvpoll import sim
+from kvpoll.sim.hooks import RouterHooks
+from kvpoll.sim.inputs.scenario import names_available
+from kvpoll.spec.source import BadInput
+
+PULL = {"profile": "reference", "values": {"transfer": "pull"}}
+
+
+def scenario(*requests, **tables):
+    listed = [{"input_tokens": 512, "output_tokens": 2} | request for request in requests]
+    return {"format": 3, "workload": {"kind": "requests", "requests": listed}, **tables}
+
+
+def broken(result):
+    return {violation.invariant for violation in result.violations}
+
+
+def test_a_drain_does_not_excuse_a_prefill_that_ignores_an_abort():
+    rows = {"PeerAborted": ["+ Bootstrapping ignored"]}
+    drained = scenario(
+        {"at_s": 1, "output_tokens": 1500},
+        {"at_s": 3},
+        topology={"adapter": "vllm", "avoids_draining": False},
+        timing={"hostile_s": 100},
+        fault=[{"kind": "drain", "target": "D0", "at_s": 2, "for_s": 90}],
+        defect={"deaf": {"title": "aborts are ignored", "sender": rows}},
+    )
+    assert sim.run(drained).holds
+    assert "L2" in broken(sim.run(drained, profile="reference+deaf", values={"failover_wait_s": 1}))
+
+
+@pytest.mark.parametrize("kind", ["message_loss", "allocation_failure", "write_error"])
+def test_a_fault_that_has_used_up_its_count_excuses_no_later_request(kind):
+    fault = {"kind": kind, "target": "P0", "at_s": 0.9}
+    result = sim.run(scenario({"at_s": 1}, {"at_s": 20}, fault=[fault], timing={"probes": 0}))
+    assert result.holds
+    assert (result.coverage["L8"].checked, result.coverage["L8"].exempted) == (1, {"own_fault": 1})
+
+
+def test_the_explorer_lets_an_attempt_during_a_drain_fail_the_one_that_it_overlaps():
+    shared = scenario(
+        {"at_s": 1, "room": 7},
+        {"at_s": 2, "room": 7},
+        topology={"scheduler": "direct", "avoids_draining": False},
+        timing={"probes": 0},
+        faults={"drain": 1},
+    )
+    assert not sim.explore(shared, only=["L8"], depth=9, liveness=False).counterexamples
+
+
+@pytest.mark.parametrize("name", ["memory-late", "long-prompt", "link-cut", "dynamo-13691"])
+def test_a_healthy_wait_under_the_pull_protocol_is_no_violation(name):
+    assert sim.run(name, adapter="vllm", **PULL).holds
+
+
+def test_a_hang_under_the_pull_protocol_blames_no_rank():
+    class SkipsDecode(RouterHooks):
+        def dispatch(self, request, side):
+            if side == "prefill":
+                super().dispatch(request, side)
+
+    violated = sim.run("happy", hooks=[SkipsDecode], **PULL).outcome.violations["L1"]
+    assert (violated.node, violated.text) == ("R", "the client has no answer 240 s after admission")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("folder", ["", "engines", "field", "small", "clock", "pairing", "pull"])
+def test_the_reference_holds_on_every_scenario_that_the_pull_protocol_can_run(folder):
+    results = {}
+    for name in names_available(folder):
+        try:
+            results[name] = broken(sim.run(name, **PULL))
+        except BadInput as error:
+            if "transfer=pull" not in str(error):
+                raise
+    assert results
+    assert results == {name: set() for name in results}
