@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import torch
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
-from sglang_pools import describe, hybrid, linear_states
-from support.emulated_cuda.memory import allocation_at, backing
+from sglang_pools import HookedRank, describe, hybrid, linear_states, select_kvpoll
+from support.emulated_cuda.memory import backing
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
 from support.emulated_cuda.torch_api import install
@@ -21,7 +21,6 @@ from support.waiting import until
 
 from kvpoll.engines.sglang import backend, caches, hooks
 from kvpoll.runtime import BootstrapServer, KVPoll
-from kvpoll.testing import sglang_rank
 from kvpoll.testing.sglang_backends import Kvpoll
 from kvpoll.testing.sglang_rank import CONTEXT, HEAD_DIM, HEADS, LAYERS, Place
 
@@ -55,33 +54,29 @@ class OnGpu(Kvpoll):
             (MLATokenToKVPool, 64) if self.kind == "mla" else (MHATokenToKVPool, self.heads)
         )
         tokens, device = (PAGES - 1) * PAGE_TOKENS, f"cuda:{self.index}"
-        pool = args.kvpoll_pool = kind(
-            tokens, PAGE_TOKENS, torch.float16, width, HEAD_DIM, LAYERS, device, False
-        )
+        pool = kind(tokens, PAGE_TOKENS, torch.float16, width, HEAD_DIM, LAYERS, device, False)
         torch.cuda.synchronize(device)
         buffers = pool.kv_buffer if self.kind == "mla" else [*pool.k_buffer, *pool.v_buffer]
         self.pages = [
             backing(each).view(torch.uint8).view(PAGES, PAGE_TOKENS, self.heads, -1)
             for each in buffers
         ]
-        args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens = pool.get_contiguous_buf_infos()
-        args.page_size, args.kv_data_mem_kinds = PAGE_TOKENS, ["VRAM"] * len(buffers)
         if self.kind == "hybrid":
-            describe(
-                args,
-                hybrid(
-                    linear_states(HEADS // self.heads, device=device), [1, 3], HEADS // self.heads
-                ),
-            )
-            args.kv_data_mem_kinds = ["VRAM"] * len(args.kv_data_ptrs)
+            tp_size = HEADS // self.heads
+            pool = hybrid(linear_states(tp_size, device=device), [1, 3], tp_size)
+        select_kvpoll()
+        describe(args, pool)
+        args.kv_data_mem_kinds = ["VRAM"] * len(args.kv_data_ptrs)
+        if self.kind == "hybrid":
             self.pages = [
                 *views(args.kv_data_ptrs, args.kv_item_lens, PAGES, PAGE_TOKENS, self.heads)
             ]
             self.states = [*views(args.state_data_ptrs[0], args.state_item_lens[0], SLOTS)]
             torch.cuda.synchronize(device)
-        manager = backend.Manager(args, mode, server_args, self.kind == "mla")
-        manager.rows = caches.Rows(args, "cuda" if allocation_at(args.aux_data_ptrs[0]) else "cpu")
-        return manager
+        return backend.Manager(args, mode, server_args, self.kind == "mla")
+
+    def opened(self, transfer, prompt):
+        """No-op: see ``HookedRank``."""
 
 
 @pytest.fixture
@@ -98,7 +93,7 @@ def start(tmp_path, monkeypatch):
             if torch.distributed.is_initialized():
                 torch.distributed.destroy_process_group()
             with torch.cuda.device(index):
-                rank = sglang_rank.Rank(
+                rank = HookedRank(
                     OnGpu(kind, index, size), side, server.port, tmp_path, Place(tp, size)
                 )
             stack.callback(rank.manager.endpoint.close)

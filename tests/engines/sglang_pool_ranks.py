@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import os
 import zlib
+from functools import cache
 from importlib import import_module
 
 import numpy as np
@@ -13,10 +15,13 @@ import sglang_probe
 import torch
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation import utils
+from sglang.srt.plugins import hook_registry
 
-from kvpoll.engines.sglang import caches, plugin
+from kvpoll.engines.sglang import caches, releases
+from kvpoll.runtime import transports
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.writes import Writes
+from kvpoll.spec import protocol
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.harness.worker import Worker
 from kvpoll.staging.servers.server import DELAY
@@ -46,34 +51,47 @@ def add_windows():
     ModelConfig.from_server_args = with_windows
 
 
+@cache
+def prepare_forks():
+    """Do once what would take each rank seconds."""
+    protocol.load()
+    releases.check()
+    for name in transports.NAMES:
+        transports.properties_of(name)
+    for feature in (releases.WATCHING, releases.SAMPLES, releases.HEALTH):
+        releases.plugin_has(feature)
+    gc.freeze()
+
+
 class Backend:
     """Creates a backend's manager for the pools that ``build`` returns."""
 
     def __init__(self, name, build):
         self.name = name
         self.build = build
-        suite = BUILT_IN[name]()
-        self.classes = suite.classes
-        self.opened = suite.opened
+        self.classes = BUILT_IN[name]().classes
+
+    def opened(self, transfer, prompt):
+        """No-op: see ``HookedRank``."""
 
     def make_manager(self, args, mode, server_args):
         self.model = self.build()
-        sglang_pools.describe(args, *self.model)
         add_windows()
         if self.name == "kvpoll":
-            plugin.register()
-            import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
+            # For each hook, SGLang searches all modules for imports of its function. That is slow,
+            # and matters only to a scheduler.
+            hook_registry._propagate_patch = lambda *args, **kwargs: 0
+            sglang_pools.select_kvpoll()
         else:
             engine = "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
             import_module(engine).init_mooncake_transfer_engine("127.0.0.1", 0, None)
-        manager = self.classes().manager(
+        sglang_pools.describe(args, *self.model)
+        return self.classes().manager(
             args, mode, server_args, utils.is_mla_backend(self.model.pool)
         )
-        manager.rows = caches.Rows(args, "cpu")
-        return manager
 
 
-class Rank(sglang_rank.Rank):
+class Rank(sglang_pools.HookedRank):
     """Adds what the tests call in a rank's process."""
 
     def __init__(self, backend, side, port, folder, place):
@@ -168,6 +186,7 @@ class Servers:
     def __init__(self, backend, build, folder, tp_sizes=(1, 1)):
         self.backend = Backend(backend, build)
         self.backend.classes()  # This imports them once, and not in every forked rank.
+        prepare_forks()
         self.folder = folder
         self.sizes = {"bootstrap": 1, "prefill": tp_sizes[0], "decode": tp_sizes[1]}
         self.port = free_port()

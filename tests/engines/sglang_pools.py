@@ -5,6 +5,7 @@ Each function of a model runs in a rank's process, and reads the side and the TP
 
 from __future__ import annotations
 
+from array import array
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -15,14 +16,18 @@ import numpy as np
 import torch
 from sglang.srt.configs.mamba_utils import Mamba2CacheParams, Mamba2StateDType, Mamba2StateShape
 from sglang.srt.disaggregation import utils
+from sglang.srt.managers.scheduler import Req
 from sglang.srt.mem_cache import memory_pool
 from sglang.srt.mem_cache.deepseek_v4_memory_pool import DeepSeekV4TokenToKVPool
 from sglang.srt.mem_cache.memory_pool import HybridLinearKVPool, MambaPool
 from sglang.srt.mem_cache.ple_state_pool import NGramPool, ShortConvPool
 from sglang.srt.mem_cache.qsa_kv_pool import QSATokenToKVPool
 from sglang.srt.mem_cache.swa_memory_pool import SWAKVPool
+from sglang.srt.plugins import load_plugins
 from sglang.srt.runtime_context import get_disagg, get_parallel, get_spec
+from sglang.srt.sampling.sampling_params import SamplingParams
 
+from kvpoll.engines.sglang import plugin
 from kvpoll.testing import sglang_rank
 
 LAYERS = range(4)
@@ -112,7 +117,7 @@ def deepseek_v4_dspark():
 
 
 def deepseek_v4_mtp_on_decode():
-    return deepseek_v4() if is_decode() else Model(v4_pool([0, 4, 128, 4]))
+    return with_draft_on(["decode"], deepseek_v4)
 
 
 def linear_states(tp_size, blocks=(64, 64, 128), device="cpu", layers=(0, 2)):
@@ -178,7 +183,7 @@ def qwen3_8(layers=LAYERS, draft_tokens=4):
 
 
 def qwen3_8_mtp_on_decode():
-    return qwen3_8(draft_tokens=4 if is_decode() else 1)
+    return with_draft_on(["decode"], qwen3_8)
 
 
 def glm_next(layers=LAYERS):
@@ -299,6 +304,75 @@ def dflash_mha():
     return Model(target, ring=draft_ring(draft, page_size=16))
 
 
+def deepseek_r1():
+    def pool(layers):
+        return memory_pool.MLATokenToKVPool(layer_num=layers, **latent_shape())
+
+    return Model(pool(len(LAYERS)), pool(1))
+
+
+def deepseek_v3_2():
+    def pool(layers):
+        index = {"index_head_dim": 128, "kv_cache_dim": 48}
+        return memory_pool.DSATokenToKVPool(layer_num=layers, **index, **latent_shape(64))
+
+    return Model(pool(len(LAYERS)), pool(1))
+
+
+def gpt_oss():
+    pool = SWAKVPool(
+        size_swa=7 * 16, swa_attention_layer_ids=[0, 2], full_attention_layer_ids=[1, 3], **shape()
+    )
+    return Model(pool)
+
+
+def with_draft(build):
+    """Build a model with its own draft, or else with one of EAGLE."""
+    model = build()
+    if model.draft or model.ring:
+        return model
+    eagle = memory_pool.MHATokenToKVPool(layer_num=1, **shape(model.pool.page_size))
+    return model._replace(draft=eagle)
+
+
+def without_draft(build):
+    # Speculative decoding also changes the size of these two targets' state.
+    if build in (deepseek_v4, deepseek_v4_dspark):
+        return Model(v4_pool([0, 4, 128, 4]))
+    if build is qwen3_8:
+        return qwen3_8(draft_tokens=1)
+    return build()._replace(draft=None, ring=None, corrector=None)
+
+
+def with_draft_on(sides, build):
+    """Build a model, with a draft only if this rank's side is one of ``sides``."""
+    return with_draft(build) if get_disagg().disaggregation_mode in sides else without_draft(build)
+
+
+def select_kvpoll():
+    """Activate the plugin in this process, so that ``describe`` goes through its hook."""
+    get_disagg()._set("disaggregation_transfer_backend", plugin.BACKEND)
+    load_plugins()
+    # In a server, this hook wraps the call that publishes the settings.
+    plugin.configure(lambda: None)
+
+
+class HookedRank(sglang_rank.Rank):
+    """Lets kvpoll find a request's prompt and metadata row by itself, as in a scheduler."""
+
+    def open(self, number, room):
+        super().open(number, room)
+        if get_disagg().disaggregation_transfer_backend != plugin.BACKEND:
+            return
+        opened = self.requests[number]
+        # kvpoll holds only a weak reference to it.
+        opened.req = Req(
+            str(number), "", array("q", [number]), SamplingParams(), bootstrap_room=room
+        )
+        queue = SimpleNamespace(metadata_buffers=self.metadata, scheduler=None)
+        self.manager._attach(queue, opened.req, opened.transfer)
+
+
 def describe(args, pool, draft=None, ring=None, corrector=None, kv_cache_dtype="auto"):
     """Fill ``KVArgs`` from the fields of a ``Model``, as the scheduler's queues do."""
     storage = pool
@@ -338,8 +412,6 @@ def describe(args, pool, draft=None, ring=None, corrector=None, kv_cache_dtype="
         )
     rings = {"draft_kv_ring": ring, "corrector_context": corrector} if ring else {}
     utils.setup_state_kv_args(args, storage, draft, len(LAYERS), **rings)
-    args.kvpoll_pool = pool
-    args.kvpoll_draft_pool = draft
     return args
 
 

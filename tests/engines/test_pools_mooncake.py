@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import socket
 from contextlib import contextmanager
+from functools import partial
 from importlib.metadata import version
 from importlib.util import find_spec
 
@@ -59,16 +60,20 @@ SINCE = {
     models.dflash_mha: "1.0.1",
 }
 NEED_EQUAL_TP = (models.mxfp8_windows, models.fp4, models.dflash_mha)
+MODELS = (*GROUPS, models.deepseek_r1, models.deepseek_v3_2, models.gpt_oss)
+BOTH = ("prefill", "decode")
 
 
 @pytest.fixture
 def servers(tmp_path):
     assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this in a network namespace"
 
-    def create(backend, model, tp_sizes=(1, 1)):
+    def create(backend, model, tp_sizes=(1, 1), drafts=None):
+        """drafts: the sides that have a draft model, in place of the model's default."""
         if SINCE.get(model, RELEASE) > RELEASE:
             pytest.skip(f"needs SGLang {SINCE[model]}")
-        return Servers(backend, model, tmp_path, tp_sizes)
+        build = model if drafts is None else partial(models.with_draft_on, drafts, model)
+        return Servers(backend, build, tmp_path, tp_sizes)
 
     return create
 
@@ -95,19 +100,40 @@ def test_decode_holds_what_mooncake_moves(servers, model):
             assert {key[0] for key, _ in differing} == {state_type}
 
 
-@pytest.mark.parametrize("tp_sizes", [(1, 2), (2, 1)], ids=["1 to 2", "2 to 1"])
-@pytest.mark.parametrize("model", [model for model in GROUPS if model not in NEED_EQUAL_TP])
-def test_decode_holds_the_same_at_unequal_tp(servers, model, tp_sizes):
-    if model is models.minimax_nvfp4 and RELEASE < "1":
+def deployments():
+    """Yield each model with and without its draft, at the TP sizes that it supports."""
+    for model, drafts, tp_sizes in itertools.product(MODELS, (BOTH, ()), [(2, 2), (1, 2), (2, 1)]):
+        if model in NEED_EQUAL_TP and tp_sizes != (2, 2):
+            continue
+        if model in (models.deepseek_v4_dspark, models.dflash_mla) and not drafts:
+            continue  # Another model has the same target.
+        name = f"{model.__name__}-{'draft' if drafts else 'plain'}-{tp_sizes[0]} to {tp_sizes[1]}"
+        yield pytest.param(model, drafts, tp_sizes, id=name)
+
+
+@pytest.mark.parametrize(("model", "drafts", "tp_sizes"), list(deployments()))
+def test_decode_holds_the_same_in_each_deployment(servers, model, drafts, tp_sizes):
+    if model is models.minimax_nvfp4 and RELEASE < "1" and tp_sizes != (2, 2):
         pytest.skip("Mooncake refuses this before SGLang 1.0, so there is nothing to compare with")
     built_in_sizes = tp_sizes
-    if model is models.minimax_m3:
+    if model in (models.minimax_m3, models.gpt_oss):
         # Mooncake cannot reshard this cache. Decode must get what a prefill of its own size sends.
         built_in_sizes = (tp_sizes[1], tp_sizes[1])
-    with servers("mooncake", model, built_in_sizes) as built_in:
+    with servers("mooncake", model, built_in_sizes, drafts) as built_in:
         wanted = built_in.transfer()
-    with servers("kvpoll", model, tp_sizes) as ours:
+    assert all(wanted[0].values())
+    with servers("kvpoll", model, tp_sizes, drafts) as ours:
         assert ours.transfer() == wanted
+
+
+@pytest.mark.parametrize("model", [models.qwen3_5, models.glm_next, models.minimax_m3])
+def test_a_draft_on_one_side_changes_no_byte_of_the_target(servers, model):
+    def written(drafts):
+        with servers("kvpoll", model, (2, 1), drafts) as ours:
+            [contents] = ours.transfer()
+        return {key: digest for key, digest in contents.items() if digest}
+
+    assert written(["prefill"]) == written(["decode"]) == written([])
 
 
 @pytest.mark.parametrize(
@@ -246,6 +272,7 @@ class NoBackend:
         return None
 
     def make_manager(self, args, mode, server_args):
+        models.select_kvpoll()
         return server_args
 
 

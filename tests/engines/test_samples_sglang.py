@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 from asking import alone, is_free
+from compat.release_source import unpacked
 from routers import start_router
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
@@ -13,12 +14,14 @@ from sglang_legs import ADMIN_KEY, administer, half_sent, has_traced, traced
 from support.waiting import until
 
 from kvpoll.engines.sglang import refusals, samples
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.staging.harness.ports import free_port
+from kvpoll.staging.servers.server import Launch, prompt, running
+from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 COUNT = 6
 GREEDY = {"temperature": 0, "max_new_tokens": COUNT, "ignore_eos": True}
 SHARED_ROOM = 77_000_000_077
+KVPOLL_0_5 = "2c7cb269"
 
 
 @pytest.fixture(scope="module")
@@ -136,6 +139,24 @@ def test_prefills_rejection_ends_every_sample_on_decode(pair, wrong):
         assert generate(pair.prefill, prompt(40), {"n": 3}, **meeting, **wrong).status_code == 400
         assert "bad_request" in answer.result(20).text
     assert is_free(pair.decode, 10)
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+def test_a_server_that_knows_no_samples_gives_a_prompt_error(pair, tmp_path, side):
+    """It rejects only the first room. The router waits for the whole answer of both servers."""
+    launch = Launch(source=str(unpacked(KVPOLL_0_5, tmp_path) / "src"))
+    newer = pair.decode if side == "prefill" else pair.prefill
+    port = free_port() if side == "prefill" else pair.meeting()["bootstrap_port"]
+    flags = [*pair.backend, "--disaggregation-bootstrap-port", str(port)]
+    with running(SGLang(side, pair.model, tmp_path, flags, {}, launch=launch)) as older:
+        for stream in (True, False):
+            fields = pair.meeting() | {"bootstrap_port": port, "stream": stream}
+            with ThreadPoolExecutor(1) as pool:
+                answer = pool.submit(generate, newer, prompt(40), {"n": 3}, **fields)
+                refusal = generate(older, prompt(40), {"n": 3}, **fields)
+                assert "n > 1 is not supported" in refusal.text
+                assert f"{side} has ended the request" in answer.result().text
+        assert is_free(newer, 20)
 
 
 def test_an_abort_frees_all_samples(pair):

@@ -2,6 +2,7 @@
 
 import signal
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib.metadata import version
@@ -17,10 +18,14 @@ from asking import alone, answered, is_free
 from sglang_legs import ADMIN_KEY, administer, half_sent, leg, load
 from support.waiting import until
 
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 HOLDS_REQUESTS = not version("sglang").startswith("0.")
+LOOKUPS_S = ADAPTERS["sglang"].numbers["topology_attempts"]
+"""Decode gives up on a prefill that has ended after this time."""
+
 COUNT = 8
 FLAGS = ["--enable-memory-saver", *ADMIN_KEY]
 DEPLOYMENTS = {
@@ -76,6 +81,8 @@ def test_a_request_during_the_release_waits_or_fails_and_later_ones_are_served(p
         with ThreadPoolExecutor(1) as pool, released(*servers):
             answer = pool.submit(answered, pair, asked, COUNT, rid=f"early {sides}.")
             until(lambda: all(f"early {sides}." in server.log.read_text() for server in servers))
+            if sides == "prefill":
+                time.sleep(2 * LOOKUPS_S)
         assert answer.result() == alone(pair, asked, COUNT)
     else:
         with released(*servers):
@@ -83,6 +90,16 @@ def test_a_request_during_the_release_waits_or_fails_and_later_ones_are_served(p
                 assert "endpoint_closed" in leg(pair, server, asked, COUNT, **pair.meeting())
     assert_serves(pair)
     until(lambda: all(server.is_ready() for server in servers))
+
+
+@pytest.mark.skipif(not HOLDS_REQUESTS, reason="decode does not wait for this release")
+def test_a_request_that_prefill_rejects_during_the_release_ends_with_the_resume(pair):
+    meeting = pair.meeting()
+    with ThreadPoolExecutor(1) as pool:
+        with released(pair.prefill):
+            answer = pool.submit(leg, pair, pair.decode, prompt(40), COUNT, **meeting)
+            leg(pair, pair.prefill, prompt(40), COUNT, lora_path="unknown", **meeting)
+        assert "bad_request" in answer.result(60)
 
 
 def test_retracted_requests_outlast_the_release(pair):

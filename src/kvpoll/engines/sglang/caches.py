@@ -108,7 +108,8 @@ def adopt(
     planes: Planes = {}
     if args.mla_compression_ratios:
         # DeepSeek-V4 has buffers of several sizes, and none per layer.
-        groups = list(_paged(KV, _target_buffers(args), heads=None, args=args))
+        compressed = KV._replace(sized_by="--page-size and --enable-deepseek-v4-fp4-indexer")
+        groups = list(_paged(compressed, _target_buffers(args), heads=None, args=args))
         traits += (
             ("KV byte layout", str(getattr(args, "kv_layout", None))),
             speculation_trait(get_spec().speculative_algorithm),

@@ -75,7 +75,7 @@ STATES: Final = {
     "swa": State(name="window", split="heads", indexing="window", layers="window", per_layer=2),
     # DeepSeek's sparse attention has an index. GLM's variant pools its keys, and keeps the keys
     # and scores of the unfinished pool in a ring.
-    "dsa": State(name="index", split="copies", indexing="prompt"),
+    "dsa": State(name="index", split="copies", indexing="prompt", sized_by="--enable-fp4-indexer"),
     "dsa_tail": State(
         name="pooling tail", split="copies", indexing="ring spans", layers="attention", per_layer=2
     ),

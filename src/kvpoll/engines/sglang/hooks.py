@@ -56,6 +56,7 @@ FILL_ROW: Final = "disaggregation.utils.MetadataBuffers.set_buf"
 TOKENIZER: Final = "managers.tokenizer_manager.TokenizerManager"
 INIT_STATES: Final = f"{TOKENIZER}._init_req_state"
 RELEASE_STATES: Final = f"{TOKENIZER}._release_req_states_on_failure"
+FINISH_ANSWER: Final = f"{TOKENIZER}._handle_abort_finish_reason"
 LAUNCH_SCHEDULERS: Final = "entrypoints.engine.Engine._launch_scheduler_processes"
 NORMALIZE: Final = "managers.io_struct.GenerateReqInput.normalize_batch_and_arguments"
 MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
@@ -137,6 +138,12 @@ PATCHES: Final = Patches(
         when="kvpoll",
         why="With n > 1, all samples get the same room.",
         upstream="A room for each sample",
+    ),
+    Patch(
+        (FINISH_ANSWER,),
+        when="kvpoll",
+        why="A stream would wait for the further samples of a prompt that was rejected.",
+        upstream="An abort of the other samples, as without streaming",
     ),
     Patch(
         (LAUNCH_SCHEDULERS, MIDDLEWARE),

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from http import HTTPStatus
 from itertools import islice, repeat
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sglang.srt.runtime_context import get_parallel
 
@@ -40,6 +40,7 @@ def join_api() -> None:
     by_target: dict[str, hooks.Hook] = {}
     by_target[hooks.INIT_STATES] = _note_states
     by_target[hooks.RELEASE_STATES] = _report_failure
+    by_target[hooks.FINISH_ANSWER] = _finish_answer
     hooks.install(by_target)
     if HTTP_SERVER in sys.modules:
         http_calls.watch(sys.modules[HTTP_SERVER].app, Call)
@@ -168,6 +169,37 @@ def _report_failure(
             error = sys.exc_info()[1]
             _report(manager, legs, endings.cause_for(_status_of(error), str(error)))
     return release(manager, rids, *args, **kwargs)
+
+
+def _finish_answer(
+    finish: Callable[..., object],
+    manager: TokenizerManager,
+    out: dict[str, Any],
+    state: ReqState,
+    *args: object,
+    **kwargs: object,
+) -> object:
+    """Abort the further samples of a prompt whose first sample was rejected.
+
+    A server with kvpoll before 0.6.0 rejects ``n`` > 1, and reports that only for the first room.
+    """
+    with logged("ending the samples of a rejected prompt"):
+        status = out["meta_info"]["finish_reason"].get("status_code")
+        if status == HTTPStatus.BAD_REQUEST and (leg := endings.leg_of(state.obj)):
+            _abort_further_samples(manager, leg.room)
+    return finish(manager, out, state, *args, **kwargs)
+
+
+def _abort_further_samples(manager: TokenizerManager, prompt_room: int) -> None:
+    rid_by_room = {
+        leg.room: rid
+        for rid, state in manager.rid_to_state.items()
+        if (leg := endings.leg_of(state.obj))
+    }
+    sample = 1
+    while rid := rid_by_room.get(samples.room_of(prompt_room, sample)):
+        manager.abort_request(rid)
+        sample += 1
 
 
 def _status_of(error: BaseException | None) -> int | None:

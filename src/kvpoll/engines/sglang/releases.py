@@ -256,6 +256,8 @@ def _rejection_features() -> dict[str, Feature]:
     refusals = {
         hooks.INIT_STATES: ("self", "obj"),
         hooks.RELEASE_STATES: ("self",),
+        hooks.FINISH_ANSWER: ("self", "out", "state"),
+        f"{hooks.TOKENIZER}.abort_request": ("self", "rid"),
         f"{hooks.TOKENIZER}._dispatch_to_scheduler": ("self", "obj"),
         "managers.tokenizer_manager.ReqState.dispatched": (),
     }
@@ -410,9 +412,10 @@ def dp_size(parallel: ParallelContext) -> int:
 def kv_pool(storage: KVStorage | KVCache) -> KVCache:
     """Return the KV pool in the second argument of ``setup_state_kv_args``.
 
-    SGLang 1.0 wraps it in a storage.
+    SGLang 1.0 wraps it in a storage. The storage's ``view`` would not do: of a hybrid pool it has
+    only the attention part, so the recurrent state that a draft shares would seem to be its own.
     """
-    return storage.view(storage.owner) if hasattr(storage, "owner") else storage
+    return storage._allocator.get_kvcache() if hasattr(storage, "owner") else storage
 
 
 def state_pool(storage: KVStorage | KVCache, req_to_token_pool: object) -> MambaPool | None:

@@ -97,10 +97,13 @@ USES: Final[dict[str, list[Use]]] = {
         ),
         Use("srt.disaggregation.base.conn:KVArgs", "kv_layout", since="0.5.23"),
         Use("srt.disaggregation.base.conn:KVArgs", "draft_kv_ring_paged", since="1.0.1"),
-        Use("srt.managers.scheduler:Scheduler", "maybe_init_kv_release_gate", since="1.0.1"),
-        Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "state", since="1.0.1"),
+        Use(
+            "srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator",
+            "state get_kvcache",
+            since="1.0.1",
+        ),
         Use("srt.mem_cache.kv.state_storage:StateStorage", "pool", since="1.0.1"),
-        Use("srt.mem_cache.kv.storage:KVStorage", "owner view _allocator", since="1.0.1"),
+        Use("srt.mem_cache.kv.storage:KVStorage", "owner _allocator", since="1.0.1"),
         Use(
             "srt.mem_cache.memory_pool:DSATokenToKVPool",
             "get_state_buf_infos get_compress_tail_buf_infos index_kpool tail_extra_slots",
@@ -236,10 +239,12 @@ USES: Final[dict[str, list[Use]]] = {
             until="0.5.23",
         ),
         Use("srt.managers.schedule_batch:Req", "finished_reason", until="0.5.23"),
+        Mention("srt.managers.tokenizer_manager", "meta_info finish_reason"),
         Use("srt.managers.tokenizer_manager:ReqState", "obj"),
         Use("srt.managers.tokenizer_manager:TokenizerManager", "rid_to_state"),
     ],
     "following the memory saver": [
+        Use("srt.managers.scheduler:Scheduler", "maybe_init_kv_release_gate", since="1.0.1"),
         Mention("srt.arg_groups.fields.exec_", "features"),
         Use(
             "srt.arg_groups.fields.exec_:ExecFeatures",
