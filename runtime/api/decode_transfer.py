@@ -12,6 +12,7 @@ from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING, SUCCESS, KVPoll, Tr
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_distinct, page_list
 from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.ranks.host import is_of
 
 
 class DecodeTransfer(Transfer):
@@ -126,6 +127,12 @@ class DecodeTransfer(Transfer):
         if row is None:
             return b""
         return aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
+
+    def prefill_release(self) -> str | None:
+        """Return the kvpoll release of the request's prefill, or None if it has reported none."""
+        by_rank = self.endpoint.host.peer_watch.releases.copy()
+        reported = (release for rank, release in by_rank.items() if is_of(rank, self._bootstrap))
+        return next(filter(None, reported), None)
 
     def _frees_unreleased(self) -> bool:
         # After a Success, the engine keeps the pages until it releases or aborts the transfer.

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+import requests
 from support.waiting import until
 
 from kvpoll.engines.vllm.snapshots import INTERVAL_S
@@ -56,4 +57,12 @@ def counting(server: Server, expected: dict[str, int], limit_s: float = 20.0) ->
 
     until(
         lambda: ended() == expected, lambda: f"the transfers {expected}, and not {ended()}", limit_s
+    )
+
+
+def metric(server: Server, name: str) -> float:
+    """Return the sum of one of vLLM's counters."""
+    lines = requests.get(f"{server.url}/metrics", timeout=30).text.splitlines()
+    return sum(
+        float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}_total")
     )

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy
+from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 from unittest import mock
 
 import pytest
 import vllm_by_token as by_token
+from dropped_keys import drops, without
 from support.markers import in_ci
 from test_caches_vllm import PROMPTS, folder, layout_of, needs_nixl  # noqa: F401
 from vllm.model_executor.layers.mamba import mamba_utils
@@ -54,7 +56,7 @@ IS_BEFORE_0_36 = release_of(releases.version()) < (0, 36)
 def start(folder, monkeypatch):  # noqa: F811
     monkeypatch.setattr(mamba_utils, "get_conv_state_layout", lambda: "DS")  # For NixlConnector.
 
-    def pair(case, connector="kvpoll", **options):
+    def pair(case, connector="kvpoll", policy="fail", **options):
         engines = []
         for side, role in enumerate(("kv_producer", "kv_consumer")):
             engine = by_token.TokenEngine(
@@ -67,6 +69,7 @@ def start(folder, monkeypatch):  # noqa: F811
                 kernel_block=(case.kernel_blocks or case.blocks)[side],
                 tensor_parallel_size=case.tp[side],
                 prefix_caching=case.prefix_caching,
+                policy=policy,
             )
             stack.callback(engine.close)
             engines.append(engine)
@@ -151,8 +154,67 @@ def test_the_padding_of_a_window_stays_out_of_the_prefix_cache(start):
         return is_right(pair, f"{seed}-next", prompt(5, "next", first[:256]))
 
     assert continues_rightly("guarded")
-    with mock.patch.object(Scheduler, "skip_caching"):
+    with mock.patch.object(Scheduler, "cache_from"):
         assert not continues_rightly("control")
+
+
+def hit_tokens(pair, rid, tokens):
+    """Serve a prompt with the right bytes. Returns how many tokens decode had cached."""
+    connector = pair.decode.scheduler.connector
+    match = connector.get_num_new_matched_tokens
+    with mock.patch.object(connector, "get_num_new_matched_tokens", wraps=match) as asked:
+        assert is_right(pair, rid, tokens), rid
+    return asked.call_args.args[1]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("blocks", "longest_with_hit"),
+    # A hit of 256 tokens needs those from 157 on. Prefill drops the block that has token 157 when
+    # the window begins behind it: at 160, 192 or 256.
+    [((32, 128), 259), ((64, 128), 291), ((128, 128), 355)],
+    ids=str,
+)
+def test_a_window_gets_exactly_the_hits_that_are_right(start, blocks, longest_with_hit):
+    pair = start(Case(by_token.some_windows, blocks=blocks))
+    pair.proxy = lambda told: {key: told[key] for key in ("do_remote_prefill", "room", "bootstrap")}
+    for length, wanted in ((257, 256), (longest_with_hit, 256), (longest_with_hit + 1, 0)):
+        first = prompt(length, length)
+        assert hit_tokens(pair, f"first {length}", first) == 0
+        assert hit_tokens(pair, f"next {length}", prompt(2, "next", first[:256])) == wanted
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", in_ci(["windows", "attention", "hybrid"], "windows"))
+def test_no_key_that_a_proxy_drops_gives_wrong_bytes(start, name):
+    pair = start(CASES[name])
+    assert is_right(pair, "all keys", prompt(70))
+    for number, keys in enumerate(drops(pair.prefill.ended["all keys"].kv_transfer_params)):
+        pair.proxy = partial(without, keys)
+        first = prompt(320, number)
+        turns = {f"first {number}": first, f"next {number}": prompt(5, "next", first[:256])}
+        for rid, tokens in turns.items():
+            pair.begin(rid, tokens)
+            pair.run(lambda rid=rid: rid in pair.decode.ended)
+            assert pair.decode.loaded[rid] == pair.decode.computed[rid], keys
+        finds_prefill = keys.isdisjoint({"do_remote_prefill", "bootstrap"})
+        assert bool(pair.decode.loaded[f"first {number}"]) == finds_prefill, keys
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("key", ["early_token", "kv_tokens"])
+def test_an_appended_token_is_refused_if_the_proxy_drops_a_key_that_shows_it(start, key):
+    pair = start(CASES["windows"], policy="recompute")
+    pair.prefill.add("appended", prompt(70), {"do_remote_decode": True})
+    pair.run(lambda: pair.prefill.ended)
+    answer = pair.prefill.ended["appended"]
+    told = without({key}, answer.kv_transfer_params)
+    pair.decode.add("appended", [*prompt(70), *answer.new_token_ids], told)
+    pair.run(lambda: pair.decode.ended)
+    assert pair.decode.ended["appended"].finish_reason.name == "ERROR"
+
+    pair.proxy = partial(without, {key})
+    assert is_right(pair, "ends in it by chance", [*prompt(71), *answer.new_token_ids])
 
 
 @pytest.mark.ci

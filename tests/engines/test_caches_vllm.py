@@ -88,6 +88,21 @@ if hasattr(kv_cache_interface.KVCacheSpec, "slice_for_tp_transfer"):
     CASES["described-state-tp2-to-tp1"] = Case(sets.described_state, "llama", (2, 1))
     CASES["described-kv-tp1-to-tp2"] = Case(sets.described_kv, "llama", (1, 2))
 
+MTP = ("mtp", "mtp")
+EAGLE = ("eagle", "eagle")
+MODELS = {
+    "gpt-oss": Case(sets.gpt_oss, "llama", drafts=EAGLE),
+    "qwen3": Case(sets.qwen3, "llama", drafts=EAGLE),
+    "llama4": Case(sets.llama4, "llama", drafts=EAGLE),
+    "minimax-m3": Case(sets.minimax_m3, "llama", drafts=EAGLE),
+    "dsa": Case(sets.dsa, "mla-mtp", drafts=MTP),
+    "deepseek-v4": Case(sets.deepseek_v4, "mla-mtp", drafts=MTP),
+    "kimi-k2": Case(sets.kimi_k2, "mla-mtp", drafts=EAGLE),
+    "kimi-k3": Case(sets.kimi_k3, "mla-mtp", drafts=MTP),
+    "qwen3.5": Case(sets.qwen3_5, "llama", drafts=EAGLE),
+}
+"""The models of ``docs/engines.md``, each with a draft on both sides."""
+
 NIXL_CANNOT = {name for name, case in CASES.items() if case.drafts[0] != case.drafts[1]} | {
     "kimi-k2-eagle-tp2-to-tp1",
     "kimi-k3-index-and-dflash",
@@ -287,6 +302,27 @@ def test_an_abort_between_two_groups_leaves_no_block_held_or_overwritten(
 def test_states_that_do_not_fit_are_named(start: Start, case: Case, conv: str, reason: str) -> None:
     prefill, decode = start(case).prefill, start(case._replace(tp=(1, 2)), conv=conv).decode
     assert reason in mismatch(layout_of(prefill), layout_of(decode))
+
+
+def test_an_fp4_index_on_one_side_is_named(start: Start) -> None:
+    def caches(config: Any) -> None:
+        is_fp4 = config.kv_transfer_config.kv_role == "kv_producer"
+        sets.deepseek_v4(config, index_bytes=68 if is_fp4 else 132)
+
+    pair = start(Case(caches, "mla-mtp"))
+    assert "indexer_kv_dtype" in mismatch(layout_of(pair.prefill), layout_of(pair.decode))
+
+
+@pytest.mark.parametrize("tp", [(2, 2), (1, 2), (2, 1)], ids=str)
+@pytest.mark.parametrize("has_draft", [False, True], ids=["plain", "draft"])
+@pytest.mark.parametrize("name", MODELS)
+def test_each_model_of_the_support_table(
+    start: Start, name: str, has_draft: bool, tp: tuple[int, int]
+) -> None:
+    case = MODELS[name]._replace(tp=tp)
+    pair = start(case if has_draft else case._replace(drafts=("", "")))
+    assert pair.hand_over("request", prompt(300))
+    assert not wrong_layers(pair, "request")
 
 
 @pytest.mark.ci_newest

@@ -18,7 +18,7 @@ import pytest
 import requests
 import torch
 import vllm_models
-from asking import alone, answered, counting, is_free
+from asking import alone, answered, counting, is_free, metric
 from deployments import COUNT, PROMPTS, ROOMS, served
 from page_probe import recorded
 from support.waiting import until
@@ -84,13 +84,6 @@ def assert_serves(pair: Any, layers: int) -> None:
     assert all(len(set(each)) > 2 for each in wanted), "a model that repeats itself proves nothing"
     assert served(pair) == wanted
     assert_every_layer_is_compared(pair, layers)
-
-
-def metric(server: Any, name: str) -> float:
-    lines = requests.get(f"{server.url}/metrics", timeout=30).text.splitlines()
-    return sum(
-        float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}_total")
-    )
 
 
 class WithFaults:

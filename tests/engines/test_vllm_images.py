@@ -16,11 +16,13 @@ import pytest
 import requests
 import torch
 from asking import counting, is_free
+from dropped_keys import drops, without
 from images import chat, make_seeing
+from support.waiting import until
 
 from kvpoll.engines.vllm import prompts
 from kvpoll.engines.vllm.params import MediaItem
-from kvpoll.staging.servers.server import Refused, Tokens, running
+from kvpoll.staging.servers.server import WORDS, Refused, Tokens, prompt, running
 from kvpoll.staging.servers.vllm import VLLMPair
 
 COUNT = 8
@@ -122,6 +124,27 @@ def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: s
     )
 
 
+def test_no_key_that_a_proxy_drops_gives_wrong_tokens(pair: VLLMPair) -> None:
+    right = [wanted(pair, "orange")] * SAMPLES["n"]
+    needed = {"do_remote_prefill", "bootstrap", "kv_media"}
+    _, told = first(pair, "orange", **SAMPLES)
+    for keys in drops(told):
+        asked, told = first(pair, "orange", **SAMPLES)
+        try:
+            got = second(pair, asked, without(keys, told), cache_salt=str(keys), **SAMPLES)
+        except Refused:
+            assert keys & {*needed, "more_room_ids"}
+        else:
+            assert got == right, keys
+            assert not keys & needed
+
+
+def test_text_that_looks_like_an_image_is_served(pair: VLLMPair) -> None:
+    asked = [*prompt(40), *[WORDS] * prompts.EXPANDED_MIN]
+    right = pair.tokens(asyncio.run(pair.prefill.complete(asked, COUNT, None)))
+    assert second(pair, asked, asyncio.run(pair.first(asked))) == [right]
+
+
 def test_a_prompt_that_ends_in_the_image_is_not_computed(pair: VLLMPair) -> None:
     """Decode always computes the last token."""
     asked, told = first(pair, "gray")
@@ -142,6 +165,7 @@ def test_a_preempted_request_is_not_computed(pair: VLLMPair) -> None:
     with ThreadPoolExecutor(1) as pool, refused(pair):
         with counting(pair.decode, {"ok": 1}):
             answer = pool.submit(second, pair, asked, told, 300)
+        until(pair.decode.slowed_passes)
         requests.post(
             f"{pair.decode.url}/reset_prefix_cache?reset_running_requests=true", timeout=60
         ).raise_for_status()

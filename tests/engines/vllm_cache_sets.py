@@ -43,9 +43,9 @@ def _layers(config: Any) -> list[str]:
     return [f"model.layers.{at}" for at in range(LAYERS + (config.speculative_config is not None))]
 
 
-def _attention(config: Any, name: str, heads: int) -> None:
+def _attention(config: Any, name: str, heads: int, **more: Any) -> None:
     local = max(1, heads // config.parallel_config.tensor_parallel_size)
-    layer = Attention(local, 128, 1.0, local, cache_config=config.cache_config, prefix=name)
+    layer = Attention(local, 128, 1.0, local, cache_config=config.cache_config, prefix=name, **more)
     layer.heads_of_model = heads
 
 
@@ -101,6 +101,35 @@ def _pad_states(config: Any, attention_bytes_per_token: int) -> None:
     cache.mamba_cache_mode = "align" if cache.enable_prefix_caching else "none"
 
 
+def qwen3(config: Any) -> None:
+    """Only full attention."""
+    for layer in _layers(config):
+        _attention(config, f"{layer}.self_attn.attn", 2)
+
+
+def gpt_oss(config: Any) -> None:
+    """A window in every other layer."""
+    for at, layer in enumerate(_layers(config)):
+        window = 128 if at % 2 else None
+        _attention(config, f"{layer}.self_attn.attn", 2, per_layer_sliding_window=window)
+
+
+def llama4(config: Any) -> None:
+    """Chunked local attention in three layers of four."""
+    from vllm.model_executor.layers.attention import ChunkedLocalAttention
+
+    heads = 2 // config.parallel_config.tensor_parallel_size
+    for at, layer in enumerate(_layers(config)):
+        name = f"{layer}.self_attn.attn"
+        if at < LAYERS - 1:
+            chunked = ChunkedLocalAttention(
+                heads, 128, 1.0, 256, heads, cache_config=config.cache_config, prefix=name
+            )
+            chunked.heads_of_model = 2
+        else:
+            _attention(config, name, 2)
+
+
 def dsa(config: Any) -> None:
     """DeepSeek-V3.2 and GLM-5: an index beside each latent cache."""
     config.cache_config.cache_dtype, config.cache_config.block_size = "fp8_ds_mla", 64
@@ -111,7 +140,7 @@ def dsa(config: Any) -> None:
         _latent(config, f"{layer}.self_attn.attn", FlashMLASparseBackend, index)
 
 
-def deepseek_v4(config: Any) -> None:
+def deepseek_v4(config: Any, index_bytes: int = 132) -> None:
     """A window in every layer. Compressed layers add their KV and a compressor's state; at ratio 4,
     also an index.
     """
@@ -125,7 +154,7 @@ def deepseek_v4(config: Any) -> None:
     for layer, ratio in zip(_layers(config), (4, 128, 4, 128, 1), strict=False):
         at = f"{layer}.attn"
         if ratio == 4:
-            DeepseekV4IndexerCache(132, torch.uint8, f"{at}.indexer.k_cache", cache, ratio)
+            DeepseekV4IndexerCache(index_bytes, torch.uint8, f"{at}.indexer.k_cache", cache, ratio)
             CompressorStateCache(512, torch.float32, ratio, f"{at}.indexer.compressor.state_cache")
         DeepseekV4SWACache(512, 128, torch.uint8, f"{at}.swa_cache", cache)
         if ratio > 1:

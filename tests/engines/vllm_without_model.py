@@ -371,10 +371,11 @@ class Engine:
 
 
 class Pair:
-    """Prefill and decode, which step in turn."""
+    """Prefill and decode, which step in turn. proxy: turns prefill's parameters into decode's."""
 
     def __init__(self, prefill: Engine, decode: Engine) -> None:
         self.prefill, self.decode = prefill, decode
+        self.proxy: Callable[[dict[str, Any]], dict[str, Any]] = dict
 
     def run(self, is_done: Callable[[], Any]) -> None:
         """Step both until this holds."""
@@ -390,7 +391,7 @@ class Pair:
         """Compute a prompt on prefill, and give it to decode."""
         self.prefill.add(rid, prompt, {"do_remote_decode": True})
         self.run(lambda: rid in self.prefill.ended)
-        self.decode.add(rid, prompt, self.prefill.ended[rid].kv_transfer_params)
+        self.decode.add(rid, prompt, self.proxy(self.prefill.ended[rid].kv_transfer_params))
 
     def hand_over(self, rid: str, prompt: Tokens) -> Pieces | None:
         """What decode has loaded, or None if it has failed the request. Returns when no block is

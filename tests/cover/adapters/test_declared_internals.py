@@ -64,7 +64,7 @@ COMPUTED_LOOKUPS = {
         "internals.check_hooks": None,
         "patches.find": None,
         "patches.having": None,
-        "prompts._placeholders_end": None,
+        "prompts.placeholders_end": None,
         "refusals.patch_api": "ADD_MIDDLEWARE",
         "scheduler.defer": "READS_EXTERNAL_KV",
         "weights.__init__": "FOLLOWED",

@@ -20,9 +20,11 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from kvpoll.engines import identity
+from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import kinds
 from kvpoll.engines.vllm.releases import Group
-from kvpoll.runtime import Layout
+from kvpoll.runtime import DecodeTransfer, Layout
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -51,6 +53,15 @@ PLAIN_DTYPES: Final = ("auto", "float16", "bfloat16", "float32", "fp8", "fp8_e4m
 TRANSPOSING_CPU_KERNELS: Final = ("vec", "vec16")
 """The kernels of CPU_ATTN whose head is its keys as [dim, tokens], then values as [tokens, dim]."""
 
+REPORT_BYTES: Final = 64
+"""Room in the aux row for prefill's ``of_windows``, which follows the prompt's digest."""
+
+EQUAL: Final = "equal"
+"""Stands for the ``of_windows`` of a prefill that pads no window."""
+
+PADS_UNREPORTED: Final = (0, 6)
+"""The one release of kvpoll that pads windows, and has no sizes in the aux row."""
+
 
 def may_differ(config: VllmConfig, groups: Sequence[Group], worker: Worker | None) -> bool:
     """Return whether this server's peer may have another block size."""
@@ -68,6 +79,17 @@ def of_windows(groups: Sequence[Group]) -> str:
     """Return the block sizes of the sliding windows as text, or "" if there are none."""
     sizes = {group.block_size for group in groups if kinds.keeps(group) == "window"}
     return ",".join(str(size) for size in sorted(sizes))
+
+
+def of_prefill(transfer: DecodeTransfer) -> str:
+    """Return the ``of_windows`` of a finished load's prefill, ``EQUAL``, or "" if unknown."""
+    row = transfer.aux()
+    if row is not None and len(row.payload) > identity.DIGEST_BYTES:
+        return row.payload[identity.DIGEST_BYTES :].decode("ascii", "replace")
+    release = transfer.prefill_release()
+    if release is None or release_of(release)[:2] == PADS_UNREPORTED:
+        return ""
+    return EQUAL
 
 
 def token_strips(

@@ -51,6 +51,9 @@ DRAFT_WEIGHTS: Final = "draft model (--speculative-config)"
 STATE: Final = "Mamba state"
 """The trait with the shapes of one rank's state."""
 
+INDEXER: Final = "format of the index (indexer_kv_dtype in --attention-config)"
+"""The trait of sparse attention's index. Without it, an error would show only two unequal sizes."""
+
 GROUP_BY_HEADS: Final = "group_by_heads"
 """The option that separates layers with different numbers of KV heads even where a rank has one
 head of each. It is off by default, because peers of release 0.2.0 have them in one group.
@@ -126,7 +129,7 @@ class Caches:
         self.has_windows = bool(block_sizes.of_windows(self._groups))
         self._parts: list[_Part] = []
         self._planes: dict[tuple[int, str], torch.Tensor] = {}
-        self._traits = self._block_traits()
+        self._traits = self._index_traits(tensors) | self._block_traits()
         self._add_parts(tensors, config.num_blocks)
         self._layout = self._join_parts(model)
 
@@ -168,11 +171,12 @@ class Caches:
         cache_dtype = self._config.cache_config.cache_dtype.removesuffix("_e4m3")
         quantized = f"{cache_dtype} KV, " if cache_dtype not in UNQUANTIZED else ""
         num_layers = releases.layer_count(self._config.model_config)
+        payload_bytes = identity.DIGEST_BYTES + block_sizes.REPORT_BYTES
         return replace(
             self._parts[0].layout,
             more=tuple(part.layout for part in self._parts[1:]),
             rows=ROWS,
-            row_bytes=ROW_BYTES + identity.DIGEST_BYTES + identity.STAMP_BYTES,
+            row_bytes=ROW_BYTES + payload_bytes + identity.STAMP_BYTES,
             stamped=(*identity.STAMPED, DRAFT_WEIGHTS),
             weights=model.weights,
             model=f"{num_layers} layers, {quantized}vLLM {releases.version()}",
@@ -230,6 +234,19 @@ class Caches:
                         cache = self._planes[plane].view(torch.uint8)
                         pages = torch.tensor(part.pages(blocks), dtype=torch.int64)
                         cache.index_fill_(0, pages.to(cache.device), 0)
+
+    def _index_traits(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
+        """Describe the first layer's index by its cache, since "auto" may equal any setting."""
+        for group in self._groups:
+            for name, spec in group.specs.items():
+                if "index" not in name or name not in tensors or is_draft(name, self._config):
+                    continue
+                kind = kinds.kind_of(group, spec)
+                if kind is not None and (kind.keeps, kind.split) == ("prompt", "latent"):
+                    entry_bytes = tensors[name].shape[-1] * tensors[name].element_size()
+                    # The layer's name keeps a later pipeline stage from comparing another index.
+                    return {f"{INDEXER} of {name}": f"entries of {entry_bytes} bytes"}
+        return {}
 
     def _block_traits(self) -> dict[str, str]:
         """Return the traits that decide which blocks a prompt has."""

@@ -164,9 +164,14 @@ def held_back(vllm_config: VllmConfig, groups: Sequence[Group]) -> int:
     """
     has_window_or_state = any(keeps(group) != "prompt" for group in groups)
     tokens = 1 if has_window_or_state else 0
+    return max(tokens, unfinished_tokens(vllm_config))
+
+
+def unfinished_tokens(vllm_config: VllmConfig) -> int:
+    """Return how many of its last positions a multi-module MTP computes again in a later step."""
     if vllm_config.speculative_config is None:
-        return tokens
-    return max(tokens, int(vllm_config.num_prefill_lookahead_tokens) - 1)
+        return 0
+    return max(0, int(vllm_config.num_prefill_lookahead_tokens) - 1)
 
 
 class PromptBlocks:

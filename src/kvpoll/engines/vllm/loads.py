@@ -7,13 +7,14 @@ a preemption. An answer of None makes it pass over the request for one step.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import block_sizes, checksums, kinds, params, prompts, releases
+from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.overtaking import Overtaking
+from kvpoll.engines.vllm.padding import Padding
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import StepMetadata
 from kvpoll.spec.bounded import put_newest
@@ -28,6 +29,16 @@ if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.outputs import KVConnectorOutput
     from vllm.v1.request import Request
+
+
+TOKEN_APPENDED: Final = (
+    "first_token_appended: with this model prefill leaves the end of the prompt to decode, "
+    "so its token does not continue it; have the proxy discard that token"
+)
+TOKEN_UNCHECKED: Final = (
+    "first_token_appended: the prompt may end in prefill's token, which decode can tell only with "
+    "kv_tokens and early_token; pass on all that prefill returns"
+)
 
 
 class LoadState(Enum):
@@ -56,7 +67,9 @@ class Load:
       cache.
     * fallback_cause: the failure cause to count when the request computes its prompt instead.
     * adapter: what stands for the LoRA adapter in prefill's digest of the prompt.
-    * may_be_padded: prefill may fill the start of a window's first block with padding.
+    * window_blocks: prefill's block sizes. Its own report replaces those of the parameters.
+    * hit_blocks: the result of ``Padding.before_load``.
+    * must_succeed: only the load can show that no proxy has appended a token to the prompt.
     """
 
     room: int
@@ -65,7 +78,9 @@ class Load:
     first_sample: Load | None = None
     fallback_cause: str = ""
     adapter: str = ""
-    may_be_padded: bool = False
+    window_blocks: str = ""
+    hit_blocks: dict[int, int] = field(default_factory=dict)
+    must_succeed: bool = False
 
 
 class Claimant(NamedTuple):
@@ -107,7 +122,7 @@ class Loads:
         self._groups = releases.groups(kv_cache_config, vllm_config)
         self._held_back = kinds.held_back(vllm_config, self._groups)
         self._prompt_blocks = kinds.PromptBlocks(self._groups)
-        self._window_blocks = block_sizes.of_windows(self._groups)
+        self._padding = Padding(vllm_config, self._groups, scheduler)
         self.pool: BlockPool  # vLLM binds it after the connector is created.
         self.loads: dict[str, Load] = {}
         self.lacking_media: dict[str, tuple[Request, prompts.Inputs]] = {}
@@ -133,24 +148,25 @@ class Loads:
             room=asked.room,
             tokens=tokens,
             adapter=asked.adapter,
-            may_be_padded=self._may_be_padded(asked),
+            window_blocks=asked.window_blocks,
         )
         self.loads[rid] = load
         self._claim_room(request, asked, load)
-        has_extra_token = len(prompt) == asked.tokens + self._held_back + 1
-        if has_extra_token and prompt[-1] == asked.early_token:
-            why = (
-                "with this model prefill leaves the end of the prompt to decode, "
-                "so its token does not continue it"
-            )
-            self.refuse(rid, f"first_token_appended: {why}; have the proxy discard that token")
+        if self._held_back and prompt:
+            self._check_last_token(rid, prompt, asked)
 
-    def _may_be_padded(self, asked: params.Params) -> bool:
-        if asked.window_blocks:
-            return asked.window_blocks != self._window_blocks
-        # A prefill that reports only its tokens is an older one, and refuses another block size.
-        # Parameters without them may be the client's own, and tell nothing about prefill.
-        return not asked.tokens
+    def _check_last_token(self, rid: str, prompt: list[int], asked: params.Params) -> None:
+        """Refuse a prompt to which a proxy has appended the token of a shortened prompt."""
+        is_early_token = prompt[-1] == asked.early_token
+        if not asked.tokens:
+            # It may also be the client's own last token. The load succeeds only in that case.
+            self.loads[rid].must_succeed = is_early_token
+            return
+        has_extra_token = len(prompt) == asked.tokens + self._held_back + 1
+        if has_extra_token and is_early_token:
+            self.refuse(rid, TOKEN_APPENDED)
+        elif has_extra_token and asked.early_token is None:
+            self.refuse(rid, TOKEN_UNCHECKED)
 
     def _claim_room(self, request: Request, asked: params.Params, load: Load) -> None:
         """Give a load the first free room that it may use. Without one, it stays ``OVER``."""
@@ -194,6 +210,8 @@ class Loads:
                 # would block them.
                 load.state = LoadState.WAITING
                 self._scheduler.unreserve(request)
+                if load.must_succeed:
+                    self.refuse(rid, TOKEN_UNCHECKED)
                 return None
             if load.first_sample is not None and load.first_sample.state is not LoadState.OVER:
                 return None
@@ -225,8 +243,7 @@ class Loads:
         # vLLM's own connectors mark a request in this way once its transfer is decided.
         request.kv_transfer_params["do_remote_prefill"] = False
         if external > 0 and self.awaits_blocks(load):
-            if load.may_be_padded:
-                self._keep_padding_uncached(rid, blocks, load.tokens)
+            load.hit_blocks = self._padding.before_load(rid, load.tokens)
             # A block with a hash is a hit in the prefix cache, and needs no load.
             new = [
                 [block.block_id for block in group if not (block.is_null or block.block_hash)]
@@ -246,18 +263,6 @@ class Loads:
             load.fallback_cause = ""
         else:
             self._decline(rid, load)
-
-    def _keep_padding_uncached(self, rid: str, blocks: KVCacheBlocks, tokens: int) -> None:
-        """Keep the first block of each window out of the prefix cache.
-
-        Prefill may have dropped its first tokens. This request does not attend to them, but one
-        that continues from a shorter prefix would. A prompt that fits its window is complete.
-        """
-        for index, group in enumerate(self._groups):
-            is_window = kinds.keeps(group) == "window"
-            if is_window and self._scheduler.tokens_before_window(group=index, tokens=tokens):
-                dropped = sum(block.is_null for block in blocks.blocks[index])
-                self._scheduler.skip_caching(rid, group=index, blocks=dropped + 1)
 
     @property
     def needs_scheduled_tokens(self) -> bool:
@@ -356,6 +361,8 @@ class Loads:
             self.pins.add(reported.pin, reported.unpin)
             self._scheduler.duplicates |= reported.duplicates & self.loads.keys()
             self._next_step.duplicates |= reported.duplicates
+            for rid in reported.window_blocks.keys() & self.loads.keys():
+                self.loads[rid].window_blocks = reported.window_blocks[rid]
         if self.pins.has_work:
             self._change_pins()
         elif not (output.finished_recving or self.discarded or self.pins.withheld):
@@ -374,7 +381,14 @@ class Loads:
             self.discarded -= over
         for rid in output.finished_recving & self.loads.keys():
             if self.loads[rid].state is LoadState.LOADING:
-                self.loads[rid].state = LoadState.FAILED if rid in failed else LoadState.WAITING
+                self._load_ended(rid, has_failed=rid in failed)
+
+    @contained()
+    def _load_ended(self, rid: str, has_failed: bool) -> None:
+        load = self.loads[rid]
+        load.state = LoadState.FAILED if has_failed else LoadState.WAITING
+        if not has_failed:
+            self._padding.after_load(rid, load.tokens, load.hit_blocks, load.window_blocks)
 
     @contained()
     def _change_pins(self) -> None:

@@ -9,12 +9,15 @@ From 0.3.0 on, prefill also describes what it has computed. An older decode igno
 
 * ``kv_tokens``: how many tokens of the prompt the KV covers;
 * ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no
-  room;
+  room. From 0.7.0 on, it is an empty list for text that only looks as if it had media;
 * ``more_room_ids``: the rooms of further samples of the prompt;
 * ``more_kv_checksums``: vLLM's checksums of their KV, if it computes any (``checksums``);
 * ``early_token``: what prefill has generated, if it had shortened the prompt;
 * ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest;
 * ``kv_window_blocks``, from 0.6.0 on: the block sizes of the sliding windows, if there are any.
+  From 0.7.0 on they also come with the KV, so only a peer of 0.6.0 needs this key.
+
+A proxy may drop any key. So the absence of one must never be taken as a fact about prefill.
 """
 
 from __future__ import annotations
@@ -115,7 +118,7 @@ def media(given: object) -> list[MediaItem] | None:
 
     Raises BadInput.
     """
-    if not isinstance(given, dict) or not (given.get("kv_media") or given.get("kv_tokens")):
+    if not isinstance(given, dict) or given.get("kv_media") is None:
         return None
     texts = _list(given, "kv_media")
     found = [

@@ -168,10 +168,8 @@ def inputs(
     fakes = {_item(feature) for feature in releases.media(request) if _is_stand_in(feature)}
     real = [item for item in own if item not in fakes]
     if computed is None:
-        if real or fakes:
-            end = max((item.end for item in fakes), default=0)
-        else:
-            end = _placeholders_end(request, model_config)
+        ends = [item.end for item in fakes]
+        end = max([placeholders_end(request, vllm_config, outside=own), *ends])
         why = (
             "the prompt has media that decode lacks, and kv_transfer_params do not describe "
             "them; pass on all that prefill returns, "
@@ -239,9 +237,14 @@ def _is_stand_in(feature: MultiModalFeatureSpec) -> bool:
     return any(tensor.numel() > 1 and bool(tensor.min() == tensor.max()) for tensor in found)
 
 
-def _placeholders_end(request: Request, model_config: ModelConfig) -> int:
-    """Return the position behind the last expanded item in a prompt's tokens, or 0."""
-    config = model_config.hf_config
+def placeholders_end(
+    request: Request, vllm_config: VllmConfig, outside: Sequence[MediaItem] = ()
+) -> int:
+    """Return the position behind the last expanded item in a prompt's tokens, or 0.
+
+    * outside: items that do not count.
+    """
+    config = vllm_config.model_config.hf_config
     tokens = request.prompt_token_ids or []
     marks = [
         mark
@@ -250,6 +253,9 @@ def _placeholders_end(request: Request, model_config: ModelConfig) -> int:
     ]
     if not marks:
         return 0
+    tokens = list(tokens)
+    for item in outside:
+        tokens[item.offset : item.end] = [None] * item.length
     ends = range(len(tokens), EXPANDED_MIN - 1, -1)
     runs = [[mark] * EXPANDED_MIN for mark in marks]
     return next((end for end in ends if tokens[end - EXPANDED_MIN : end] in runs), 0)

@@ -152,11 +152,16 @@ class Scheduler:
         manager = self.wrapped.kv_cache_manager.coordinator.single_type_managers[group]
         return int(manager.get_num_skipped_tokens(tokens))
 
-    def skip_caching(self, rid: str, group: int, blocks: int) -> None:
-        """Keep vLLM from adding a request's first blocks of one group to the prefix cache."""
+    def cached_blocks(self, rid: str, group: int) -> int:
+        """Return how many of a request's first blocks of one group vLLM counts as cached."""
+        manager = self.wrapped.kv_cache_manager.coordinator.single_type_managers[group]
+        return int(manager.num_cached_block.get(rid, 0))
+
+    def cache_from(self, rid: str, group: int, position: int) -> None:
+        """Have vLLM add a request's blocks of one group to the prefix cache from this one on."""
         manager = self.wrapped.kv_cache_manager.coordinator.single_type_managers[group]
         # vLLM caches only the blocks behind those that it counts as cached already.
-        manager.num_cached_block[rid] = max(manager.num_cached_block.get(rid, 0), blocks)
+        manager.num_cached_block[rid] = position
 
     def unreserve(self, request: Request) -> None:
         """Drop the reservation of a request whose load has failed.

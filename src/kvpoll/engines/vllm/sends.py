@@ -156,6 +156,7 @@ class Sends:
         if send is not None and send.room:
             self._next_step.admit[rid] = (send.room, send.tokens)
             self._next_step.add_adapter(send.request)
+            self._next_step.window_blocks = self._window_blocks
             if send.is_undisclosed:
                 self.computing[rid] = send
 
@@ -201,6 +202,8 @@ class Sends:
             response = params.for_decode(rooms[0], bootstrap)
             response |= params.of_prompt(send.tokens, prompts.media_items(request), samples.adapter)
             response |= params.of_samples(rooms[1:], samples.early_token)
+            if "kv_media" not in response and prompts.placeholders_end(request, self._config):
+                response["kv_media"] = []
             if self._window_blocks:
                 response[params.WINDOW_BLOCKS] = self._window_blocks
             amend = partial(samples.exchange_checksums, own_room=send.room, named_rooms=rooms)

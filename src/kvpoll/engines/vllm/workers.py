@@ -15,7 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm import block_sizes, releases
 from kvpoll.engines.vllm.caches import Caches
 from kvpoll.engines.vllm.kinds import Blocks
 from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
@@ -53,6 +53,7 @@ class StepMetadata(KVConnectorMetadata):
     * admit: the room of each request that is being computed, and the tokens that its KV covers.
     * send_early: the blocks whose KV this step completes, and the prompt's digest.
     * send: the same for requests that have ended. vLLM keeps their blocks until they are reported.
+    * window_blocks: with ``admit``, the ``block_sizes.of_windows`` of all pipeline stages.
 
     For decode:
 
@@ -74,6 +75,7 @@ class StepMetadata(KVConnectorMetadata):
     admit: dict[str, tuple[int, int]] = field(default_factory=dict)
     send_early: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
+    window_blocks: str = ""
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     after_kernels: set[str] = field(default_factory=set)
@@ -115,16 +117,18 @@ TransferT = TypeVar("TransferT", bound="Transfer")
 
 @dataclass
 class WorkerMetadata(KVConnectorWorkerMetadata):
-    """Tells decode's scheduler which blocks of failed loads must not be reused yet.
+    """Tells decode's scheduler which blocks of its loads it must not reuse or cache.
 
     * pin: blocks that prefill may still write (``statemachine.scheduling.pins``).
     * unpin: pinned blocks that no write can reach any more.
     * duplicates: see ``Scheduler.duplicates``.
+    * window_blocks: the ``block_sizes.of_prefill`` of the loads that have succeeded, if known.
     """
 
     pin: list[int] = field(default_factory=list)
     unpin: list[int] = field(default_factory=list)
     duplicates: set[str] = field(default_factory=set)
+    window_blocks: dict[str, str] = field(default_factory=dict)
 
     def aggregate(self, other: WorkerMetadata) -> WorkerMetadata:
         """Combine the reports of two ranks. A block appears once per rank."""
@@ -132,6 +136,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
             pin=self.pin + other.pin,
             unpin=self.unpin + other.unpin,
             duplicates=self.duplicates | other.duplicates,
+            window_blocks=self.window_blocks | other.window_blocks,
         )
 
 
@@ -307,6 +312,7 @@ class PrefillWorker(Worker[PrefillTransfer]):
         self.step = EMPTY_STEP
         # All requests of a hook share one event, so that the endpoint polls only one.
         self._recorded: torch.cuda.Event | None = None
+        self._window_blocks = b""
         self.tokens: dict[str, int] = {}
         self.first_weights: dict[str, Mark] = {}
         self.send_arguments: dict[str, tuple[torch.cuda.Event | None, Stamp]] = {}
@@ -314,6 +320,8 @@ class PrefillWorker(Worker[PrefillTransfer]):
     def start_step(self, step: StepMetadata) -> None:
         self.step = step
         self._recorded = None
+        if step.window_blocks:
+            self._window_blocks = step.window_blocks.encode()
         for rid, (room, tokens) in step.admit.items():
             self.tokens[rid] = tokens
             self.adapters[rid] = step.adapters.get(rid)
@@ -392,7 +400,14 @@ class PrefillWorker(Worker[PrefillTransfer]):
             tokens=self.tokens[transfer.rid],
         )
         event, stamp = self.send_arguments[transfer.rid]
-        transfer.send(pages, last=True, payload=digest, after=event, stamp=stamp)
+        transfer.send(
+            pages,
+            last=True,
+            payload=digest,
+            optional_payload=self._window_blocks,
+            after=event,
+            stamp=stamp,
+        )
 
     def finished(self, ended: set[str]) -> set[str]:
         # No response has named their rooms, so nothing was sent.
@@ -427,6 +442,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
     * failed, invalid_blocks: the requests and the blocks of failed loads, for the next report.
     * discarding: see ``StepMetadata.discard``.
     * duplicates: loads whose room another engine has, and whether the scheduler knows that yet.
+    * window_blocks: for the next report; see ``WorkerMetadata``.
     """
 
     endpoint: DecodeEndpoint
@@ -448,6 +464,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
         self.invalid_blocks: set[int] = set()
         self.discarding: set[str] = set()
         self.duplicates: dict[str, bool] = {}
+        self.window_blocks: dict[str, str] = {}
 
     @property
     def is_waiting(self) -> bool:
@@ -505,10 +522,15 @@ class DecodeWorker(Worker[DecodeTransfer]):
 
     def report(self) -> WorkerMetadata | None:
         """Take the changes that the scheduler must know of, if there are any."""
-        if not (self.failed_loads.pin or self.failed_loads.unpin or self.duplicates):
+        has_pins = self.failed_loads.pin or self.failed_loads.unpin
+        if not (has_pins or self.duplicates or self.window_blocks):
             return None
         pin, unpin = self.failed_loads.report()
-        return WorkerMetadata(pin=pin, unpin=unpin, duplicates=set(self.duplicates))
+        window_blocks = self.window_blocks
+        self.window_blocks = {}
+        return WorkerMetadata(
+            pin=pin, unpin=unpin, duplicates=set(self.duplicates), window_blocks=window_blocks
+        )
 
     def discarded(self) -> set[str]:
         """Take the requests of ``StepMetadata.discard`` whose load is over."""
@@ -551,6 +573,8 @@ class DecodeWorker(Worker[DecodeTransfer]):
         if transfer.absent_layers:
             blocks, _ = self.awaited[rid]
             self.caches.clear(blocks, transfer.absent_layers)
+        if self.caches.has_windows and (sizes := block_sizes.of_prefill(transfer)):
+            self.window_blocks[rid] = sizes
         transfer.commit()
         transfer.release()
 

@@ -1,0 +1,25 @@
+"""Lists what proxies make of prefill's ``kv_transfer_params``."""
+
+ADDED_KEYS = {
+    "0.1.0": ("do_remote_prefill", "do_remote_decode", "room", "bootstrap"),
+    "0.2.0": ("room_id",),
+    "0.3.0": ("kv_tokens", "kv_media", "more_room_ids", "early_token"),
+    "0.4.0 and 0.5.0": ("kv_adapter",),
+    "0.6.0": ("kv_window_blocks", "more_kv_checksums"),
+}
+"""The keys that each release of kvpoll has added."""
+
+
+def drops(told):
+    """Return the sets of keys to drop: each one alone, and all that each release lacked."""
+    found = [{key} for key in told]
+    lacking = set(told)
+    for added in ADDED_KEYS.values():
+        lacking = lacking.difference(added)
+        if lacking not in found:
+            found.append(lacking)
+    return found
+
+
+def without(keys, told):
+    return {key: value for key, value in told.items() if key not in keys}
