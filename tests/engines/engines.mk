@@ -9,8 +9,8 @@ SGLANG_NEWEST := 1.0.1
 # TESTS replaces the files of test-vllm, test-sglang or a part of test-deployments, so that a suite can run in pieces:
 # make test-vllm TESTS=tests/engines/test_vllm_updates.py
 TESTS ?=
-VLLM_TESTS := tests/engines/test_vllm*.py
-SGLANG_TESTS := tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py
+VLLM_TESTS := tests/engines/test_patched_names.py tests/engines/test_vllm*.py
+SGLANG_TESTS := tests/engines/test_patched_names.py tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py
 
 # The engines are installed with --no-compile: compiling all of their modules takes minutes, and few are ever imported.
 
@@ -152,10 +152,10 @@ test-deployments-sglang-newest: $(SGLANG)/.deployments $(NEWEST_SGLANG_UNPACKED)
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
 	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm.py \
-	    tests/engines/test_caches_vllm.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
+	    tests/engines/test_caches_vllm.py tests/engines/test_patched_names.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
-	    tests/engines/test_sglang_workers.py $(ARGS) || exit 1; done
+	    tests/engines/test_sglang_workers.py tests/engines/test_patched_names.py $(ARGS) || exit 1; done
 
 # Fails if a feature is off, or if a plain model does not serve. NEWEST_OF=vllm selects one engine.
 NEWEST_OF ?= vllm sglang

@@ -64,6 +64,9 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
         with counting(pair.decode, {"ok": 2 * len(PROMPTS) + 1}):
             assert served(pair) == wanted
             assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
+        pair.decode.slow_down(0.001)
+        answered(pair, BEGIN, COUNT)
+        assert pair.decode.slowed_passes() >= COUNT, "other tests rely on slow_down"
         is_tested = ".".join(version.split(".")[:2]) in releases.INTERNALS.tested
         assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
         assert not any(
@@ -132,7 +135,8 @@ def test_an_image_that_only_prefill_has_is_served_where_vllm_passes_on_its_posit
         wanted = pair.tokens(chat(pair.prefill, "red", COUNT, cache_salt="alone", ignore_eos=True))
         first = chat(pair.prefill, "red", 1, kv_transfer_params={"do_remote_decode": True})
         asked, told = first["prompt_token_ids"], first["kv_transfer_params"]
-        if told.get("mrope_position_delta"):
+        if Version(releases.version()).release >= (0, 36):
+            assert told["mrope_position_delta"]
             assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, told))) == wanted
         told = chat(pair.prefill, "red", 1, kv_transfer_params={"do_remote_decode": True})[
             "kv_transfer_params"

@@ -152,6 +152,7 @@ def test_requests_that_decode_retracts_are_computed_again(
         answers = [pool.submit(answered, pair, each, count) for each in asked]
         try:
             until(lambda: sglang_legs.load(pair.decode)["num_running_reqs"] == 2)
+            until(pair.decode.slowed_passes)
             administer(pair.decode, "pause_generation", mode="retract")
             time.sleep(1)
             assert not any(each.done() for each in answers)

@@ -77,6 +77,7 @@ def not_stepping(server: Server, how: str) -> Iterator[None]:
     """The scheduler is "paused" as for a weight update, or "hung" in one forward pass. Its other
     threads run.
     """
+    slowed_before = server.slowed_passes()
     if how == "hung":
         server.slow_down(HANG_S)
     else:
@@ -85,6 +86,7 @@ def not_stepping(server: Server, how: str) -> Iterator[None]:
         ).raise_for_status()
     try:
         yield
+        assert how != "hung" or server.slowed_passes() > slowed_before, "no pass has hung"
     finally:
         server.slow_down(0)
         requests.post(f"{server.url}/resume", timeout=60).raise_for_status()

@@ -157,8 +157,12 @@ def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(step)
     def slow_step(*arguments: Any, **more: Any) -> Any:
+        setting = Path(os.environ[DELAY])
         with contextlib.suppress(FileNotFoundError, ValueError):
-            time.sleep(float(Path(os.environ[DELAY]).read_text(encoding="ascii")))
+            if delay_s := float(setting.read_text(encoding="ascii")):
+                with setting.with_suffix(".slowed").open("ab") as passes:
+                    passes.write(b".")
+                time.sleep(delay_s)
         return step(*arguments, **more)
 
     return slow_step
@@ -312,6 +316,11 @@ class Server:
     def slow_down(self, step_s: float) -> None:
         """Add this much to every forward pass that begins from now on."""
         self.log.with_suffix(".delay").write_text(str(step_s), encoding="ascii")
+
+    def slowed_passes(self) -> int:
+        """Count the forward passes of all ranks that ``slow_down`` has delayed so far."""
+        passes = self.log.with_suffix(".slowed")
+        return passes.stat().st_size if passes.exists() else 0
 
     def signal(self, number: int) -> None:
         """Send a signal to the process group of each of the server's nodes."""

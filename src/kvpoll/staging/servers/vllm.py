@@ -81,11 +81,10 @@ EAGER_PIPELINE: Final = (
 def serve(arguments: list[str]) -> None:
     """The main process of a server."""
     from vllm.entrypoints.launchers.api_server import entry
-    from vllm.model_executor.models.llama import LlamaForCausalLM
 
     if CACHE[0] in arguments:
         os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override the flag
-    LlamaForCausalLM.forward = delayed(LlamaForCausalLM.forward)
+    delay_any_model()
     vllm_on_cpu.install(arguments)
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: fork  # type: ignore[assignment]
@@ -99,6 +98,21 @@ def serve(arguments: list[str]) -> None:
         command.cmd(parser.parse_args(["serve", *arguments[1:]]))
     else:
         entry.main()
+
+
+def delay_any_model() -> None:
+    """Have ``Server.slow_down`` reach the model, whichever class this release serves it with."""
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    load = CPUWorker.load_model
+
+    def load_and_delay(worker: CPUWorker, *args: object, **kwargs: object) -> None:
+        load(worker, *args, **kwargs)
+        model_class = type(worker.get_model())
+        # ``forward`` may be compiled, and a compiled function cannot sleep.
+        model_class.__call__ = delayed(model_class.__call__)
+
+    CPUWorker.load_model = load_and_delay
 
 
 class VLLM(Server):

@@ -1,0 +1,52 @@
+"""Finds the test helpers that patch a name which the installed engine, or kvpoll, does not have.
+
+Python accepts such an assignment, and the test then runs without its fault or its stand-in.
+"""
+
+import ast
+from pathlib import Path
+from pkgutil import resolve_name
+
+from kvpoll.staging import servers
+
+FOLDERS = (Path(__file__).parent, Path(servers.__file__).parent)
+
+ADDED = {}
+"""The attributes that a helper adds on purpose, and what fails if the engine ignores them."""
+
+
+def missing(engine, folders=FOLDERS):
+    """Return each such patch of "vllm" or "sglang", as its file and the attribute's name."""
+    packages = (f"{engine}.", f"kvpoll.engines.{engine}.", "kvpoll.engines.weights.")
+    packages += ("kvpoll.runtime.", "kvpoll.statemachine.")
+    found = []
+    for folder in folders:
+        for path in sorted(folder.rglob("*.py")):
+            for name in _assigned(ast.parse(path.read_text())):
+                is_added = name.rpartition(".")[2] in ADDED
+                if name.startswith(packages) and not is_added and not _exists(name):
+                    found.append(f"{path.name}: {name}")
+    return found
+
+
+def _assigned(module):
+    """Yield the full name of each attribute that a module sets on something it has imported."""
+    imported = {
+        alias.asname or alias.name: f"{node.module}.{alias.name}"
+        for node in ast.walk(module)
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+    for node in ast.walk(module):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            owner, _, attribute = ast.unparse(node).partition(".")
+            if owner in imported:
+                yield f"{imported[owner]}.{attribute}"
+
+
+def _exists(name):
+    try:
+        resolve_name(name)
+    except AttributeError:
+        return False
+    return True
