@@ -24,7 +24,7 @@ from kvpoll.sim.explorer.search import Search
 from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.inputs.scenario_text import write
-from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, never_called_messages
+from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, warnings_for
 from kvpoll.sim.outcomes.findings import (
     SAVED,
     Counterexample,
@@ -98,8 +98,8 @@ def run(
 
     Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input
     that cannot be run, and TypeError for an unknown option. Warns with ``HookWarning`` about a hook
-    that may have had no effect, and with ``UncheckedWarning`` about an invariant of yours that was
-    never called.
+    that may have had no effect, and with ``UncheckedWarning`` about what the result lists as
+    ``untested``, such as a fault that never fired.
     """
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
@@ -114,7 +114,7 @@ def run(
 
 def _warn_of_doubts(result: RunResult | ExploreResult) -> None:
     """Warn the caller of ``run`` or ``explore`` if the result tests less than it seems to."""
-    for text in never_called_messages(result.coverage):
+    for text in warnings_for(result.untested, result.coverage):
         warnings.warn(text, UncheckedWarning, stacklevel=3)
     if result.holds:
         for text in result.prepared.decision_warnings():

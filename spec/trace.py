@@ -39,6 +39,9 @@ The third format adds ``Assigned``, the fourth ``FaultBegan.peer``, ``Overwritte
 and the fifth ``Called``. A trace has the lowest number that can hold it.
 """
 
+NODE_FIELDS: Final = ("node", "to", "sender", "peer", "server", "target", "row_source")
+"""The fields of events that name a process."""
+
 Pair = tuple[int, int]
 """A (room, attempt) identifies one request on both the prefill and the decode side."""
 
@@ -86,12 +89,15 @@ class Event(
     def fits(self, pattern: Mapping[str, Any]) -> bool:
         """Return whether the event has every field value in ``pattern``.
 
-        The key "event" matches the class name. A string that ends with * matches as a prefix.
+        The key "event" matches the class name. A string that ends with * matches as a prefix. The
+        name of an engine or a replica matches all its ranks.
         """
         for name, wanted in pattern.items():
             value = type(self).__name__ if name == "event" else getattr(self, name, None)
             if isinstance(wanted, str) and wanted.endswith("*"):
                 matches = str(value).startswith(wanted[:-1])
+            elif name in NODE_FIELDS:
+                matches = is_of(str(value), str(wanted))
             else:
                 matches = value == wanted
             if not matches:
@@ -460,7 +466,7 @@ class Resulted(Event, frozen=True):
     """The client received its response.
 
     cause: the error, if not ``ok``.
-    ttft_s: the time to the first token.
+    ttft_s: the time to the first token, or None if not ``ok``.
     """
 
     rid: str

@@ -23,6 +23,7 @@ from xml.sax.saxutils import escape
 from kvpoll.reports.drawing import style
 from kvpoll.reports.pages import exemptions
 from kvpoll.reports.pages.invariant_names import named
+from kvpoll.spec import event_list
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load
 from kvpoll.spec.tables import Role
@@ -393,6 +394,7 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def documents(protocol: Protocol) -> dict[str, str]:
     """Every generated file, by its path below the repository root, with its text."""
     texts = {"docs/protocol.md": page(protocol), "docs/exemptions.md": exemptions.page()}
+    texts["docs/events.md"] = event_list.page()
     for name, role in protocol.profile(REFERENCE).roles.items():
         texts[f"docs/diagrams/{name}.svg"] = svg(role, REFERENCE)
         texts[f"docs/diagrams/{name}.mmd"] = mermaid(role)
@@ -400,7 +402,7 @@ def documents(protocol: Protocol) -> dict[str, str]:
 
 
 def write_docs(root: Path, protocol: Protocol | None = None) -> list[Path]:
-    """Write docs/protocol.md, docs/exemptions.md and docs/diagrams/ below ``root``; returns the
+    """Write the generated pages and docs/diagrams/ below ``root``; returns the
     files written.
     """
     written = []

@@ -90,6 +90,9 @@ class Shown:
                 f"{why}.",
             )
         results = [event.ok for event in events if isinstance(event, trace.Resulted)]
+        has_request = any(isinstance(event, trace.Admitted | trace.Stepped) for event in events)
+        if not results and not has_request:
+            return None, "There is no request to check."
         served = f"; {sum(results):,} of {len(results):,} requests succeed" if results else ""
         where = f" in these {len(events):,} events" if self.notices else ""
         return None, f"No invariant is violated{where}{served}."

@@ -19,6 +19,7 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.seed_store import Section
 from kvpoll.sim.hooks.loading import HookError
 from kvpoll.sim.outcomes.results import as_object, by_count
+from kvpoll.spec.blame import blame_of
 from kvpoll.spec.invariants.coverage import coverage_json, total_of
 from kvpoll.spec.source import BadInput
 
@@ -133,7 +134,7 @@ def record_or_crash(prepared: Prepared, seed: int) -> Record:
     except HookError:
         raise
     except Exception as error:
-        text = " ".join(f"{type(error).__name__}: {error}".split())
+        text = blame_of(error) or " ".join(f"{type(error).__name__}: {error}".split())
         return {"seed": seed, "verdict": CRASHED, "text": text, "repeat": prepared.plan.line(seed)}
 
 

@@ -4,12 +4,14 @@ as ``FILE.py:NAME``.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import typing
 from collections.abc import Callable
 from typing import Any
 
 from kvpoll.sim.inputs.user_files import reference_of, run_file
+from kvpoll.spec.blame import blame
 from kvpoll.spec.invariants import Invariant, Monitor
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import EVENTS, Event
@@ -34,10 +36,28 @@ def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Mo
                 "event)"
             )
         monitor.invariant = check.__name__
+        for name in {*monitor.handles.values(), "begin", "lapse"}:
+            if inspect.isfunction(inspect.getattr_static(monitor, name, None)):
+                setattr(monitor, name, _naming_errors(getattr(monitor, name)))
         origin = inspect.stack(0)[1].filename
         return Invariant(check.__name__, check.__name__, "safety", monitor, sentence, origin=origin)
 
     return define
+
+
+def _naming_errors(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a monitor's method, so that its exceptions name the invariant and the event."""
+
+    @functools.wraps(method)
+    def call(monitor: Monitor, /, *arguments: Any, **keywords: Any) -> Any:
+        try:
+            return method(monitor, *arguments, **keywords)
+        except Exception as error:
+            events = [argument for argument in arguments if isinstance(argument, Event)]
+            blame(error, monitor.invariant, repr(events[0]) if events else f"{method.__name__}()")
+            raise
+
+    return call
 
 
 def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:

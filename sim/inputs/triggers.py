@@ -13,7 +13,7 @@ from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import Source, nearest
-from kvpoll.spec.trace import EVENTS
+from kvpoll.spec.trace import EVENTS, NODE_FIELDS
 from kvpoll.spec.vocabulary import MESSAGES, ROUTES
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -32,9 +32,6 @@ UNSENT: Final = {
 }
 """The messages that each side only receives and never sends."""
 
-NODES: Final = ("node", "to", "sender", "peer", "server", "target")
-"""Fields that name a process."""
-
 
 def check_trigger(
     source: Source,
@@ -50,9 +47,8 @@ def check_trigger(
     if event is None:
         raise source.error(path, "a trigger needs `event`")
     if not isinstance(event, str) or event not in EVENTS:
-        raise source.error(
-            (*path, "event"), f"unknown trace event {event!r}{nearest(event, EVENTS)}"
-        )
+        problem = f"unknown trace event {event!r}{nearest(event, EVENTS)}"
+        raise source.error((*path, "event"), f"{problem}; `kvpoll list events` shows all")
     source.require_known(path, trigger, ("event", *EVENTS[event].__struct_fields__), "field")
     roles = [
         role
@@ -108,6 +104,12 @@ def _check_value(
         raise source.error(path, f"no event has the {name} {value!r}{nearest(value, words)}")
 
 
+def _node_names(topology: Topology) -> set[str]:
+    """Return the name of each process, and of each group of ranks such as ``P0/dp1``."""
+    paths = [name.split("/") for name in topology.processes]
+    return {"/".join(path[: depth + 1]) for path in paths for depth in range(len(path))}
+
+
 def _words(
     protocol: Protocol, topology: Topology, roles: Collection[str]
 ) -> dict[str, Collection[str]]:
@@ -118,7 +120,7 @@ def _words(
     polls = {state for role in rooms for state in role.states}
     leases = {lease for role in rooms for lease in role.leases}
     return {
-        **dict.fromkeys(NODES, topology.processes),
+        **dict.fromkeys(NODE_FIELDS, _node_names(topology)),
         "route": ROUTES,
         "role": tuple(ROLES.values()),
         "fact": {fact for role in rooms for fact in role.facts},

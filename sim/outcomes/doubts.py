@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
-from kvpoll.spec.invariants.coverage import Coverage, never_called
+from kvpoll.spec.invariants.coverage import Coverage, never_called, total_of
+
+if TYPE_CHECKING:
+    from kvpoll.sim.explorer.explore import Explored
+    from kvpoll.sim.simulator.run import Outcome
+
+NO_REQUEST: Final = "there was no request, so no transfer was checked; add one to the workload"
+TO_FIRE: Final = (
+    "a fault must begin before `hostile_s`, its trigger must match an event, "
+    "and a request must meet it"
+)
 
 
 class UncheckedWarning(UserWarning):
-    """One of your invariants was never called, so the result says nothing about it."""
+    """A fault never fired, there was no request, or one of your invariants was never called."""
 
 
 class PartialDefectWarning(UserWarning):
@@ -22,3 +34,102 @@ def never_called_messages(coverage: Mapping[str, Coverage]) -> list[str]:
         "use a scenario or a fault in which its events occur"
         for name in never_called(coverage)
     ]
+
+
+def _fault_name(kind: str, target: str, at_s: float, trigger: Mapping[str, Any] | None) -> str:
+    start = f"at {at_s:g} s" if trigger is None else f"with a trigger on {trigger['event']}"
+    return f"{kind} on {target} {start}"
+
+
+def unfired_in(outcome: Outcome) -> list[str]:
+    """Name the faults of a run that had no effect."""
+    return [
+        _fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
+        for fault in outcome.faults
+        if fault.id in outcome.unfired
+    ]
+
+
+def untested_in_run(outcome: Outcome) -> list[str]:
+    """Return one sentence for each thing that a run was meant to test and did not."""
+    if outcome.interrupted:
+        return []
+    messages = never_called_messages(outcome.coverage)
+    if unfired := unfired_in(outcome):
+        messages.append(f"faults that never fired: {', '.join(unfired)}; {TO_FIRE}")
+    if outcome.holds and not outcome.requests:
+        messages.append(NO_REQUEST)
+    return messages
+
+
+def unfired_in_seeds(records: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Name the faults that fired in none of these runs, which are results in JSON.
+
+    A fault that every run has is named by itself. Those that each seed draws count by their kind.
+    """
+    schedules = [record["faults"] for record in records if "faults" in record]
+    effects: dict[tuple[str, str, str], list[bool]] = {}
+    for faults in schedules:
+        for fault in faults:
+            name = fault["kind"]
+            if "at_s" in fault:  # The first release stored only the kind.
+                name = _fault_name(name, fault["target"], fault["at_s"], fault["trigger"])
+            details = repr([fault.get(key) for key in ("for_s", "trigger", "parameters")])
+            effects.setdefault((fault["kind"], name, details), []).append(fault["fired"])
+
+    fired_kinds = {kind for (kind, _, _), fired in effects.items() if any(fired)}
+    names = set()
+    for (kind, name, _), fired in effects.items():
+        if len(fired) >= len(schedules) and not any(fired):
+            names.add(name)
+        elif kind not in fired_kinds:
+            names.add(kind)
+    return sorted(names)
+
+
+def untested_in_seeds(records: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Do ``untested_in_run`` for what none of these runs has tested."""
+    messages = never_called_messages(total_of(records))
+    if unfired := ", ".join(unfired_in_seeds(records)):
+        messages.append(f"faults that never fired in any seed: {unfired}; {TO_FIRE}")
+    if records and all(record.get("requests") == 0 for record in records):
+        messages.append(NO_REQUEST)
+    return messages
+
+
+def untested_in_search(explored: Explored) -> list[str]:
+    """Do ``untested_in_run`` for an exploration."""
+    messages = never_called_messages(explored.coverage)
+    if not explored.holds:
+        return messages
+    if explored.stopped:
+        messages.append(
+            "the search is incomplete, so it proves nothing; "
+            "raise its limits, or explore a smaller scenario"
+        )
+    elif explored.unfired:
+        messages.append(
+            f"faults that never fired in any interleaving: {', '.join(explored.unfired)}; "
+            "remove them from [faults], or add what they act on"
+        )
+    scenario = explored.scenario
+    if not scenario.requests and not scenario.timing.probes:
+        messages.append(NO_REQUEST)
+    elif not explored.stopped and not any(counts.checked for counts in explored.coverage.values()):
+        messages.append("no selected invariant had anything to check here; select others")
+    return messages
+
+
+def is_hypothesis_searching() -> bool:
+    """Return whether Hypothesis is trying examples, of which it will report at most one."""
+    control = sys.modules.get("hypothesis.control")
+    return (
+        control is not None
+        and control.currently_in_test_context()
+        and not control.current_build_context().is_final
+    )
+
+
+def warnings_for(untested: list[str], coverage: Mapping[str, Coverage]) -> list[str]:
+    """Select what to warn of. Many generated examples have a fault that meets no request."""
+    return never_called_messages(coverage) if is_hypothesis_searching() else untested

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -14,6 +14,7 @@ from kvpoll.sim.campaigns.shrink import DONE, Judge, Shrunk, Size
 from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
+from kvpoll.sim.outcomes.doubts import unfired_in, untested_in_run, untested_in_search
 from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
@@ -108,6 +109,16 @@ class RunResult:
         return unchecked(self.coverage)
 
     @property
+    def unfired(self) -> list[str]:
+        """The faults that had no effect, such as "rank_crash on D0 at 60 s"."""
+        return unfired_in(self.outcome)
+
+    @property
+    def untested(self) -> list[str]:
+        """What makes ``require_checked`` fail, one sentence each."""
+        return untested_in_run(self.outcome)
+
+    @property
     def deviations(self) -> list[str]:
         """How the run differs from the scenario's ``[[expect]]`` entry for its profile, if there is
         one.
@@ -130,7 +141,7 @@ class RunResult:
         return as_object(self.outcome, self.prepared.expectation) | workload
 
     def __repr__(self) -> str:
-        return f"<RunResult of `{self.outcome.line}`: {_verdict(self.violations, self.coverage)}>"
+        return f"<RunResult of `{self.outcome.line}`: {_verdict(self)}>"
 
     def __bool__(self) -> bool:
         return self.holds
@@ -178,6 +189,16 @@ class ExploreResult:
         return self.explored.unjudged
 
     @property
+    def unfired(self) -> list[str]:
+        """The kinds of fault that had no effect in any explored interleaving."""
+        return list(self.explored.unfired)
+
+    @property
+    def untested(self) -> list[str]:
+        """What makes ``require_checked`` fail, one sentence each."""
+        return untested_in_search(self.explored)
+
+    @property
     def coverage(self) -> Mapping[str, Coverage]:
         """Invariant id -> how many requests it checked or exempted in some interleaving."""
         return self.explored.coverage
@@ -210,10 +231,10 @@ class ExploreResult:
         return Plan(shown(path), checks=self.prepared.plan.checks).line(0).removesuffix(" --seed 0")
 
     def __repr__(self) -> str:
-        return (
-            f"<ExploreResult of `{self._line}`: {_verdict(self.violations, self.coverage)}, "
-            f"{self.states:,} states>"
-        )
+        extent = f"{self.states:,} states"
+        if self.holds and not self.complete:
+            extent += ", incomplete"
+        return f"<ExploreResult of `{self._line}`: {_verdict(self)}, {extent}>"
 
     def __bool__(self) -> bool:
         return self.holds
@@ -303,10 +324,12 @@ class ShrinkResult:
         return holds
 
 
-def _verdict(violations: Iterable[Violation], coverage: Mapping[str, Coverage]) -> str:
-    names = ", ".join(each.invariant for each in violations)
+def _verdict(result: RunResult | ExploreResult) -> str:
+    names = ", ".join(each.invariant for each in result.violations)
     verdict = f"violates {names}" if names else "holds"
-    idle = ", ".join(never_called(coverage))
+    if result.holds and result.unfired:
+        verdict += f" (never fired: {', '.join(result.unfired)})"
+    idle = ", ".join(never_called(result.coverage))
     return f"{verdict} (never called: {idle})" if idle else verdict
 
 

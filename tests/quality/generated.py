@@ -9,6 +9,7 @@ import argparse
 import multiprocessing
 import random
 import sys
+import warnings
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from kvpoll.sim.inputs.faults import prolonged
 from kvpoll.sim.inputs.scenario_text import fault_entry, read, write
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
-from kvpoll.testing import strategies
+from kvpoll.testing import UncheckedWarning, strategies
 
 BUSY_S = 15
 """Most requests arrive, and all faults of a swarm begin, before this time."""
@@ -127,6 +128,7 @@ def violations(out, run):
 
 
 def main():
+    warnings.simplefilter("ignore", UncheckedWarning)  # Many drawn faults meet no request.
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "scenarios", type=int, nargs="?", default=2000, help="generated scenarios per adapter"

@@ -25,7 +25,7 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import report_never_called, show_coverage, show_view_command
+from kvpoll.commands.verdict import report_untested, show_coverage, show_view_command
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
@@ -154,7 +154,7 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
     else:
         _show(result, written, arguments.show, screen, verbose=arguments.verbose)
         screen.command(line, "to repeat the search")
-    idle_status = report_never_called(explored.coverage, screen, is_error=arguments.require_checked)
+    idle_status = report_untested(result.untested, screen, is_error=arguments.require_checked)
     if len(written) < len(found):
         return DEFECT
     return (

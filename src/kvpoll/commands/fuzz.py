@@ -367,6 +367,8 @@ def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             f"{remedy}",
             file=sys.stderr,
         )
+    if finding.unfired and not finding.violations:
+        screen.warn(f"faults that never fired: {', '.join(finding.unfired)}")
     path = _save(finding, folder, arguments) if folder else None
     if arguments.json:
         screen.json(_as_json(finding, path))

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, Final
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen, plural
 from kvpoll.sim.outcomes.symptoms import with_names
+from kvpoll.spec.event_list import summary_of
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled, load
 from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.trace import EVENTS
 
 if TYPE_CHECKING:
     from kvpoll.sim.outcomes.catalogue import Race
@@ -29,6 +31,7 @@ SECTIONS: Final = (
     "numbers",
     "invariants",
     "faults",
+    "events",
 )
 
 HEADINGS: Final = {
@@ -288,7 +291,14 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
                 }
                 for each in INVARIANTS.values()
             ]
-    return _faults()
+    return _events() if section == "events" else _faults()
+
+
+def _events() -> list[dict[str, Any]]:
+    return [
+        {"event": name, "fields": list(event.__struct_fields__), "says": summary_of(event)}
+        for name, event in EVENTS.items()
+    ]
 
 
 def _faults() -> list[dict[str, Any]]:

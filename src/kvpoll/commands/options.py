@@ -106,7 +106,10 @@ def add_checks(parser: argparse.ArgumentParser) -> None:
 
 def add_require_checked(parser: argparse.ArgumentParser) -> None:
     """--require-checked"""
-    says = "exit with status 1 if an invariant from --check is never called (default: warn)"
+    says = (
+        "exit with status 1 if there is nothing to check, a fault never fires, a search is "
+        "incomplete, or an invariant from --check is never called (default: warn)"
+    )
     parser.add_argument("--require-checked", action="store_true", help=says)
 
 

@@ -31,7 +31,7 @@ from kvpoll.commands.options import (
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
 from kvpoll.commands.verdict import (
-    report_never_called,
+    report_untested,
     show_answers,
     show_checked,
     show_reason,
@@ -42,6 +42,7 @@ from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepar
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
+from kvpoll.sim.outcomes.doubts import untested_in_run
 from kvpoll.sim.outcomes.results import by_count, by_time, deviations, in_order
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.sim.simulator.run import Outcome
@@ -154,7 +155,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         show(prepared, outcome, record, screen, verbose=arguments.verbose)
     screen.warn(*prepared.hook_warnings(outcome.uncalled))
-    idle_status = report_never_called(outcome.coverage, screen, is_error=arguments.require_checked)
+    idle_status = report_untested(
+        untested_in_run(outcome), screen, is_error=arguments.require_checked
+    )
     return max(status(outcome), idle_status)
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 
 from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.verdict import report_never_called, show_checked
+from kvpoll.commands.verdict import report_untested, show_checked
 from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
@@ -16,6 +16,7 @@ from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.ray_campaign import played_on_ray
 from kvpoll.sim.campaigns.seed_file import open_store
 from kvpoll.sim.campaigns.swarm import draw_swarm
+from kvpoll.sim.outcomes.doubts import unfired_in_seeds, untested_in_seeds
 from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
 from kvpoll.spec.invariants.coverage import total_of
@@ -66,7 +67,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
         screen.warn(*prepared.hook_warnings(set.intersection(*uncalled)))
     status = _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
     is_error = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
-    return max(status, report_never_called(total_of(done), screen, is_error=is_error))
+    return max(status, report_untested(untested_in_seeds(done), screen, is_error=is_error))
 
 
 def _differences(section: Record) -> str:
@@ -103,6 +104,7 @@ def _conclude(
         found |= {
             "wanted": arguments.seeds,
             "interrupted": interrupted,
+            "unfired": unfired_in_seeds(done),
             "runs": done,
             "repeat": line,
         }

@@ -8,16 +8,22 @@ import argparse
 import shlex
 from typing import Any, Final
 
-from kvpoll.commands.options import add_defects, add_profile, add_verbose, counted
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import show_checked, show_view_command
+from kvpoll.commands.options import (
+    add_defects,
+    add_profile,
+    add_require_checked,
+    add_verbose,
+    counted,
+)
+from kvpoll.commands.screen import INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.commands.verdict import report_untested, show_checked, show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
 from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.invariants.coverage import coverage_json
+from kvpoll.spec.invariants.coverage import coverage_json, unchecked
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
@@ -34,6 +40,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
+    add_require_checked(parser)
     add_verbose(parser, "also show exact rooms and table names, and what each invariant checked")
     says = "require this kind of trace (default: detect it)"
     parser.add_argument("--format", choices=("auto", "kvpoll", "sglang"), default="auto", help=says)
@@ -93,7 +100,25 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if not verdict.holds:
             show_view_command(line, screen)
         screen.command(whole)
-    return INTERRUPTED if verdict.interrupted else HOLDS if verdict.holds else VIOLATED
+    if verdict.interrupted:
+        return INTERRUPTED
+    if not verdict.holds:
+        return VIOLATED
+    untested = _untested(trace.name, verdict, arguments.only or [])
+    return report_untested(untested, screen, is_error=arguments.require_checked)
+
+
+def _untested(name: str, verdict: Verdict, selected: list[str]) -> list[str]:
+    """Return a sentence if the trace has no request, or for each idle invariant of --invariant."""
+    of_requests = [counts for counts in verdict.coverage.values() if counts.unit == "requests"]
+    if not selected and not verdict.steps and not any(counts.checked for counts in of_requests):
+        return [f"{name} has no request to check; record a trace while requests are served"]
+    reasons = unchecked(verdict.coverage)
+    return [
+        f"{invariant} checked nothing: {reasons.get(invariant, 'it needs a trace of all nodes')}"
+        for invariant in selected
+        if invariant in reasons or invariant not in verdict.coverage
+    ]
 
 
 def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Namespace) -> Profile:

@@ -24,6 +24,7 @@ from kvpoll.commands.encoding import escape_unprintable
 from kvpoll.commands.options import Paragraphs, Parser
 from kvpoll.commands.released.flags import rewritten
 from kvpoll.commands.screen import BAD_INPUT, DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen
+from kvpoll.spec.blame import blame_of
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
@@ -133,6 +134,8 @@ def perform(words: list[str]) -> int:
             return _complain(f"{told}; set PYTHONUTF8=1", BAD_INPUT)
         if os.environ.get("KVPOLL_DEBUG"):
             traceback.print_exc()
+        if blamed := blame_of(error):
+            return _complain(f"{blamed}; KVPOLL_DEBUG=1 shows the traceback", DEFECT)
         told = f"internal error: {type(error).__name__}: {_one_line(error)}"
         return _complain(f"{told}; please report it with the output of KVPOLL_DEBUG=1", DEFECT)
 

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, plural, seconds
 from kvpoll.moved import forward
-from kvpoll.sim.outcomes.doubts import never_called_messages
 from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
 from kvpoll.sim.outcomes.symptoms import in_words, symptom
@@ -65,9 +64,8 @@ def show_checked(
         warn_of_unchecked(coverage, screen)
 
 
-def report_never_called(coverage: Mapping[str, Coverage], screen: Screen, *, is_error: bool) -> int:
-    """Name the user's invariants that were never called, and return the exit status for that."""
-    messages = never_called_messages(coverage)
+def report_untested(messages: Sequence[str], screen: Screen, *, is_error: bool) -> int:
+    """Print what a command has left untested, and return the exit status for that."""
     if messages and is_error:
         screen.error(*(f"--require-checked: {text}" for text in messages))
         return VIOLATED

@@ -24,6 +24,7 @@ from kvpoll.sim.campaigns.plan import (
     prepare_with_listed_hooks,
     recorded_profile,
 )
+from kvpoll.sim.outcomes.doubts import untested_in_run
 from kvpoll.sim.simulator.ordered import Missing
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
@@ -125,7 +126,7 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
         try:
             if (outcome := run()).interrupted:
                 raise KeyboardInterrupt
-            screen.warn(*prepared.hook_warnings(outcome.uncalled))
+            screen.warn(*prepared.hook_warnings(outcome.uncalled), *untested_in_run(outcome))
         except Missing as error:
             notices.append(
                 "The run stops early, because this profile cannot follow the scenario's order: "

@@ -5,13 +5,12 @@ a command.
 from __future__ import annotations
 
 import hashlib
-import sys
 import warnings
 from collections.abc import Sequence
 from typing import Final
 
 from kvpoll import sim
-from kvpoll.sim.outcomes.doubts import UncheckedWarning, never_called_messages
+from kvpoll.sim.outcomes.doubts import UncheckedWarning, is_hypothesis_searching, warnings_for
 from kvpoll.sim.outcomes.findings import SAVED
 from kvpoll.sim.outcomes.symptoms import with_names
 
@@ -37,15 +36,17 @@ def assert_holds(
     A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a
     limit proves nothing, and raises AssertionError. An interrupted run raises KeyboardInterrupt.
 
-    An invariant of yours that was never called gives an ``UncheckedWarning``, or an AssertionError
-    with ``require_checked``.
+    A fault that never fired, a run without requests, and an invariant of yours that was never
+    called each give an ``UncheckedWarning``, or an AssertionError with ``require_checked``.
     """
     __tracebackhide__ = True
     if isinstance(result, sim.RunResult) and result.interrupted:
         raise KeyboardInterrupt
     if not result.holds:
         raise InvariantViolated(
-            str(result.violations[0]) if _is_searching() else explain(result, shrink_s=shrink_s)
+            str(result.violations[0])
+            if is_hypothesis_searching()
+            else explain(result, shrink_s=shrink_s)
         )
     if isinstance(result, sim.ExploreResult) and not result.complete:
         told = f"the search stopped after {result.states:,} states without a verdict"
@@ -53,10 +54,9 @@ def assert_holds(
             f"{told}; raise `states` or `memory_gib`, "
             f"or explore a smaller scenario\n  {result.repeat}"
         )
-    idle = never_called_messages(result.coverage)
-    if idle and require_checked:
-        raise AssertionError("\n".join([*idle, "to repeat it:", f"  {result.repeat}"]))
-    for text in idle:
+    if result.untested and require_checked:
+        raise AssertionError("\n".join([*result.untested, "to repeat it:", f"  {result.repeat}"]))
+    for text in warnings_for(result.untested, result.coverage):
         warnings.warn(text, UncheckedWarning, stacklevel=2)
 
 
@@ -98,15 +98,3 @@ def explain(
 def _last(steps: Sequence[str]) -> list[str]:
     hidden = len(steps) - STEPS_SHOWN
     return [f"({hidden:,} earlier steps)", *steps[hidden:]] if hidden > 0 else list(steps)
-
-
-def _is_searching() -> bool:
-    """Whether Hypothesis is still looking for its smallest example. Only the one that it reports is
-    worth a report.
-    """
-    control = sys.modules.get("hypothesis.control")
-    return (
-        control is not None
-        and control.currently_in_test_context()
-        and not control.current_build_context().is_final
-    )

@@ -46,7 +46,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     says = "run each kvpoll scenario with N seeds (default: 1)"
     parser.addoption("--kvpoll-seeds", metavar="N", type=int, default=1, help=says)
-    says = "fail a test in which one of your own invariants is never called"
+    says = (
+        "fail a test if a fault never fires, no request arrives or your invariant is never called"
+    )
     parser.addoption("--kvpoll-require-checked", action="store_true", help=says)
 
 

@@ -169,6 +169,7 @@ def test_list_names_everything(tell: Any) -> None:
         "NUMBERS",
         "INVARIANTS",
         "FAULTS",
+        "EVENTS",
     ]
     assert told.last == "kvpoll list --profile reference"
     found = tell("list", "--json").object

@@ -304,7 +304,7 @@ def test_what_people_see(tell: Any) -> None:
     assert status == 0 and lines[0].startswith("explained by reference; no invariant broke (")
     assert "of 29 invariants on this trace; not exercised: " in lines[1] and len(lines) == 5
     _, lines = tell("good.jsonl", "--verbose")
-    assert lines[2].startswith("checked 8 requests: S1 page-lifetime")
+    assert lines[3].startswith("checked 8 requests: S1 page-lifetime")
     assert any(line.startswith("warning: nothing to check for") for line in lines)
     assert lines[-1] == "kvpoll validate good.jsonl --profile reference"
 

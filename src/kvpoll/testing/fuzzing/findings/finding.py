@@ -14,8 +14,8 @@ import msgspec
 
 from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WITH_CALLS, Violated, encode
-from kvpoll.testing.fuzzing.case import Case, describe, ingredients
+from kvpoll.spec.trace import WITH_CALLS, FaultBegan, Violated, encode
+from kvpoll.testing.fuzzing.case import ARMED_FAULTS, Case, Fault, describe, ingredients
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of, symptoms
 from kvpoll.testing.fuzzing.findings.outcomes import Outcome, outcomes_in
@@ -74,6 +74,13 @@ class Finding:
     def requests(self) -> list[Outcome]:
         """What became of each request, including the probes."""
         return outcomes_in(self.events)
+
+    @property
+    def unfired(self) -> list[str]:
+        """The kinds of the case's faults that waited for a library call, and never met one."""
+        began = {event.kind for event in self.events if isinstance(event, FaultBegan)}
+        faults = [step for step in self.case.steps if isinstance(step, Fault)]
+        return sorted({fault.name for fault in faults if fault.kind in ARMED_FAULTS} - began)
 
     @property
     def follows_preemption(self) -> bool:
