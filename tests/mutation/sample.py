@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import argparse
 import gc
-import hashlib
 import importlib
-import json
 import pkgutil
 import random
 import sys
@@ -23,7 +21,9 @@ from pathlib import Path
 from mutation import trials, unit_tests
 from mutation.switches import PACKAGE, Switches
 
-SIMULATED, TESTED = "Caught by simulation or exploration", "Caught only by a unit test"
+SIMULATED = "Caught by an invariant or a crash"
+EXPECTED = "Caught only by a written expectation"
+TESTED = "Caught only by a unit test"
 TIMED = "Failed only a real-time test, which load can cause too"
 EQUIVALENT, MISSED = "Survived, equivalent", "Survived, not equivalent"
 UNEXPLAINED = "Survived, not examined"
@@ -49,41 +49,13 @@ class Campaign:
         self.results: dict[int, tuple[str, str]] = {}
         self.reach: list[str] = []
 
-    def baselines(self, checks: Mapping[str, trials.Check]) -> dict[str, trials.Baseline]:
-        """What each check reaches. Passing ones are stored until statemachine/ changes; they only
-        select checks.
-        """
-        digest = hashlib.sha256(
-            repr([each.name for each in self.switches.mutants.values()]).encode()
-        ).hexdigest()
-        with (self.out / f"baselines-{digest[:12]}.jsonl").open("a+", buffering=1) as store:
-            store.seek(0)
-            known = {
-                name: trials.Baseline("", cpu_s, int(bits, 16))
-                for name, cpu_s, bits in map(json.loads, store)
-            }
-            new = [name for name in checks if name not in known]
-            for done, result in enumerate(
-                trials.baselines(self.switches, [checks[name] for name in new])
-            ):
-                print(f"\runchanged code: check {done + 1} of {len(new)}", end="", file=sys.stderr)
-                problem, cpu_s, reached = known[new[done]] = result
-                if problem:
-                    print(
-                        f"\rleft out, because it fails on the unchanged code: {new[done]}: {problem}",
-                        flush=True,
-                    )
-                else:
-                    print(json.dumps([new[done], cpu_s, hex(reached)]), file=store)
-        print(file=sys.stderr)
-        return {name: known[name] for name in checks if not known[name].problem}
-
     def try_checks(self, checks: Mapping[str, trials.Check], kind: str, if_caught: str) -> None:
         """Try the mutants that are left, and list those of the whole package that no check of this
         kind reaches.
         """
         gc.freeze()
-        baselines, mutants = self.baselines(checks), self.switches.mutants
+        baselines = trials.stored_baselines(self.switches, checks, self.out)
+        mutants = self.switches.mutants
         unreached = [
             each
             for each in mutants
@@ -99,8 +71,9 @@ class Campaign:
         left = [each for each in self.drawn if each not in self.results]
         for done, mutant in enumerate(left, 1):
             names = trials.chosen(mutant, baselines, self.budget_s)
+            tried = {name: (checks[name], baselines[name]) for name in names}
             caught = trials.first_catch(
-                self.switches, mutant, {name: (checks[name], baselines[name]) for name in names}
+                self.switches, mutant, tried, counts_hangs=if_caught != SIMULATED
             )
             if caught:
                 self.results[mutant] = if_caught, caught
@@ -122,7 +95,7 @@ class Campaign:
         counts, mutants = Counter(kind for kind, _ in self.results.values()), self.switches.mutants
         kinds = [
             each
-            for each in (SIMULATED, TESTED, TIMED, EQUIVALENT, MISSED, UNEXPLAINED)
+            for each in (SIMULATED, EXPECTED, TESTED, TIMED, EQUIVALENT, MISSED, UNEXPLAINED)
             if counts[each]
         ]
         lines = [
@@ -177,10 +150,13 @@ def main() -> int:
     )
     parser.add_argument("--no-unit-tests", action="store_true", help="only simulate and explore")
     parser.add_argument(
+        "--invariants-only", action="store_true", help="also leave out the written expectations"
+    )
+    parser.add_argument(
         "--out", type=Path, default=Path("out/mutants"), help="the folder for the results"
     )
     given, switches = parser.parse_args(), instrumented()
-    from mutation import simulated  # imports statemachine/
+    from mutation import invariant_checks, simulated  # imports statemachine/
 
     names = {each.name: number for number, each in switches.mutants.items()}
     pool = [
@@ -193,12 +169,15 @@ def main() -> int:
     given.out.mkdir(parents=True, exist_ok=True)
     drawn = random.Random(given.seed).sample(pool, min(given.count, len(pool)))
     campaign = Campaign(switches, drawn, given.budget, given.out)
-    campaign.try_checks(dict(simulated.checks()), "simulations and explorations", SIMULATED)
+    campaign.try_checks(dict(invariant_checks.checks()), "simulations and explorations", SIMULATED)
+    if not given.invariants_only:
+        campaign.try_checks(dict(simulated.checks()), "expectations", EXPECTED)
+    runs_tests = not given.no_unit_tests and not given.invariants_only
     for patterns, kind, if_caught in (
         (unit_tests.IN_VIRTUAL_TIME, "unit tests", TESTED),
         (unit_tests.IN_REAL_TIME, "real-time tests", TIMED),
     ):
-        if not given.no_unit_tests and len(campaign.results) < len(drawn):
+        if runs_tests and len(campaign.results) < len(drawn):
             unit_tests.with_checks(
                 patterns, partial(campaign.try_checks, kind=kind, if_caught=if_caught)
             )

@@ -65,8 +65,9 @@ class Switches:
         namespace["_switch"] = self.__call__
         exec(compile(tree, path, "exec", dont_inherit=True), namespace)
 
-    def install(self) -> None:
-        """Instrument the modules of the package from now on. None may have been imported yet."""
+    def install(self, modules: tuple[str, ...] = ("",)) -> None:
+        """Instrument these modules of the package, or all. None may have been imported yet."""
+        prefixes = tuple(PACKAGE + module for module in modules)
         assert not [name for name in sys.modules if name.startswith(PACKAGE)]
         switches = self
 
@@ -82,7 +83,7 @@ class Switches:
         class Finder:
             @staticmethod
             def find_spec(name, path, target=None):
-                spec = PathFinder.find_spec(name, path) if name.startswith(PACKAGE) else None
+                spec = PathFinder.find_spec(name, path) if name.startswith(prefixes) else None
                 if spec is not None:
                     spec.loader = Loader(name, spec.origin)
                 return spec

@@ -5,16 +5,20 @@ against a mutant.
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import json
 import multiprocessing
 import os
 import re
 import signal
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import accumulate
+from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
@@ -28,6 +32,8 @@ BLOCKED = "blocked"
 """A check that takes longer is blocked. A busy machine can cause that, so only a limit of CPU time
 proves a hang.
 """
+
+HANGS_MAX = 3
 
 BATCH, DIVERSE, CHEAP_S = 20, 40, 0.05
 """How many checks share a process, how many are chosen by the code they reach, and below which
@@ -74,7 +80,7 @@ def _problem_of(check: Check, cpu_s: float) -> str:
     try:
         return check()
     except Exception as error:
-        return f"crash: {type(error).__name__}"
+        return f"crash ({type(error).__name__})"
 
 
 def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]:
@@ -94,6 +100,34 @@ def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]
         results = list(_forked(partial(measured, checks[done : done + BATCH]), hang)) or [hang]
         done += len(results)
         yield from results
+
+
+def stored_baselines(
+    switches: Switches, checks: Mapping[str, Check], folder: Path
+) -> dict[str, Baseline]:
+    """Return the baselines of the checks that pass on the unchanged code.
+
+    They only select checks, so they are kept in ``folder`` until the list of mutants changes.
+    """
+    names = [mutant.name for mutant in switches.mutants.values()]
+    digest = hashlib.sha256(repr(names).encode()).hexdigest()
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / f"baselines-{digest[:12]}.jsonl").open("a+", buffering=1) as store:
+        store.seek(0)
+        known = {
+            name: Baseline("", cpu_s, int(bits, 16)) for name, cpu_s, bits in map(json.loads, store)
+        }
+        new = [name for name in checks if name not in known]
+        for done, result in enumerate(baselines(switches, [checks[name] for name in new])):
+            name = new[done]
+            print(f"unchanged code: check {done + 1} of {len(new)}", end="\r", file=sys.stderr)
+            if result.problem:
+                print(f"left out, as it fails unchanged: {name}: {result.problem}", flush=True)
+            else:
+                known[name] = result
+                print(json.dumps([name, result.cpu_s, hex(result.reached)]), file=store)
+    print(file=sys.stderr)
+    return {name: known[name] for name in checks if name in known}
 
 
 def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> list[str]:
@@ -128,13 +162,18 @@ def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> l
 
 
 def first_catch(
-    switches: Switches, mutant: int, checks: Mapping[str, tuple[Check, Baseline]]
+    switches: Switches,
+    mutant: int,
+    checks: Mapping[str, tuple[Check, Baseline]],
+    counts_hangs: bool = True,
 ) -> str:
     """The first of these checks that fails with a mutant, as "check: problem"; or "" if the mutant
     survives.
 
     A failure counts only if the check also fails alone, and passes again without the mutant. Alone
     it gets more time, since it may have to import what others had imported for its baseline.
+
+    Without ``counts_hangs``, a run that never ends is no catch, and a few of them end the search.
     """
 
     def problems(names: list[str], active: int | None) -> Iterator[str]:
@@ -151,17 +190,19 @@ def first_catch(
         yield from _forked(run, BLOCKED)
         yield "hang"
 
+    no_catch = ("", BLOCKED) if counts_hangs else ("", BLOCKED, "hang")
     left = list(checks)
-    while left:
-        name = next(
-            (name for name, problem in zip(left, problems(left, mutant), strict=False) if problem),
-            None,
-        )
-        if name is None:
+    hangs = 0
+    while left and hangs < HANGS_MAX:
+        results = zip(left, problems(left, mutant), strict=False)
+        name, problem = next((result for result in results if result[1]), ("", ""))
+        if not name:
             break
-        if (problem := next(problems([name], mutant))) not in ("", BLOCKED) and not next(
-            problems([name], None)
-        ):
+        if problem == "hang" and not counts_hangs:
+            hangs += 1
+        elif len(left) > 1:
+            problem = next(problems([name], mutant))
+        if problem not in no_catch and not next(problems([name], None)):
             return f"{name}: {problem}"
         left = left[left.index(name) + 1 :]
     return ""

@@ -1,0 +1,121 @@
+"""Simulations and explorations that fail only by a violated invariant or a crash of kvpoll's code.
+
+What a scenario or a script expects is not compared. ``simulated`` has the checks that do.
+"""
+
+from __future__ import annotations
+
+import tomllib
+import traceback
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from mutation.small_runs import small_run
+from mutation.trials import Check
+from quality import generated
+from support.scripted import FAMILIES, cases
+from support.scripted.engines import ScriptedWorker
+
+from kvpoll.sim.campaigns import mutants
+from kvpoll.sim.explorer.explore import Limits, explore
+from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.inputs.scenario_text import read
+from kvpoll.sim.inputs.topology import TRANSPORTS
+from kvpoll.sim.simulator.run import Enough, Run
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.protocol import REFERENCE, Profile, load
+from kvpoll.spec.trace import Stream, Violated
+
+PROTOCOL = load()
+TESTS = Path(__file__).parents[1]
+AIMED = Path(__file__).with_name("aimed_runs.toml")
+
+SWARMS = 36
+SMALL_RUNS = 1500
+EXPLORED = Limits(states=2_000, first=True)
+
+
+def bundled() -> Iterator[tuple[str, Scenario]]:
+    """Yield the bundled scenarios with their folders, but not the two that swarms stand in for."""
+    for folder in ("", "engines", "field", "small", "clock"):
+        for name in sorted(set(names_available(folder)) - {"main", "storm"}):
+            yield folder, load_scenario(find(name), PROTOCOL)
+
+
+def _end_at_violation(stream: Stream) -> None:
+    def end(event: Violated) -> None:
+        raise Enough
+
+    stream.subscribe(Violated, end)
+
+
+def _run(scenario: Scenario, profile: Profile | None = None) -> str:
+    profile = profile or PROTOCOL.profile(REFERENCE)
+    run = Run(PROTOCOL, scenario, profile, faults=scenario.schedule(0), listen=_end_at_violation)
+    return ", ".join(run().violations)
+
+
+def _run_document(document: dict[str, Any]) -> str:
+    scenario = read(document, PROTOCOL)
+    return _run(scenario, PROTOCOL.profile(scenario.profile))
+
+
+def _small_run(number: int) -> str:
+    return _run_document(small_run(number))
+
+
+def _swarm(number: int) -> str:
+    document = generated.swarm(number)
+    settings = [*({"adapter": name} for name in ADAPTERS), {}][number % (len(ADAPTERS) + 1)]
+    transports = sorted(TRANSPORTS.keys() - {"unfenced"})  # which is known to leak
+    document["topology"] |= settings | {"transport": transports[number // 6 % len(transports)]}
+    return _run_document(document)
+
+
+def _explore(scenario: Scenario) -> str:
+    profile = PROTOCOL.profile(scenario.profile)
+    return ", ".join(explore(scenario, PROTOCOL, profile, EXPLORED).broken)
+
+
+def _script(case: cases.Case) -> str:
+    events: list[Any] = []
+    try:
+        # The audits are expectations, and take much of a script's time.
+        with mock.patch.object(ScriptedWorker, "audit", lambda worker: None):
+            cases.problems(case, events)
+    except Exception as error:
+        # An exception in the scripted engine is one of its expectations, and no crash.
+        raised_in = Path(traceback.extract_tb(error.__traceback__)[-1].filename)
+        if not raised_in.is_relative_to(TESTS):
+            raise
+    broken = [event.invariant for event in events if isinstance(event, Violated)]
+    return next((invariant for invariant in broken if invariant not in case.breaks), "")
+
+
+def checks() -> Iterator[tuple[str, Check]]:
+    """Yield every check with its name."""
+    for folder, scenario in bundled():
+        profiles = [said.profile for said in scenario.expectations if not said.violates]
+        for profile in profiles or [PROTOCOL.profile(REFERENCE)]:
+            yield f"run {scenario.name} under {profile.name}", partial(_run, scenario, profile)
+        for adapter in () if scenario.order else ADAPTERS:
+            yield f"run {scenario.name} as {adapter}", partial(_run, scenario.as_adapter(adapter))
+        if folder in ("small", "clock"):
+            yield f"explore {scenario.name}", partial(_explore, scenario)
+    for name in mutants.SMALL:
+        yield f"run '{name}'", partial(_run, mutants.scenario(name))
+    for title, document in tomllib.loads(AIMED.read_text(encoding="utf-8")).items():
+        yield (
+            f"aimed run '{title}'",
+            partial(_run_document, {"title": title, "format": 3} | document),
+        )
+    for family in FAMILIES:
+        for case in family():
+            yield f"script '{case.name}'", partial(_script, case)
+    for number in range(SWARMS):
+        yield f"swarm {number}", partial(_swarm, number)
+    for number in range(SMALL_RUNS):
+        yield f"small run {number}", partial(_small_run, number)
