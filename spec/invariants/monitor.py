@@ -28,6 +28,7 @@ from kvpoll.spec.trace import (
     Stepped,
     Violated,
     covers,
+    engine_of,
 )
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, Incarnation
 
@@ -53,6 +54,9 @@ PAUSES: Final = kinds_with("pauses")
 
 DRAIN: Final = "drain"
 """In this kind of fault, an engine finishes its requests, exits as planned and starts again."""
+
+DRAIN_EXIT: Final = "exit after a drain"
+"""The name under which a monitor records the downtime of a drained rank."""
 
 STALE_RESUME: Final = "stale_resume"
 """In this kind of fault, a paused engine is replaced.
@@ -357,12 +361,15 @@ class OutageMonitor(Monitor):
         self._resumed_t: dict[str, float] = {}
         self._down: set[str] = set()
         self._stopped_at: dict[str, float] = {}
+        self._draining: set[str] = set()
         super().__init__(*arguments)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
-        """Record that a node is down."""
+        """Record that a node is down. A drain cuts its ranks off only from their exit on."""
         self._down.add(event.node)
         self._stopped_at[event.node] = event.t
+        if engine_of(event.node) in self._draining:
+            self._cut_t[event.node, DRAIN_EXIT] = Cut((event.node,)), math.inf
 
     def on_fault_began(self, event: FaultBegan) -> None:
         """Record a pause or a cut. A paused process receives nothing, and its peers cannot know
@@ -370,6 +377,8 @@ class OutageMonitor(Monitor):
         """
         if event.kind in PAUSES:
             self._pauses.add((event.node, event.fault))
+        if event.kind == DRAIN and self.bounds.has_clock:
+            self._draining.add(engine_of(event.node))
         if event.severs:
             cut = Cut((event.peer,), "R") if event.node == "R" else Cut(event.severs, event.peer)
             self._cut_t[event.node, event.fault] = cut, math.inf
@@ -401,6 +410,10 @@ class OutageMonitor(Monitor):
     def on_node_started(self, event: NodeStarted) -> None:
         """Record that a node is up again."""
         self._down.discard(event.node)
+        self._draining.discard(engine_of(event.node))
+        if (event.node, DRAIN_EXIT) in self._cut_t:
+            cut, end_t = self._cut_t[event.node, DRAIN_EXIT]
+            self._cut_t[event.node, DRAIN_EXIT] = cut, min(end_t, event.t)
 
     def stopped_at(self, node: str) -> float:
         """Return the time at which the node last stopped, or -inf."""
