@@ -125,6 +125,8 @@ def gives_up(profile: Profile, own: int, shared: int, status: int | str | None =
 
 def gives_up_endpoint(profile: Profile, useless: int, status: int | str | None = None) -> bool:
     """Return whether to fail a request after ``useless`` answers without a usable endpoint."""
+    if status == MISMATCH:
+        return True
     return not asks_together(profile) or useless >= _lookups_max(profile, status)
 
 
@@ -165,7 +167,7 @@ lookup does not count as an attempt.
 
 MISMATCH: Final = "mismatch"
 """A lookup has this status if prefill's topology can never be used, because its page size, dtype or
-parallel sizes do not fit.
+parallel sizes do not fit, or if a listed rank may not be contacted.
 """
 
 

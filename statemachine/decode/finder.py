@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
@@ -61,6 +62,9 @@ PATIENT_ROOMS: Final = 512
 
 In a larger query, a failed room is dropped when its tombstone expires.
 """
+
+MAPPINGS_MAX: Final = 256
+"""Most topologies whose mapping is cached."""
 
 EndpointQuery = tuple[str, Entry | None]
 """Names the rank whose endpoint is asked for, and the request if the profile does not share
@@ -165,7 +169,7 @@ class Finder:
         known = self._mappings.get(plan)
         if known is None:
             known = map_ranks(plan.sizes, config.sizes, config.tp, plan.mla, config.pp)
-            self._mappings[plan] = known
+            put_newest(self._mappings, plan, known, MAPPINGS_MAX)
         return known
 
     def drop(self, engine: str) -> None:
@@ -228,6 +232,9 @@ class Finder:
             self.host.later(
                 profile.number("topology_retry_s"), self._ask_topology, engine, attempt + 1
             )
+        elif engine not in self._asking:
+            # Requests can name any number of servers, so nothing is kept of one that has failed.
+            self._attempts.pop(engine, None)
 
     def _room(self, entry: Entry) -> Local | None:
         room = self.rank.rooms.get(entry.incarnation.room)

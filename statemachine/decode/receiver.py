@@ -7,7 +7,7 @@ end) and ``successors`` (the search for a restarted prefill).
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
@@ -127,6 +127,18 @@ class Receiver(Rank):
     @property
     def is_drained(self) -> bool:
         return super().is_drained and not self.endings.step_drain_check()
+
+    def idle_engines(self, engines: Iterable[str]) -> Iterator[str]:
+        """Yield those of these prefill engines that no request, room or lookup needs."""
+        named = {entry.engine for entry in self.entries.values()}
+        named.update(end.engine for end in self.endings.ends.values())
+        named.update(self.successors.searches, self.finder.first_calls)
+        for engine in engines:
+            if engine in named or self.finder.is_asking(engine):
+                continue
+            peers = self.peers.instances(engine)
+            if not any(self.concerns(peer.name, peer.epoch) for peer in peers):
+                yield engine
 
     # -- calls of the engine
 

@@ -265,6 +265,17 @@ class PeerTable:
         self.rank.host.log("link_restored", peer=name)
         self.rank.restored(name)
 
+    def forget_engine(self, engine: str) -> None:
+        """Stop watching an engine that no room needs. Its next lookup meets its ranks again."""
+        for peer in self.instances(engine):
+            self._forget(peer)
+        self._instances.clear()
+        for own_name, names in list(self._aliases.items()):
+            self._aliases[own_name] = tuple(name for name in names if not is_of(name, engine))
+            if not self._aliases[own_name]:
+                del self._aliases[own_name]
+        self.rank.rerouted(engine)
+
     # -- conclusions
 
     def _step(self, peer: PeerInstance, fact: str, epoch: int | None) -> None:
