@@ -25,7 +25,7 @@ from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.api.rank_endpoint import CLOSE_LIMIT_S, Endpoint
 from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.api.transfer import SUCCESS, WAITING, KVPoll, Transfer, TransferError
-from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
+from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.lookups import rank_info
@@ -303,7 +303,7 @@ class DecodeEndpoint(Endpoint):
           derived from the room, or looked up at the bootstrap server.
 
         The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid
-        address fails the transfer with "bad_address".
+        address, or one outside ``Settings.allowed_prefills``, fails it with "bad_address".
         """
         transfer = DecodeTransfer(
             self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable
@@ -316,7 +316,7 @@ class DecodeEndpoint(Endpoint):
         self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str
     ) -> DecodeTransfer:
         try:
-            bootstrap = checked_address(bootstrap)
+            bootstrap = self._allowed.check_server(bootstrap)
         except BadInput as error:
             handle = transfer._for_engine()
             transfer.refuse(f"bad_address: {error}")
@@ -338,9 +338,10 @@ class DecodeEndpoint(Endpoint):
     def check(self, bootstrap: str) -> None:
         """Check that the prefill engine at this bootstrap address can serve this rank.
 
-        It blocks for up to ``http_timeout_s``. Raises BadInput if the server is unreachable or not
-        ready, or if page size, dtype or topology do not match.
+        It blocks for up to ``http_timeout_s``. Raises BadInput if the server is not allowed,
+        unreachable or not ready, or if page size, dtype or topology do not match.
         """
+        self._allowed.check_server(bootstrap)
         status, body = ask(BootstrapClient(bootstrap, self.profile), BootstrapClient.topology)
         if status != 200:
             text = f": {body}" if body else ""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from kvpoll.runtime.api.metrics import EndpointMetrics, serve
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings, check, resolved
+from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
@@ -92,6 +93,7 @@ class Endpoint(RankClient, ABC):
         settings = resolved(settings)
         check(settings, self.side)
         self.settings = settings
+        self._allowed = AllowedPrefills(settings.allowed_prefills)
         self.protocol, self.profile = self._load_profile()
         self.name = self._engine_name()
         node = rank_name(
@@ -180,6 +182,7 @@ class Endpoint(RankClient, ABC):
             info=self._info(),
             # Another tensor shape is left for prefill to refuse, so that both sides learn of it.
             fits=partial(self._problem, tensor_shape=()),
+            allowed=self._allowed,
             moment=self.log,
             stream=stream,
             watch=watch,
@@ -486,6 +489,8 @@ class Endpoint(RankClient, ABC):
         ignored: empty values for the fields of the layout that are not to be compared.
         """
         settings = self.settings
+        if topology.size_problem is not None:
+            return topology.size_problem
         is_sglangs_server = topology.server_epoch is None
         if topology.pp_size > 1 and is_sglangs_server and "layers" not in settings.skip_checks:
             return UNLISTED_LAYERS

@@ -69,6 +69,9 @@ class Settings:
       control messages.
     * token: the bearer token of the bootstrap server. On loopback, secret and token default to
       values that this user's processes share through a file (``own_host``).
+    * allowed_prefills: the addresses that decode may contact, as networks ("10.0.0.0/24"), hosts,
+      domains ("*.example.com") or servers ("10.0.0.1:8998"). A request that names another fails
+      with "bad_address". The default allows all. Prefill ignores it.
 
     Protocol and diagnostics:
     * profile: the protocol variant. Keep "reference" unless you have a reason.
@@ -116,6 +119,7 @@ class Settings:
     http_port: int | None = None
     skip_checks: Sequence[str] = ()
     on_pages_free: str = ""
+    allowed_prefills: Sequence[str] | None = None
 
     def __post_init__(self) -> None:
         if self.rules:

@@ -8,6 +8,8 @@ registration and resolution decide whether and when to retry.
 from __future__ import annotations
 
 import asyncio
+import logging
+import re
 import socket
 import threading
 from collections import deque
@@ -20,20 +22,26 @@ from typing import Any, Final, Literal, NamedTuple, Self
 import aiohttp
 import msgspec
 
+from kvpoll.runtime.bootstrap.proofs import CLAIMED_HEADER, PROOF_HEADER, STALE_PROOF, Prover
 from kvpoll.runtime.bootstrap.rows import (
     EPOCH_HEADER,
     TOPOLOGY,
     Coordinate,
     Endpoint,
+    Index,
     RankInfo,
     Topology,
     one_line,
 )
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import parse_address
+from kvpoll.runtime.system.logs import is_due
 from kvpoll.spec.protocol import Profile
 
-ANSWER_BYTES_MAX: Final = 4 << 20
+ANSWER_BYTES_MAX: Final = 128 << 10
+ANSWER_BYTES_A_ROOM: Final = 64
+"""The size limit of a response, and what each room of a query adds to it."""
+
 NOT_AN_ANSWER: Final = 502
 """The status for a response that cannot come from a bootstrap server. No such server sends it."""
 
@@ -41,12 +49,15 @@ CALLS_MAX: Final = 256
 """How many calls may be queued for one server."""
 
 SERVERS_MAX: Final = 128
-"""How many servers are called at once. Each takes a file descriptor."""
+"""How many servers are called at once, and as many known ones. Each takes a file descriptor."""
 
 CLOSE_LIMIT_S: Final = 3.0
 
 Key = int | tuple[int, int]
 """Identifies a request: (room, attempt), or the bare room (``decisions.entry_key``)."""
+
+_log = logging.getLogger("kvpoll.runtime")
+_logged_s: dict[str, float] = {}
 
 
 class Reply(NamedTuple):
@@ -60,22 +71,47 @@ class Reply(NamedTuple):
     body: Any = None
 
 
+class _Connector(aiohttp.TCPConnector):
+    """Adds the proof to a request, which is possible only once its connection is known."""
+
+    def __init__(self, address: str, prover: Prover | None) -> None:
+        super().__init__(resolver=aiohttp.ThreadedResolver())
+        self._address = address
+        self._prover = prover
+
+    async def connect(
+        self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any
+    ) -> aiohttp.connector.Connection:
+        connection = await super().connect(req, *args, **kwargs)
+        if self._prover is not None and connection.transport is not None:
+            req.headers[PROOF_HEADER] = self._prover.proof(self._address, connection.transport)
+        return connection
+
+
 class BootstrapClient:
     """Calls one bootstrap server, inside ``async with``. Synchronous code uses it through
     ``Caller`` or ``ask``.
 
-    address: "host:port". token: the bearer token, sent with all requests but GET. A call takes at
-    most the profile's ``http_timeout_s``. Raises BadInput for an invalid address.
+    * address: "host:port".
+    * token: a bearer token. Whatever listens at the address gets it.
+    * prover: takes the token's place where the address is not trusted.
+
+    A call takes at most the profile's ``http_timeout_s``, and a query that has to renew its proof
+    twice that. Raises BadInput for an invalid address.
     """
 
-    def __init__(self, address: str, profile: Profile, token: str | None = None) -> None:
+    def __init__(
+        self, address: str, profile: Profile, token: str | None = None, prover: Prover | None = None
+    ) -> None:
+        self._prover = prover
         self.address = checked_address(address)
         self._timeout_s = profile.number("http_timeout_s")
         self._token = {} if token is None else {"Authorization": f"Bearer {token}"}
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver()),
+            connector=_Connector(self.address, self._prover),
+            cookie_jar=aiohttp.DummyCookieJar(),
             headers={"Accept-Encoding": "identity"},
             auto_decompress=False,
         )
@@ -133,7 +169,17 @@ class BootstrapClient:
         payload: dict[str, Any] = {"bootstrap_rooms": keys, "epoch": epoch}
         if keys and isinstance(keys[0], tuple):
             payload["bootstrap_rooms"], payload["attempts"] = zip(*keys, strict=True)
-        reply = await self._ask("POST", "/query_dp_ranks", dict[str, int], payload=payload)
+        query = partial(
+            self._ask,
+            "POST",
+            "/query_dp_ranks",
+            dict[str, Index],
+            payload=payload,
+            bytes_max=ANSWER_BYTES_MAX + ANSWER_BYTES_A_ROOM * len(keys),
+        )
+        reply = await query()
+        if reply.status == STALE_PROOF and self._prover is not None:
+            reply = await query()  # The server has restarted, and has just sent its new epoch.
         if reply.status != 200:
             return reply
         try:
@@ -148,6 +194,7 @@ class BootstrapClient:
         form: Any = None,
         query: dict[str, Any] | None = None,
         payload: Any = None,
+        bytes_max: int = ANSWER_BYTES_MAX,
     ) -> Reply:
         """One request; ``form`` is what a good answer holds, else its body is the epoch of the
         server.
@@ -163,10 +210,11 @@ class BootstrapClient:
                     params={
                         name: value for name, value in (query or {}).items() if value is not None
                     },
-                    headers=self._token if method != "GET" else {},
+                    headers=self._token,
                 ) as response,
             ):
-                body = await _read(response)
+                body = await _read(response, bytes_max)
+            epoch = self._read_headers(response)
             if response.status != 200 and (response.status, path) != (404, "/health"):
                 return Reply(response.status, _reason(body))
             if form is not None:
@@ -177,8 +225,23 @@ class BootstrapClient:
             return Reply("refused")
         except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
             return _no_answer(error)
-        epoch = response.headers.get(EPOCH_HEADER, "")
-        return Reply(response.status, int(epoch) if epoch.isascii() and epoch.isdigit() else None)
+        return Reply(response.status, epoch)
+
+    def _read_headers(self, response: aiohttp.ClientResponse) -> int | None:
+        """Return the server's epoch, and keep it for the next proof. Warns of a failed proof."""
+        text = response.headers.get(EPOCH_HEADER, "")
+        if not re.fullmatch("[0-9]{1,19}", text):
+            return None
+        if self._prover is not None:
+            self._prover.note_epoch(self.address, int(text))
+            if response.headers.get(CLAIMED_HEADER) == "no" and is_due(_logged_s, "unclaimed"):
+                _log.warning(
+                    "%s lets this rank only read DP entries, so a reused room may find an old one; "
+                    "give decode the server's token, and if a proxy is between them, "
+                    "list this address in allowed_prefills",
+                    self.address,
+                )
+        return int(text)
 
 
 Act = Callable[[BootstrapClient], Awaitable[Reply]]
@@ -231,11 +294,22 @@ class _EventLoop(asyncio.SelectorEventLoop):
             del self._look_ups[host, port]
 
 
+class _Workers:
+    """The number of running workers, and the servers that wait for one."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.ready: deque[str] = deque()
+
+
 class Caller:
     """Makes HTTP calls in one background thread, one at a time to each server.
 
-    A server that hangs delays no other, unless ``SERVERS_MAX`` of them hang. post: runs a function
-    in the user's loop, and must be thread-safe. connect: creates the client for a server's address.
+    A server that hangs delays no other, unless ``SERVERS_MAX`` of them hang. Known servers have
+    workers of their own, so that requests with made-up addresses cannot delay them.
+
+    * post: runs a function in the user's loop, and must be thread-safe.
+    * connect: creates the client for a server's address.
     """
 
     def __init__(
@@ -247,8 +321,8 @@ class Caller:
         self._connect = connect
         # the first call is under way
         self._lines: dict[str, deque[tuple[Act, Callable[[Reply], None]]]] = {}
-        self._ready: deque[str] = deque()
-        self._workers = 0
+        self._known = _Workers()
+        self._unknown = _Workers()
         self._changing = threading.Lock()
         self._is_open = True
         self._tasks: set[asyncio.Task[None]] = set()
@@ -257,7 +331,9 @@ class Caller:
         self._thread = threads.Thread("kvpoll http", self._run)
         self._thread.start()
 
-    def submit(self, server: str, act: Act, then: Callable[[Reply], None]) -> bool:
+    def submit(
+        self, server: str, act: Act, then: Callable[[Reply], None], is_known: bool = False
+    ) -> bool:
         """Call ``act(client)`` soon and hand its reply to ``then`` through ``post``. Never waits.
 
         False when too many calls wait for this server, or the caller is closed: nothing will be
@@ -269,10 +345,11 @@ class Caller:
                 return False
             line.append((act, then))
             if len(line) == 1:
-                self._ready.append(server)
-                if self._workers < SERVERS_MAX:
-                    self._loop.call_soon_threadsafe(self._start_worker)
-                    self._workers += 1
+                workers = self._known if is_known else self._unknown
+                workers.ready.append(server)
+                if workers.count < SERVERS_MAX:
+                    self._loop.call_soon_threadsafe(self._start_worker, workers)
+                    workers.count += 1
             return True
 
     def close(self) -> None:
@@ -294,21 +371,21 @@ class Caller:
                 with self._changing:
                     self._is_open = False
 
-    def _start_worker(self) -> None:
-        task = self._loop.create_task(self._work())
+    def _start_worker(self, workers: _Workers) -> None:
+        task = self._loop.create_task(self._work(workers))
         self._tasks.add(task)  # the event loop keeps only a weak reference
         task.add_done_callback(self._tasks.discard)
 
-    def _next(self) -> str | None:
+    def _next(self, workers: _Workers) -> str | None:
         """A server that waits for a worker; without one this worker ends."""
         with self._changing:
-            if self._ready and self._is_open:
-                return self._ready.popleft()
-            self._workers -= 1
+            if workers.ready and self._is_open:
+                return workers.ready.popleft()
+            workers.count -= 1
             return None
 
-    async def _work(self) -> None:
-        while (server := self._next()) is not None:
+    async def _work(self, workers: _Workers) -> None:
+        while (server := self._next(workers)) is not None:
             line = self._lines[server]
             while line and self._is_open:
                 try:
@@ -350,13 +427,13 @@ def _query(place: Coordinate) -> dict[str, Any]:
     return dict(zip(names, place, strict=True))
 
 
-async def _read(response: aiohttp.ClientResponse) -> bytes:
+async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     """The body. Raises ValueError when it is too long."""
     body = bytearray()
     async for part in response.content.iter_any():
         body += part
-        if len(body) > ANSWER_BYTES_MAX:
-            raise ValueError(f"a response of more than {ANSWER_BYTES_MAX} bytes")
+        if len(body) > bytes_max:
+            raise ValueError(f"a response of more than {bytes_max} bytes")
     return bytes(body)
 
 

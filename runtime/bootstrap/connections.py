@@ -236,6 +236,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._is_idle:
             self._is_idle = False
             self._close_after(self._connections.request_s)
+            self._mark_as_newest()  # A full port closes the idle connections before this one.
         self._allowed_bytes -= nbytes
         may_have_more = nbytes == self._read_bytes
         if may_have_more and not self._is_authenticated:

@@ -4,7 +4,8 @@ Names and meanings are those of SGLang 0.5.23, so either side may be SGLang's. k
 optional fields ``process_epoch``, ``rank_name``, ``node``, ``layers``, ``wire_version`` and
 ``features`` of a rank, and the server's ``server_epoch``. A request is validated completely, types
 and bounds, before anything changes. (SGLang's server indexes the parsed body, so a mistake there is
-a 500 with half of the request stored.)
+a 500 with half of the request stored.) A response has the same bounds, since a request can name any
+address as its server.
 """
 
 from __future__ import annotations
@@ -21,10 +22,15 @@ from kvpoll.spec.vocabulary import ROOM_MAX
 EPOCH_HEADER: Final = "X-Kvpoll-Epoch"
 """The header in which every response of kvpoll's server carries the server's epoch."""
 
+RANKS_MAX: Final = 4096
+REPLICA_RANKS_MAX: Final = 1024
+"""The most ranks of one engine, and the most that one request can involve (PP x TP)."""
+
 Size = Annotated[int, Meta(ge=1, le=65_536)]
 Index = Annotated[int, Meta(ge=0, le=65_535)]
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Port = Annotated[int, Meta(ge=1, le=65_535)]
+PageSize = Annotated[int, Meta(ge=1, le=2**31 - 1)]
 Layers = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**31 - 1)], ...], Meta(max_length=8192)]
 Room = Annotated[int, Meta(ge=0)]
 """At most ``ROOM_MAX``, which is more than msgspec can state as a limit."""
@@ -82,21 +88,32 @@ class Topology(Struct, frozen=True):
     attn_cp_size: Size
     dp_size: Size
     pp_size: Size
-    page_size: int | None = None
-    kv_cache_dtype: str | None = None
+    page_size: PageSize | None = None
+    kv_cache_dtype: Text | None = None
     follow_bootstrap_room: bool = True
     enable_dsa_cache_layer_split: bool = False
     dsv41_spec_layout: dict[str, Any] | None = None
-    kv_layout: str | None = None
-    decode_allocation_policy: str = "early"
+    kv_layout: Text | None = None
+    decode_allocation_policy: Text = "early"
     enable_kv_cache_sharding: bool = False
-    prefill_http_port: int | None = None
-    server_epoch: int | None = None
+    prefill_http_port: Port | None = None
+    server_epoch: Number | None = None
 
     @property
     def rank_count(self) -> int:
         """How many ranks the engine has."""
         return self.dp_size * self.attn_cp_size * self.attn_tp_size * self.pp_size
+
+    @property
+    def size_problem(self) -> str | None:
+        """Why no client accepts an engine of this size, or None."""
+        replica_ranks = self.attn_tp_size * self.pp_size
+        if self.rank_count <= RANKS_MAX and replica_ranks <= REPLICA_RANKS_MAX:
+            return None
+        return (
+            f"the server reports {self.rank_count} ranks, with PP x TP = {replica_ranks}, and the "
+            f"limits are {RANKS_MAX} and {REPLICA_RANKS_MAX}; check the bootstrap address"
+        )
 
     def as_json(self) -> dict[str, Any]:
         """The answer of SGLang's server, field by field; layouts only where they are set, and no
@@ -128,11 +145,11 @@ class Endpoint(Struct, frozen=True, omit_defaults=True):
     keeps the response as a dictionary, and uses only the first two fields.
     """
 
-    rank_ip: str
+    rank_ip: Host
     rank_port: Port
-    process_epoch: int | None = None
-    rank_name: str | None = None
-    node: str | None = None
+    process_epoch: Number | None = None
+    rank_name: Text | None = None
+    node: Text | None = None
     layers: Layers | None = None
     wire_version: Number | None = None
     features: Features | None = None
@@ -154,7 +171,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
 
     rank_ip: Host
     rank_port: Port
-    page_size: Annotated[int, Meta(ge=1, le=2**31 - 1)]
+    page_size: PageSize
     kv_cache_dtype: Text | None
     attn_tp_size: Size = 1
     attn_tp_rank: Index = 0

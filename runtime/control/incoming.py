@@ -47,12 +47,26 @@ ZeroMQ allocates the announced size at once, so with transparent huge pages the 
 2 MiB. A peer sends that command in one packet.
 """
 
+HELLO_BYTES: Final = 202
+HELLOS_MEMORY_BYTES: Final = 64 << 20
+"""The size of a peer's first command, and how far the process may grow while such commands wait.
+
+When a fleet connects, hundreds of them wait for ZeroMQ's thread to answer. Only the memory tells
+them from the first 202 bytes of a long command.
+"""
+
+PLACES_A_PEER: Final = 16
+FLEET_HANDSHAKES_MAX: Final = 4096
+"""While a fleet connects, each handshake that has just succeeded allows this many open ones, up to
+this total. Clients without the secret cannot raise the limit.
+"""
+
 
 class IncomingConnections:
     """Watches the connections of a listening socket until ``close``. Create it before the socket is
     bound.
 
-    connections_max: returns how many handshakes may be open.
+    connections_max: returns how many handshakes the file descriptors allow.
 
     Its attributes are for the plane's thread:
 
@@ -74,15 +88,18 @@ class IncomingConnections:
         self._handshake_bytes = (
             GREETING_BYTES + (WELCOME_BYTES if has_secret else 0) + READY_BYTES_MIN
         )
-        self._handshakes: ConnectionLimit[int] = ConnectionLimit(connections_max())
+        self._handshakes: ConnectionLimit[int] = ConnectionLimit(CONTROL.connections)
+        self._succeeded_s: deque[float] = deque(maxlen=FLEET_HANDSHAKES_MAX // PLACES_A_PEER)
         self._unfinished_hellos: set[int] = set()
+        self._usual_resident_bytes = socket_calls.resident_bytes()
         self._senders: dict[int, str] = {}
         self._next_check_s = 0.0
         self._has_unread_events = True
         self._is_open = True
         self._lock = threading.Lock()
 
-        listener.monitor("inproc://incoming", FAILED | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        events = zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+        listener.monitor("inproc://incoming", FAILED | events)
         self._monitor: zmq.Socket[bytes] = listener.context.socket(zmq.PAIR)
         self._monitor.setsockopt(zmq.RCVHWM, 0)  # A full queue would block ZeroMQ's I/O thread.
         self._monitor.connect("inproc://incoming")
@@ -149,7 +166,6 @@ class IncomingConnections:
 
     def _read_events(self) -> None:
         self._has_unread_events = True
-        self._handshakes.limit = self._connections_max()
         for _ in range(EVENTS_AT_ONCE):
             event = socket_calls.next_event(self._monitor)
             if event is None:
@@ -160,11 +176,21 @@ class IncomingConnections:
                 self._accepted(file)
             elif kind == zmq.EVENT_DISCONNECTED:
                 self._disconnected(file)
+            elif kind == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                self._succeeded_s.append(clock.wall_s())
             else:
                 self.rejected += 1
                 wakeups.signal(self.news_file)
 
+    def _handshakes_max(self) -> int:
+        since_s = clock.wall_s() - CONTROL.request_s
+        while self._succeeded_s and self._succeeded_s[0] < since_s:
+            self._succeeded_s.popleft()
+        wanted = max(CONTROL.connections, PLACES_A_PEER * len(self._succeeded_s))
+        return min(wanted, self._connections_max())
+
     def _accepted(self, file: int) -> None:
+        self._handshakes.limit = self._handshakes_max()
         self._senders.pop(file, None)
         self.unnamed.add(file)
         evicted = self._handshakes.add(file, socket_calls.remote_host(file))
@@ -182,7 +208,8 @@ class IncomingConnections:
         """End the connections that have sent more than a handshake, and forget those that have
         passed it.
         """
-        unfinished = []
+        resident_bytes = socket_calls.resident_bytes()
+        unfinished: dict[int, int] = {}
         for file in self._handshakes.oldest_first():
             traffic = socket_calls.traffic(file)
             if traffic is None or traffic.sent_bytes >= self._handshake_bytes:
@@ -190,8 +217,12 @@ class IncomingConnections:
             elif traffic.received_bytes > CONTROL.request_bytes:
                 self._cut(file)
             elif traffic.received_bytes > GREETING_BYTES >= traffic.sent_bytes:
-                unfinished.append(file)
+                unfinished[file] = traffic.received_bytes - GREETING_BYTES
+        if len(unfinished) <= UNFINISHED_HELLOS_MAX:
+            self._usual_resident_bytes = resident_bytes
         stalled = [file for file in unfinished if file in self._unfinished_hellos]
+        if resident_bytes < self._usual_resident_bytes + HELLOS_MEMORY_BYTES:
+            stalled = [file for file in stalled if unfinished[file] != HELLO_BYTES]
         for file in stalled[:-UNFINISHED_HELLOS_MAX]:
             self._cut(file)
         self._unfinished_hellos = set(unfinished)

@@ -21,7 +21,7 @@ sends one to the peer.
 All tables are bounded, and so are ZeroMQ's queues for each connection. Every plane derives its key
 pair from the cluster's secret, so a process without it fails the handshake (CurveZMQ) in either
 direction, before its first frame. A plane without a secret accepts anyone, under any name. ZeroMQ
-resolves host names in its one I/O thread, where a slow name server delays every channel, so prefer
+resolves host names in an I/O thread, where a slow name delays every channel to a name, so prefer
 to advertise IP addresses. A name is tried in both address families (``channel.FamilySearch``).
 ``incoming.py`` limits the clients that have not passed the handshake.
 """
@@ -95,11 +95,6 @@ second.
 """
 
 SENDERS_MAX: Final = 4096
-
-SILENT_MAX: Final = CONTROL.connections
-"""The most connections in their handshake. Beyond it an old one is closed; a real
-peer reconnects.
-"""
 
 RECEIVE_LIMIT: Final = 32
 """Frames taken in one turn. ZeroMQ serves connections round-robin, so a flood delays the others by
@@ -223,12 +218,12 @@ class ControlPlane:
 
     def _open_port(self, host: str, port: int) -> None:
         """Start to receive at this address. After a failure, nothing is left open."""
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2)
         self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
         try:
             self._pull = self._context.socket(zmq.PULL)
             self._incoming = IncomingConnections(
-                self._pull, has_secret=self._keys is not None, connections_max=_handshakes_for_files
+                self._pull, has_secret=self._keys is not None, connections_max=_channels_for_files
             )
             ip, self._port = self._listen(host, port)
             self._incoming.start(self._port, self.defects)
@@ -299,7 +294,7 @@ class ControlPlane:
             return "too_many_peers"
         monitor = None
         try:
-            configure_socket(socket, self._keys)
+            configure_socket(socket, self._keys, resolves_names=search is not None)
             if self._keys is not None:
                 socket.setsockopt(zmq.CURVE_SERVERKEY, self._keys[0])
             socket.setsockopt(zmq.SNDHWM, self._queue_messages)
@@ -662,10 +657,3 @@ def _channels_for_files() -> int:
     """How many channels this process may have."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return sys.maxsize if files == resource.RLIM_INFINITY else files // FILES_A_PEER
-
-
-def _handshakes_for_files() -> int:
-    """Return how many connections may be in their handshake, so that they leave most file
-    descriptors free.
-    """
-    return min(SILENT_MAX, _channels_for_files())

@@ -9,6 +9,8 @@ own thread keeps receiving.
 from __future__ import annotations
 
 import ctypes
+import mmap
+import os
 import socket
 import struct
 import sys
@@ -45,6 +47,16 @@ def traffic(file: int) -> Traffic | None:
         return None
     acknowledged, received, sent, retransmitted = _TCP_INFO.unpack(info.raw)
     return Traffic(received_bytes=received, sent_bytes=max(acknowledged, sent - retransmitted))
+
+
+def resident_bytes() -> int:
+    """Return how much memory this process uses, or 0 if that cannot be read."""
+    text = ctypes.create_string_buffer(b"0 0", 256)
+    file = _LIBC.open(b"/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
+    if file >= 0:
+        _LIBC.read(file, text, ctypes.c_size_t(len(text) - 1))
+        _LIBC.close(file)
+    return int(text.value.split()[1]) * mmap.PAGESIZE
 
 
 def remote_host(file: int) -> bytes:

@@ -16,6 +16,10 @@ from kvpoll.runtime.control.messages import (
 from kvpoll.spec.source import BadInput
 
 SECRET_BYTES_MAX: Final = 64
+MAIN_THREAD: Final = 0b01
+NAMES_THREAD: Final = 0b10
+"""The masks of ZeroMQ's two I/O threads."""
+
 is_endpoint = re.compile(ENDPOINT).match
 
 
@@ -25,7 +29,9 @@ def key_pair(secret: bytes) -> tuple[bytes, bytes]:
     return zmq.curve_public(private), private
 
 
-def configure_socket(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None) -> None:
+def configure_socket(
+    socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None, resolves_names: bool = False
+) -> None:
     """Set the options of both socket types: the cluster's keys, no lingering, and TCP and ZMTP
     keep-alives. The keep-alives are slower than any failure detector; they only free the
     connections of dead peers.
@@ -34,6 +40,8 @@ def configure_socket(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None
         socket.setsockopt(zmq.CURVE_PUBLICKEY, keys[0])
         socket.setsockopt(zmq.CURVE_SECRETKEY, keys[1])
     for option, value in (
+        # A lookup blocks its I/O thread, and any bootstrap server can list a name that is slow.
+        (zmq.AFFINITY, NAMES_THREAD if resolves_names else MAIN_THREAD),
         (zmq.LINGER, 0),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, 30),

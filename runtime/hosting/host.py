@@ -2,8 +2,8 @@
 
 It implements ``statemachine.ranks.host.Host``, as the simulator does in virtual time. It carries
 out the rank's actions and reports what it observes; the rank and its peer table decide what that
-means. Four parts do the detailed work: ``codec`` (control messages), ``lookups`` (HTTP),
-``peer_watch`` (heartbeats) and ``writes`` (KV transfers).
+means. Five parts do the detailed work: ``codec`` (control messages), ``lookups`` (HTTP),
+``first_contact`` (new peers), ``peer_watch`` (heartbeats) and ``writes`` (KV transfers).
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from operator import attrgetter
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, get_args
 
+from msgspec.structs import replace
+
+from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.codec import Codec, FailureReasons, wire_types
+from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.guard import DataPath, Guard
 from kvpoll.runtime.hosting.lookups import Lookups
 from kvpoll.runtime.hosting.lookups import rank_info as rank_info
@@ -41,6 +45,7 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import (
@@ -102,6 +107,7 @@ class Host:
     * make_rank: creates the rank, given this host.
     * token, info: the bootstrap server's bearer token, and the registration of a prefill rank.
     * fits: returns why a prefill topology cannot serve this rank, or None.
+    * allowed: the addresses that a decode rank may contact; by default all.
     * moment: logs an event for operators.
     * on_command: receives the commands of a test launcher.
     * stream, watch: the trace events, and the invariant monitors that check them.
@@ -124,6 +130,7 @@ class Host:
         token: str | None = None,
         info: RankInfo | None = None,
         fits: Callable[[Topology], str | None] = lambda topology: None,
+        allowed: AllowedPrefills | None = None,
         moment: Callable[..., None] = lambda event, **fields: None,
         on_command: Callable[[Envelope, wire.Command], None] = lambda envelope, command: None,
         stream: Stream | None = None,
@@ -161,7 +168,7 @@ class Host:
         with ExitStack() as undo, loop.defects.collecting():
             self._open_transport(memory, undo)
             self.rank: Rank = make_rank(self)
-            self._connect_rank(servers, token, fits)
+            self._connect_rank(servers, token, fits, allowed or AllowedPrefills())
             undo.pop_all()
 
     def _open_transport(self, memory: RankMemory, undo: ExitStack) -> None:
@@ -187,7 +194,11 @@ class Host:
         self.problem = self.writes.problem
 
     def _connect_rank(
-        self, servers: dict[str, str], token: str | None, fits: Callable[[Topology], str | None]
+        self,
+        servers: dict[str, str],
+        token: str | None,
+        fits: Callable[[Topology], str | None],
+        allowed: AllowedPrefills,
     ) -> None:
         """Create the parts that report to the rank."""
         self._received = wire_types(self.rank.MESSAGES)
@@ -198,6 +209,10 @@ class Host:
         self.peer_watch.on_lost = self.writes.forget
         if self.info is not None:
             self.info = self._guard.registration(self.info)
+        self._unanswered = FirstContacts(
+            withholds_pages=self.transport.caps.one_sided,
+            send=lambda peer, message: self._send(peer.name, peer, message),
+        )
         self.lookups = Lookups(
             rank=self.rank,
             profile=self.profile,
@@ -207,6 +222,8 @@ class Host:
             token=token,
             info=self.info,
             fits=fits,
+            allowed=allowed,
+            unanswered=self._unanswered,
         )
         self._codec = Codec(
             rank=self.rank,
@@ -277,6 +294,12 @@ class Host:
     def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to the instance of a rank whose epoch it is addressed to."""
         peer = self.rank.peers.find(to, message.addressed.epoch)
+        if peer is not None and peer in self._unanswered:
+            self._unanswered.send(peer, message)
+        else:
+            self._send(to, peer, message)
+
+    def _send(self, to: str, peer: PeerInstance | None, message: Message) -> None:
         is_sent = False
         if peer is not None and (not peer.has_ended or peer.answers_again):
             encoded = self._codec.encode(peer, message)
@@ -360,12 +383,16 @@ class Host:
         peers = self.rank.peers
         # One prefill engine can be known under several addresses, and each is a peer of its own.
         names = peers.names_of(envelope.node)
+        sender = names[-1]
         for name in names:
             peer = peers.heard(
                 name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata
             )
             if peer is not None:
+                sender = name
                 self.peer_watch.heard(peer)
+                if peer in self._unanswered:
+                    self._unanswered.answered(peer)
             elif kind in ASKS and is_for_rank:
                 peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
             if kind is wire.Missed:
@@ -377,8 +404,21 @@ class Host:
             return
         if kind is wire.Metadata:
             message = self._codec.restore(envelope, message, self._report_loss)
+        elif kind is wire.AbortAck:
+            message = self._with_own_index(names, message)
         if message is not None:
-            self._deliver(names[-1], envelope, kind, message)
+            self._deliver(sender, envelope, kind, message)
+
+    def _with_own_index(self, names: tuple[str, ...], ack: wire.AbortAck) -> wire.AbortAck:
+        """Give an acknowledgement the index under which its room knows the sender.
+
+        That is not the sender's own if the request's server has reported false parallel sizes.
+        """
+        if isinstance(self.rank, Receiver):
+            for route in self.rank.routes.get(self.rank.key(ack.incarnation), ()):
+                if route.node in names:
+                    return replace(ack, index=route.bit)
+        return ack
 
     def _take_command(self, envelope: Envelope, command: wire.Command) -> wire.Hint | None:
         """Handle a command, or return the message in it that ``take`` has to handle.
@@ -471,11 +511,19 @@ class Host:
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer."""
         self.peer_watch.watch(peer)
+        if self.info is None:
+            self._unanswered.add(peer)
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Release the heartbeats, the channel and the transport's connection of a peer."""
         self.peer_watch.unwatch(peer)
         self._codec.forget(peer)
+        if peer in self._unanswered:
+            self._unanswered.remove(peer)
+            # The peer table may remember it, and a made-up listing can be large.
+            peer.layers = ()
+        if not peer.has_ended:
+            self.lookups.features.pop((peer.name, peer.epoch), None)
         if peer.has_ended and self.presumed is not None:
             self.presumed.peer_ended()
         self.writes.forget(peer.name, peer.epoch)
@@ -492,7 +540,9 @@ class Host:
         """
         instance = (peer.own_name, peer.epoch)
         is_decode = self.info is None
-        if fence and is_decode and self.transport.caps.one_sided:
+        # Any server can list a successor for a healthy rank, which must not lock that rank out.
+        has_fallen_silent = peer.state.misses > 0 and self.peer_watch.heartbeats.has_answered(peer)
+        if fence and is_decode and has_fallen_silent and self.transport.caps.one_sided:
             is_locked_out = self.transport.fence(*instance)
             if is_locked_out:
                 return True
@@ -566,9 +616,14 @@ class Host:
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Reject all further bytes for a room, and return whether that is certain to work.
 
-        It is certain only if this process places the bytes itself, as with tcp.
+        It is certain if this process places the bytes itself, as with tcp, or if the ranks that
+        have yet to acknowledge were never sent the pages.
         """
-        return self._guard.refuse(own)
+        is_refused = self._guard.refuse(own)
+        if self._unanswered and isinstance(self.rank, Receiver):
+            is_withdrawn = self._unanswered.withdraw_room(self.rank, own)
+            return is_refused or is_withdrawn
+        return is_refused
 
     def path_to(self, peer: str, epoch: int) -> Path:
         """Return the data path from a prefill instance, by what it has registered."""

@@ -1,38 +1,52 @@
 """Makes a rank's HTTP calls to bootstrap servers, and keeps what it learns from them.
 
-The calls are registrations, lookups and health checks.
+The calls are registrations, lookups and health checks. On decode, a request names the server, so
+its address and its answers are untrusted.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from functools import cached_property, partial
+from functools import partial
+from itertools import islice
 from typing import Any, Final
 from zlib import crc32
 
+from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
 from kvpoll.runtime.bootstrap.client import Reply as HttpReply
+from kvpoll.runtime.bootstrap.proofs import Prover
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology, query_token
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.system.addresses import is_loopback, parse_address
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, Reply
+from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, Reply, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 ENTRIES_MAX: Final = 4096
 """Beyond this size, the tables of features and mismatches evict their oldest entry."""
+
+ENGINES_MAX: Final = 1024
+"""Beyond this many prefill engines, decode forgets the oldest that no request needs."""
+
+ALIASES_MAX: Final = 16
+"""Most bootstrap addresses under which one prefill rank is known. Each slows its messages."""
+
+FIRST_WAIT_S: Final = 0.002
+"""The first pause of a lookup that waits for unanswered ranks. Each further one is doubled."""
 
 UNLISTED_LAYERS: Final = (
     "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, "
@@ -86,6 +100,8 @@ class Lookups:
     servers: the bootstrap address of each engine whose name is not that address.
     info: the registration of a prefill rank.
     fits: returns why a prefill topology cannot serve this rank, or None.
+    allowed: the addresses that a decode rank may contact.
+    unanswered: the listed ranks that have not answered yet.
 
     It keeps these results:
 
@@ -107,6 +123,8 @@ class Lookups:
         token: str | None,
         info: RankInfo | None,
         fits: Callable[[Topology], str | None],
+        allowed: AllowedPrefills,
+        unanswered: FirstContacts,
     ) -> None:
         self.plans: dict[str, Plan] = {}
         self.features: dict[tuple[str, int], tuple[str, ...]] = {}
@@ -120,6 +138,13 @@ class Lookups:
         self._servers = servers
         self._info = info
         self._fits = fits
+        self._allowed = allowed
+        self._unanswered = unanswered
+        self._token = token
+        self._prover: Prover | None = None
+        if info is None:
+            self._token = token or _default_token()
+            self._prover = Prover(self._token) if self._token else None
         self._own_server: ServerWatch | None = None
         self._server_watches: dict[str, ServerWatch] = {}
         self._profile = profile
@@ -127,28 +152,15 @@ class Lookups:
         wall_profile = profile.with_values(
             {"http_timeout_s": profile.number("http_timeout_s") / loop.speed}
         )
-        self.caller = Caller(
-            loop.post,
-            lambda address: BootstrapClient(
-                address, wall_profile, token or self._default_token(address)
-            ),
-        )
+        self.caller = Caller(loop.post, partial(self._connect, wall_profile))
 
-    def _default_token(self, address: str) -> str | None:
-        """Return the token of a rank that was given none.
-
-        A server on this host gets one that can only claim DP entries. It does not get the user's
-        full token, because a request can name any port as its bootstrap server.
-        """
-        return self._own_query_token if is_loopback(parse_address(address).host) else None
-
-    @cached_property
-    def _own_query_token(self) -> str | None:
-        try:
-            return query_token(own_token())
-        except BadInput:
-            # Without a state folder, no server of this user has a default token either.
-            return None
+    def _connect(self, profile: Profile, address: str) -> BootstrapClient:
+        """Create a client. Only an address from this rank's settings gets a bearer token."""
+        if self._info is not None:
+            return BootstrapClient(address, profile, self._token)
+        if self._token and self._allowed.names_server(address):
+            return BootstrapClient(address, profile, query_token(self._token))
+        return BootstrapClient(address, profile, prover=self._prover)
 
     def start(self) -> None:
         """Register a prefill rank, and start the health checks of the known bootstrap servers."""
@@ -197,6 +209,23 @@ class Lookups:
 
     def request(self, engine: str, route: str, detail: HttpDetail, reply: Reply) -> None:
         """Send a request to an engine's bootstrap server. The loop later calls ``reply``."""
+        if route == "GET /route" and isinstance(detail, str):
+            self._look_up_rank(engine, detail, reply, FIRST_WAIT_S)
+        else:
+            self._request(engine, route, detail, reply)
+
+    def _look_up_rank(self, engine: str, node: str, reply: Reply, wait_s: float) -> None:
+        """Ask for a rank's address, once enough of the ranks before it have answered."""
+        if self._unanswered.has_room_for(node):
+            self._request(engine, "GET /route", node, reply)
+        elif wait_s < self._profile.number("http_timeout_s"):
+            self._loop.after(wait_s, self._look_up_rank, engine, node, reply, 2 * wait_s)
+        else:
+            problem = f"the listed ranks do not answer; run `kvpoll doctor --peer {engine}`"
+            put_newest(self.mismatches, engine, problem, ENTRIES_MAX)
+            self._loop.soon(reply, "timeout", None)
+
+    def _request(self, engine: str, route: str, detail: HttpDetail, reply: Reply) -> None:
         act = partial(self._act, route, detail)
         on_reply = partial(self._answered, engine, route, detail, reply)
         is_queued = self._call(engine, act, on_reply)
@@ -205,7 +234,9 @@ class Lookups:
 
     def _call(self, engine: str, act: Act, then: Callable[[HttpReply], None]) -> bool:
         """Queue a call to an engine's bootstrap server. Returns False if its queue is full."""
-        return self.caller.submit(self._servers.get(engine, engine), act, then)
+        peers = self._rank.peers.instances(engine) if engine in self.plans else ()
+        is_known = any(peer not in self._unanswered for peer in peers)
+        return self.caller.submit(self._servers.get(engine, engine), act, then, is_known)
 
     def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
         """Make the HTTP call for a route. Runs in the ``Caller``'s thread."""
@@ -242,34 +273,70 @@ class Lookups:
         else:
             failure = _describe_failure(self._servers.get(engine, engine), route, reply)
             put_newest(self.server_problems, engine, failure, ENTRIES_MAX)
-        if status == 200 and isinstance(body, Topology):
-            self.plans[engine] = plan_of(
-                body, all(group.kind == "mla" for _, group in self._layout.groups)
-            )
-            problem = self._fits(body)
-            if problem is not None:
-                _log.error(
-                    "%s: prefill engine %s cannot be used: %s",
-                    self._loop.plane.node,
-                    engine,
-                    problem,
-                )
-                put_newest(self.mismatches, engine, problem, ENTRIES_MAX)
-                status = MISMATCH
-        elif status == 200 and route == "GET /route":
-            put_newest(
-                self.features,
-                (detail, body.process_epoch or 0),
-                tuple(body.features or ()),
-                ENTRIES_MAX,
-            )
+        problem = None
+        if isinstance(body, Topology):
+            problem = self._accept_topology(engine, body)
+        elif isinstance(body, Endpoint):
+            problem = self._accept_rank(engine, detail, body)
             body = {detail: listing_of(body)}
         elif route == "GET /route":
-            problem = (
+            hint = (
                 f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
             )
+            put_newest(self.mismatches, engine, hint, ENTRIES_MAX)
+        if problem is not None:
+            if self.mismatches.get(engine) != problem:
+                text = "%s: prefill engine %s cannot be used: %s"
+                _log.error(text, self._loop.plane.node, engine, problem)
             put_newest(self.mismatches, engine, problem, ENTRIES_MAX)
+            status = MISMATCH
         answered(status, body)
+
+    def _accept_topology(self, engine: str, topology: Topology) -> str | None:
+        """Keep an engine's topology, or return why it cannot be used."""
+        problem = self._fits(topology)
+        if problem is not None:
+            return problem
+        if engine not in self.plans and len(self.plans) >= ENGINES_MAX:
+            self._forget_idle(list(self.plans), count=len(self.plans) - ENGINES_MAX + 1)
+        is_mla = all(group.kind == "mla" for _, group in self._layout.groups)
+        self.plans[engine] = plan_of(topology, is_mla)
+        return None
+
+    def _accept_rank(self, engine: str, node: str, listed: Endpoint) -> str | None:
+        """Keep the features of a listed rank, or return why it may not be contacted."""
+        if not self._allowed.allows_rank(self._servers.get(engine, engine), listed.rank_ip):
+            return (
+                f"it lists a rank on {listed.rank_ip}, which is not in allowed_prefills; "
+                "add the network of prefill's ranks"
+            )
+        own_name = listed.rank_name or node
+        # Otherwise one real rank could answer for thousands of listed ones.
+        if coordinate(own_name) != coordinate(node):
+            return f"it lists {own_name} as {coordinate(node).name}; check the bootstrap address"
+        aliases = self._rank.peers.names_of(own_name)
+        if len(aliases) >= ALIASES_MAX and node not in (own_name, *aliases):
+            self._forget_idle([engine_of(alias) for alias in aliases], count=ALIASES_MAX)
+            if len(self._rank.peers.names_of(own_name)) >= ALIASES_MAX:
+                return f"requests name {own_name} by {ALIASES_MAX} other addresses; use one of them"
+        instance = (node, listed.process_epoch or 0)
+        put_newest(self.features, instance, tuple(listed.features or ()), ENTRIES_MAX)
+        return None
+
+    def _forget_idle(self, engines: list[str], count: int) -> None:
+        """Forget up to ``count`` of these engines, as far as no request needs them."""
+        assert isinstance(self._rank, Receiver)
+        for engine in islice(self._rank.idle_engines(engines), count):
+            self._rank.peers.forget_engine(engine)
+            self.plans.pop(engine, None)
+
+
+def _default_token() -> str | None:
+    try:
+        return own_token()
+    except BadInput:
+        # Without a state folder, no server of this user has a default token either.
+        return None
 
 
 def _describe_failure(address: str, route: str, reply: HttpReply) -> str:

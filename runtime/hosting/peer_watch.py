@@ -91,6 +91,9 @@ class PeerWatch:
         self._index(peer, peer.address)
         if peer.problem is None:
             self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
+            if self._is_decode:
+                # The request waits for a first answer, so this does not wait for the next tick.
+                self._plane.send(peer.address, peer.own_name, None, wire.Ping(0))
 
     def heard(self, peer: PeerInstance) -> None:
         """Note that a message has arrived from a peer, which may have corrected its address."""

@@ -27,9 +27,23 @@ from support.raw_clients import RawClients, has_ended
 from support.waiting import until
 
 from kvpoll.runtime.control import socket_calls
-from kvpoll.runtime.control.incoming import UNFINISHED_HELLOS_MAX
-from kvpoll.runtime.control.messages import MESSAGE_BYTES_MAX, Goodbye, Missed, Ping
-from kvpoll.runtime.control.plane import CLOSE_BOUND_S, SILENT_MAX, ControlPlane
+from kvpoll.runtime.control.incoming import (
+    HELLO_BYTES,
+    HELLOS_MEMORY_BYTES,
+    PLACES_A_PEER,
+    UNFINISHED_HELLOS_MAX,
+)
+from kvpoll.runtime.control.messages import (
+    MESSAGE_BYTES_MAX,
+    Envelope,
+    Goodbye,
+    Missed,
+    Ping,
+    Pong,
+    encode,
+)
+from kvpoll.runtime.control.plane import CLOSE_BOUND_S, ControlPlane
+from kvpoll.runtime.control.socket_setup import configure_socket, key_pair
 from kvpoll.runtime.system.port_limits import CONTROL
 
 planes = pytest.fixture(making_planes)
@@ -147,7 +161,7 @@ def test_connections_that_say_nothing_make_room(planes: Any) -> None:
     with ExitStack() as stack:
         clients = [
             stack.enter_context(socket.create_connection(address, PATIENCE_S))
-            for _ in range(SILENT_MAX + 9)
+            for _ in range(CONTROL.connections + 9)
         ]
         end_s = time.monotonic() + PATIENCE_S
         while not all(map(has_ended, clients[:9])):
@@ -393,3 +407,56 @@ def test_a_new_peer_sends_a_long_first_message_to_a_full_port(
             clients.connect(CURVE_GREETING)
         planes("D0", secret=SECRET).send(plane.endpoint, "P0", 0, message)
         assert bodies(until(plane.receive, "the message arrives", pause=plane.wait)) == [message]
+
+
+def connect_fleet(plane: ControlPlane, size: int) -> None:
+    """Let this many peers connect at once, and wait for a message from each."""
+    keys = key_pair(SECRET)
+    with zmq.Context() as context, ExitStack() as sockets:
+        for number in range(size):
+            peer = sockets.enter_context(context.socket(zmq.PUSH))
+            configure_socket(peer, keys)
+            peer.curve_serverkey = keys[0]
+            peer.connect(plane.endpoint)
+            envelope = Envelope(f"D{number}", 1, "tcp://127.0.0.1:1", 1, "P0", None)
+            peer.send(encode(envelope, [Pong(1)]))
+        assert len(read(plane, size)) == size
+
+
+def test_a_fleet_that_connects_at_once_is_not_cut(
+    planes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whole first commands that ZeroMQ had not answered yet counted as unfinished."""
+    monkeypatch.setattr("kvpoll.runtime.control.incoming.UNFINISHED_HELLOS_MAX", 2)
+    plane, _ = plane_with_timeout(planes, monkeypatch, request_s=3600)
+    connect_fleet(plane, 200)
+    plane.wait(0)
+    assert drops(plane) == {}
+
+
+def test_long_commands_that_look_like_a_fleet_are_cut_once_they_cost_memory(
+    planes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
+    start = LONG_COMMAND.ljust(len(CURVE_GREETING) + HELLO_BYTES)
+    with RawClients(port) as clients:
+        stalled = [clients.connect(start) for _ in range(UNFINISHED_HELLOS_MAX + 3)]
+        last = clients.connect(LONG_COMMAND.ljust(CONTROL.request_bytes + 1))
+        until(lambda: has_ended(last), "all of them have been checked")
+        # The commands themselves cost this much only with transparent huge pages.
+        memory = b"x" * (2 * HELLOS_MEMORY_BYTES)
+        until(lambda: all(map(has_ended, stalled[:3])), "the oldest are cut")
+        del memory
+
+
+def test_peers_that_have_passed_make_room_for_the_rest_of_their_fleet(
+    planes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = CONTROL._replace(connections=4, request_s=3600)
+    monkeypatch.setattr("kvpoll.runtime.control.incoming.CONTROL", limits)
+    plane, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
+    connect_fleet(plane, 2)
+    with RawClients(port) as clients:
+        slow = [clients.connect(CURVE_GREETING) for _ in range(2 * PLACES_A_PEER + 1)]
+        until(lambda: has_ended(slow[0]), "the one beyond the raised limit is cut")
+        assert not any(map(has_ended, slow[1:]))

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.runtime import BootstrapServer, KVPool, Settings
 from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.operations.admin import Admin
 from kvpoll.runtime.system.addresses import (
@@ -27,7 +28,15 @@ from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
 
-AS_THEY_ARE: Final = ("transport", "options", "numbers", "host", "advertise", "skip_checks")
+AS_THEY_ARE: Final = (
+    "transport",
+    "options",
+    "numbers",
+    "host",
+    "advertise",
+    "skip_checks",
+    "allowed_prefills",
+)
 """The options that are passed to ``Settings`` under the same name."""
 
 OPTIONS: Final = (
@@ -129,6 +138,10 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
         raise BadInput(
             f"{where}: health is {given['health']!r}; give {' or '.join(map(json.dumps, HEALTHS))}"
         )
+    try:
+        AllowedPrefills(given.get("allowed_prefills"))
+    except BadInput as error:
+        raise BadInput(f"{where}: {error}") from None
     known = (*OPTIONS, *more)
     for name in given:
         if name not in known:

@@ -135,6 +135,8 @@ class PeerCheck:
     def _list_ranks(self) -> str:
         resolve(self.server.host)
         topology: Topology = self._get(BootstrapClient.topology)
+        if topology.size_problem is not None:
+            raise Failed(topology.size_problem)
         sizes = topology.dp_size, topology.attn_cp_size, topology.attn_tp_size, topology.pp_size
         self._ranks: list[Endpoint] = [
             self._get(partial(BootstrapClient.endpoint, dp=dp, cp=cp, tp=tp, pp=pp))

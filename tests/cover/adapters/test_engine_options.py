@@ -27,6 +27,15 @@ def test_an_unknown_option_is_refused_with_the_nearest_one() -> None:
         options.check({"numbers": [30]}, "here")
 
 
+def test_allowed_prefills_is_checked_at_startup_and_reaches_the_endpoint() -> None:
+    with pytest.raises(BadInput, match="here: allowed_prefills is 'prefill'; give a list"):
+        options.check({"allowed_prefills": "prefill"}, "here")
+    given = {"allowed_prefills": ["prefill"]}
+    options.check(given, "here")
+    pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))
+    assert options.settings(given, pool, name="D0").allowed_prefills == ["prefill"]
+
+
 def test_what_is_given_becomes_settings_and_the_rest_has_its_default(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("abc\n")
     pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))

@@ -6,12 +6,13 @@ lists.
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Final
 
 import requests
 
 from kvpoll.engines.sglang.transfers import Receiver
-from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
+from kvpoll.runtime.bootstrap.client import ANSWER_BYTES_MAX, BootstrapClient, ask
 from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.spec.protocol import Profile
 
@@ -43,10 +44,15 @@ def _post(bootstrap: str, payload: dict[str, object], profile: Profile) -> str |
         )
     api = parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)
     url = f"http://{api}/generate"
+    timeouts_s = (profile.number("http_timeout_s"), profile.limit_s)
     try:
-        answer = requests.post(
-            url, json=payload, timeout=(profile.number("http_timeout_s"), profile.limit_s)
-        )
+        # The request has named this host, so it may neither redirect nor send without end.
+        with requests.post(
+            url, json=payload, timeout=timeouts_s, allow_redirects=False, stream=True
+        ) as answer:
+            start = next(answer.iter_content(ANSWER_BYTES_MAX), b"")
     except requests.RequestException as error:
         return f"{url}: {type(error).__name__}"
-    return None if answer.ok else f"{url} answered {answer.status_code}: {answer.text[:200]}"
+    if answer.status_code == HTTPStatus.OK:
+        return None
+    return f"{url} answered {answer.status_code}: {start[:200].decode(errors='replace')}"

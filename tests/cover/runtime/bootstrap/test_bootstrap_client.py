@@ -311,7 +311,7 @@ def test_a_hung_server_delays_only_the_calls_to_itself(
     for port in range(2, 2 * SERVERS_MAX):
         assert caller.submit(f"hung:{port}", hang, scheduler.hear("hung"))
     until(lambda: len(called) >= SERVERS_MAX, "as many calls as may be")
-    assert len(set(called)) == caller._workers == SERVERS_MAX
+    assert len(set(called)) == caller._unknown.count == SERVERS_MAX
     caller._loop.call_soon_threadsafe(release.set)
     for _ in range(4 + 2 * SERVERS_MAX - 2):
         scheduler.turn()

@@ -43,7 +43,7 @@ from kvpoll.runtime.api import rank_endpoint
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import Transfer
-from kvpoll.runtime.control.messages import Envelope
+from kvpoll.runtime.control.messages import Envelope, Ping, Pong
 
 if "THREAD_SEEDS" in os.environ:
     SEEDS = [*range(*map(int, os.environ["THREAD_SEEDS"].split(":")))]
@@ -92,7 +92,11 @@ class Wire:
         return True
 
     def receive(self) -> list[tuple[Envelope, Any]]:
-        return [self.inbox.pop(0) for _ in range(len(self.inbox))]
+        received = [self.inbox.pop(0) for _ in range(len(self.inbox))]
+        for envelope, message in received:
+            if isinstance(message, Ping):
+                self.send(envelope.endpoint, envelope.node, envelope.epoch, Pong(message.serial))
+        return received
 
     def wait(self, timeout_s: float) -> None:
         self.woken.wait(timeout_s)
