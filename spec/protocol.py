@@ -248,7 +248,7 @@ class Protocol:
         ``adapter`` ("vllm" or "sglang") adds that adapter's default timeouts and limits. Raises
         BadInput for an unknown name, an invalid value or contradicting defects.
         """
-        name = label.partition("+")[0]
+        name = base_of(label)
         if name not in self.profiles:
             raise BadInput(f"unknown profile {name!r}{nearest(name, self.profiles)}")
         changes = [change.partition("=") for change in changes_of(label)]
@@ -299,7 +299,7 @@ class Protocol:
 
     def bounds_of(self, profile: Profile) -> Bounds:
         """Return the invariants' bounds, extended by as much as the label raises the timeouts."""
-        named = self.profiles.get(profile.name.partition("+")[0], profile)
+        named = self.profiles.get(base_of(profile.name), profile)
         announced_s = profile.number("announced_timeout_s") - named.number("announced_timeout_s")
         return self.bounds._replace(
             end_s=self.bounds.end_s + max(0.0, profile.timeouts_s - named.timeouts_s),
@@ -433,15 +433,20 @@ def _evaluate(text: str, profile: Profile) -> float:
     )
 
 
+def base_of(label: str) -> str:
+    """Return the name of the profile that a label starts with."""
+    return re.split("[+,]", label, maxsplit=1)[0]
+
+
 def changes_of(label: str) -> list[str]:
     """Split off the changes in a label, which "," or "+" separates."""
-    _, _, changes = label.partition("+")
+    changes = label[len(base_of(label)) + 1 :]
     return _CHANGE.findall(changes)
 
 
 def labelled(name: str, changes: Iterable[str]) -> str:
     """Add changes to a label. Defects come first, and the last value of each setting wins."""
-    base = name.partition("+")[0]
+    base = base_of(name)
     by_name = {
         change.partition("=")[0]: change for change in (*changes_of(name), *changes) if change
     }

@@ -28,7 +28,7 @@ from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Invariant
-from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled, load
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, base_of, changes_of, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
 
 HOUSE = Path(__file__).resolve().parents[2]
@@ -402,9 +402,7 @@ def recorded_profile(header: Mapping[str, Any]) -> str:
     label, hooked = str(header.get("profile", REFERENCE)), header.get("hook_defects")
     if not isinstance(hooked, list):
         return label
-    return labelled(
-        label.partition("+")[0], [each for each in changes_of(label) if each not in hooked]
-    )
+    return labelled(base_of(label), [each for each in changes_of(label) if each not in hooked])
 
 
 def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:

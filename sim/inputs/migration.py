@@ -8,6 +8,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.spec.protocol import base_of, changes_of
 from kvpoll.spec.source import Source
 
 Document = dict[str, Any]
@@ -93,10 +94,11 @@ def upgraded(source: Source, bundled: Path) -> Document:
 
 def _released_profile(table: Document) -> Document:
     """The key ``profile`` of this table, if it names a profile that has been corrected since."""
-    name, plus, changes = str(table.get("profile")).partition("+")
+    label = str(table.get("profile"))
+    name = base_of(label)
     if name not in CORRECTED_PROFILES:
         return {}
-    return {"profile": CORRECTED_PROFILES[name] + (f",{changes}" if plus else "")}
+    return {"profile": ",".join([CORRECTED_PROFILES[name], *changes_of(label)])}
 
 
 def _without_serials(data: Document) -> Document:

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvpoll.commands.options import Parser, folder_to_write
 from kvpoll.commands.released.saved import saved
+from kvpoll.spec.protocol import base_of, changes_of
 from kvpoll.spec.source import BadInput
 
 RENAMED: Final = {"explore": {"--max-states": "--states"}}
@@ -80,7 +81,9 @@ def _spec(verb: str, words: list[str]) -> list[str]:
     if all(converted == (name, "") for name, converted in spec.profiles.items()):
         return rest
     names, rest = _take(verb, rest, "--profile")
-    name, _, changes = (names[-1] if names else "reference").partition("+")
+    given = names[-1] if names else "reference"
+    name = base_of(given)
+    changes = ",".join(changes_of(given))
     label, defect = spec.profile(name)
     if (
         verb == "reproduce"
