@@ -88,7 +88,7 @@ class DecodeTransfer(Transfer):
         A second call has no effect.
 
         Call ``release`` when the request has ended. Raises TransferError unless the state is
-        Success, and after ``abort`` or ``release``.
+        Success, and after ``abort``, ``release`` or the endpoint's ``close``.
         """
         with self._call_lock:
             if self._is_committed:
@@ -102,7 +102,15 @@ class DecodeTransfer(Transfer):
                     f"commit: {self.rid} was given up before; "
                     "its pages may belong to another transfer"
                 )
+            # ``close`` takes no lock. It sets ``is_closed`` before it reads this flag, so one of
+            # the two calls always sees the other.
             self._is_committed = True
+            if self.endpoint.is_closed:
+                self._is_committed = False
+                raise TransferError(
+                    f"commit: the endpoint of {self.rid} is closed, which has given up its pages; "
+                    "commit before close, or call drain first"
+                )
         self._call_rank(self._rank.commit)
 
     def aux(self) -> aux_row.AuxRow | None:

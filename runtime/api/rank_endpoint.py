@@ -462,11 +462,13 @@ class Endpoint(RankClient, ABC):
     def _end(self) -> None:
         """Abort all requests, and begin to leave."""
         contain = self.host.loop.contain
-        for pair in self._transfers.copy():
+        for pair, transfer in self._transfers.copy().items():
             # The time is up. No Goodbye may follow, because the remaining rooms could still write.
             if self.host.loop.stopped:
                 return
-            contain(self.rank.abort, pair, "endpoint_closed")
+            # The engine's commit may still be in the queue, behind this call.
+            if not transfer._is_committed:
+                contain(self.rank.abort, pair, "endpoint_closed")
         contain(self.rank.drain)
         self._leave(self.host.now + SETTLE_LIMIT_S)
 
