@@ -71,6 +71,9 @@ DECLINED: Final = "declined"
 DRAINING: Final = "endpoint_draining"
 """A request that comes during a drain fails with this cause."""
 
+AMBIGUOUS: Final = "room_ambiguous"
+"""The cause of a request whose KV may be another request's, if it has no digest to check that."""
+
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success",
     "Status Failed", "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus",

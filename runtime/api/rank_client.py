@@ -34,7 +34,7 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.spec.trace import Committed, Pair, Reserved
-from kvpoll.spec.vocabulary import DRAINING, ROOM_MAX, Incarnation, Poll
+from kvpoll.spec.vocabulary import AMBIGUOUS, DRAINING, ROOM_MAX, Incarnation, Poll
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
@@ -154,7 +154,11 @@ class RankClient:
         If it also reuses a room without an attempt number, warn once for each endpoint.
         """
         _room, attempt = transfer.pending.pair
-        if attempt == 0 or transfer.is_counted or self._has_warned_of_reuse:
+        if attempt > 0 and not transfer.is_counted:
+            self._warn_of_reuse(transfer)
+
+    def _warn_of_reuse(self, transfer: Transfer) -> None:
+        if self._has_warned_of_reuse:
             return
         self._has_warned_of_reuse = True
         self.log(
@@ -410,6 +414,8 @@ class RankClient:
             return
         if cause == DRAINING and self.is_closed:  # It was admitted just as ``close`` began.
             cause = "endpoint_closed"
+        elif cause == AMBIGUOUS:
+            self._warn_of_reuse(transfer)
         state, cause = self._prepare(transfer, state, cause)
         self.metrics.moved(transfer, state, cause)
         self._change(transfer).move(state, cause)
@@ -472,6 +478,11 @@ class RankClient:
             owner = (own.pair, None)  # A layout without aux rows has nothing to compare.
         # An endpoint does not know what the pages should hold, so it names no writers or contents.
         self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
+
+    def compares_prompt(self, entry: Entry) -> bool:
+        """Return whether ``publish`` was given a payload to expect."""
+        transfer = self._transfers.get(entry.incarnation.pair)
+        return isinstance(transfer, DecodeTransfer) and bool(transfer._expected)
 
     def has_own_prompt(self, entry: Entry) -> bool:
         """Compare the payload in the aux row with what ``publish`` expected."""

@@ -273,6 +273,9 @@ class Worker(ABC):
         is_foreign = written is not None and self.request_of(own) not in (None, written)
         return (own.room, OTHER_REQUEST) if is_foreign else own.pair
 
+    def compares_prompt(self, entry: Entry) -> bool:
+        return self.engine.has_digest
+
     def has_own_prompt(self, entry: Entry) -> bool:
         if not self.engine.has_digest:
             return True

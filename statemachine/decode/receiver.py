@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
-from kvpoll.spec.vocabulary import DECLINED, DRAINING, Incarnation, Poll
+from kvpoll.spec.vocabulary import AMBIGUOUS, DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
@@ -51,6 +51,12 @@ OTHER_PROMPT: Final = (
     "or the LoRA adapter or images differ"
 )
 """A request fails with this if its aux row shows that the KV belongs to another prompt."""
+
+NEEDS_DIGEST: Final = (
+    "a draining decode has rejected a request in this room, and prefill cannot tell a failover "
+    "from a new request; pass attempt= to admit on both sides, "
+    "or a digest of the prompt to send(payload=) and publish(expect=)"
+)
 
 MISROUTED: Final = ("never_opened", "prefill_lost")
 """With these causes, prefill reports that a request may have been meant for another instance."""
@@ -309,10 +315,16 @@ class Receiver(Rank):
         if outcome == "Success" and self._is_of_another_prompt(own, index):
             self.host.mark(self.node, "other_prompt_refused")
             self.deliver("AbortRequested", own, OTHER_PROMPT)
+        elif cause == AMBIGUOUS and self._lacks_digest(own):
+            self.fail(own, AMBIGUOUS, NEEDS_DIGEST)
         else:
             self.deliver("StatusReceived", own, (index, outcome, cause))
         if cause not in MISROUTED:
             self.endings.answered(own, index)
+
+    def _lacks_digest(self, own: Incarnation) -> bool:
+        entry = self.entries.get(own.pair)
+        return entry is not None and not self.client.compares_prompt(entry)
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
         """Return whether the rank that fills the aux row has computed another prompt.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
@@ -27,6 +28,19 @@ After that the newer entry wins, because two engines that were given the same ep
 asker.
 """
 
+FOR_FAILOVER: Final = 2**31
+FOR_LATE_LEG: Final = 2**31 + 1
+"""The attempt numbers, above any engine's, under which prefill registers a *spare* entry.
+
+A draining decode claims a room's entry to report its rejection. A spare one leads the next replica
+to the same DP rank: while prefill waits for a failover, or after that wait.
+"""
+
+LATE_FAILOVER_S: Final = 30.0
+"""How long after the wait for a failover a decode leg may still be a late one."""
+
+SOUGHT: Final = "sought"
+
 Asked = tuple[int, int | None]
 """Names a room, and its attempt if the engine counts them."""
 
@@ -43,6 +57,8 @@ class DpTable:
         self._machine = machine
         self._by_attempt = believes_in_attempts(profile)
         self._timeout_s = profile.number("dp_entry_timeout_s")
+        self._reuse_wait_s = profile.number("reuse_wait_s")
+        self._failover_wait_s = profile.number("failover_wait_s")
         self.filed: dict[Hashable, _Filed] = {}
 
     def key(self, asked: Asked) -> Hashable:
@@ -53,6 +69,8 @@ class DpTable:
     def register(self, asked: Asked, rank: int, now_s: float) -> None:
         """File an entry for ``dp_entry_timeout_s``."""
         room, attempt = asked
+        if attempt is None:
+            self._drop_spares(room)
         # Removing an entry before it is filed again keeps the table in the order of expiry.
         known = self.filed.pop(self.key(asked), None)
         if known is not None and attempt is None and known.entry.rank != rank:
@@ -89,7 +107,36 @@ class DpTable:
                 self._move(room, key, now_s)
             elif key not in self.filed and self._age_s(displaced, now_s) < DISPLACED_S:
                 self._move(displaced, key, now_s)
+            elif key not in self.filed:
+                self._claim_spare(room, key, now_s)
         return self._answer(key)
+
+    def _claim_spare(self, room: int, key: Hashable, now_s: float) -> None:
+        """File a room's spare entry under an asker's key, unless the asker has to wait longer.
+
+        The asker may belong to the room's next request, whose own entry is about to be registered.
+        """
+        spare = min(
+            (room, FOR_LATE_LEG), (room, FOR_FAILOVER), key=partial(self._age_s, now_s=now_s)
+        )
+        age_s = self._age_s(spare, now_s)
+        if age_s > LATE_FAILOVER_S:
+            return
+        if (room, SOUGHT) not in self.filed:
+            self._file((room, SOUGHT), self.filed[spare].entry, now_s)
+        waited_s = self._age_s((room, SOUGHT), now_s)
+        if spare == (room, FOR_LATE_LEG):
+            is_due = waited_s >= self._failover_wait_s
+        else:
+            prefill_gives_up_soon = age_s >= self._failover_wait_s - self._reuse_wait_s
+            is_due = waited_s >= self._reuse_wait_s or prefill_gives_up_soon
+        if is_due:
+            self._move(spare, key, now_s)
+            self._drop_spares(room)
+
+    def _drop_spares(self, room: int) -> None:
+        for kind in (FOR_FAILOVER, FOR_LATE_LEG, SOUGHT):
+            self.filed.pop((room, kind), None)
 
     def peek(self, asked: Asked) -> int | None:
         """Return a request's DP rank or None, for a replica that may not claim entries.

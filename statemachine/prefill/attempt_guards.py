@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from kvpoll.spec.vocabulary import DECLINED, REFUSALS, Incarnation
+from kvpoll.statemachine.hosting.dp_table import LATE_FAILOVER_S
 from kvpoll.statemachine.machine import ABSENT, UNOWNED, Room
 from kvpoll.statemachine.prefill import room_uses
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
@@ -111,6 +112,14 @@ class AttemptGuards:
     def awaits_failover(self) -> bool:
         """The abort of a draining decode is being held for this room."""
         return self.number in self.attempts.failovers.waiting
+
+    @property
+    def follows_rejection(self) -> bool:
+        """The room's last use was rejected by a draining decode, and a failover may still come."""
+        paired = [use for use in self._uses if use.attempt != REFUSED]
+        if not paired or not paired[-1].was_rejected:
+            return False
+        return self.rank.timers.clock_s() - paired[-1].since_s < LATE_FAILOVER_S
 
     @property
     def is_orphan(self) -> bool:
@@ -213,6 +222,35 @@ class AttemptGuards:
         """Another replica took the request over while this draining decode's abort was held."""
         leg = self.attempts.failovers.overdue
         return leg is not None and leg.is_taken_over
+
+    @property
+    def contests_failover(self) -> bool:
+        """The message's use may have taken over a rejected leg, or belong to the next request."""
+        if self.number not in self.attempts.failovers.waiting:
+            return False
+        entry = self.rank.entries.get((self.number, self.current))
+        if entry is None or self.number not in self.rank.numbers:
+            return False
+        # With prefill first, the next request would have been here before its use.
+        if self.attempts.admits_first and not self.attempts.states[self.number].rivals:
+            return False
+        leg = self.attempts.failovers.waiting[self.number][-1]
+        if leg.is_taken_over or isinstance(self.message, Abort):
+            return False
+        # As in the state Tentative, a request keeps a use that comes soon after an earlier abort.
+        age_s = self.rank.timers.clock_s() - max(entry.admitted_s, leg.since_s)
+        follows_closely = age_s < self.rank.host.profile.number("reuse_wait_s")
+        return not (leg.may_be_earlier and follows_closely)
+
+    @property
+    def is_late_failover(self) -> bool:
+        """The message is certain to be about a rejected leg whose wait has ended."""
+        if self.number not in self.attempts.uses:
+            return False
+        if not self.rank.numbers.engine_counts:
+            return self.follows_rejection and self.is_duplicate
+        missed = [use for use in self._uses if use.was_rejected and use.attempt != REFUSED]
+        return any(use.theirs.attempt == self.message.sender.attempt for use in missed)
 
     @property
     def is_ahead(self) -> bool:

@@ -12,13 +12,15 @@ from typing import Final
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
+from kvpoll.statemachine.hosting.dp_table import FOR_FAILOVER, FOR_LATE_LEG
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.prefill import room_uses
 from kvpoll.statemachine.prefill.attempt_guards import NO_MESSAGE, NO_ROOM, UNUSED, AttemptGuards
 from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
-from kvpoll.statemachine.prefill.failover import Failovers
+from kvpoll.statemachine.prefill.failover import Failovers, is_drain_rejection
+from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.prefill.room_uses import REFUSED, Use
 from kvpoll.statemachine.ranks.attempt_numbers import FORGOTTEN_MAX
 from kvpoll.statemachine.ranks.engine import remembered_s
@@ -28,6 +30,17 @@ from kvpoll.statemachine.roles import Attempt
 
 NUMBERED: Final = Attempt("Numbered")
 FACTS: Final = {Metadata: "NewUsePublished", Abort: "NewUseAborted", KeepAlive: "NewUseWaits"}
+
+RETRY_WAITS: Final = 1.5
+"""How many ``failover_wait_s`` a use waits for a request before it counts as a late failover.
+
+A shorter wait fails more retries whose prefill leg is slow.
+"""
+
+TOO_LATE: Final = (
+    "endpoint_draining: a draining decode has rejected this room's request, and prefill no longer "
+    "holds it; retry both legs, or raise failover_wait_s"
+)
 
 
 class Attempts:
@@ -43,10 +56,13 @@ class Attempts:
     admits_first: decode gets a request only after this rank has admitted it.
     """
 
-    def __init__(self, rank: Rank, decodes: DecodeRanks, backlog: Backlog) -> None:
+    def __init__(
+        self, rank: Rank, decodes: DecodeRanks, backlog: Backlog, registrar: Registrar
+    ) -> None:
         self.rank = rank
         self.decodes = decodes
         self.backlog = backlog
+        self.registrar = registrar
         self.states: dict[int, Attempt] = {}
         self.uses: dict[int, tuple[Use, ...]] = {}
         self.noted_s: dict[int, float] = {}
@@ -64,6 +80,20 @@ class Attempts:
             self._state(number), "RequestArrived", AttemptGuards(self, number)
         )
         return ("TakeAnnounced", None) in actions
+
+    def interrupt_failover(self, number: int, attempt: int) -> None:
+        """Record that a request is about to open a room whose aborts are held."""
+        if number in self.rank.numbers:
+            self.step("RequestInterrupted", number)
+        else:
+            self._note_number(number, attempt)
+
+    def _note_number(self, number: int, attempt: int) -> None:
+        _, actions = self.rank.host.machines.attempt.decide(
+            self._state(number), "NumberSeen", AttemptGuards(self, number)
+        )
+        if ("EndEarlierFailover", None) in actions:
+            self.failovers.end_waits(number, below=attempt)
 
     def opened(self, own: Incarnation, is_rejected: bool) -> None:
         """Record that a request has opened its room, or has found it in use."""
@@ -107,10 +137,14 @@ class Attempts:
         """Record what a message means for the rejected legs of its room."""
         number = message.addressed.room
         self.failovers.end_waits_before(message)
-        if room_uses.find(self.uses.get(number, ()), message.node, message.sender) is None:
-            self.failovers.note_new_use(
-                message, compares_numbers=AttemptGuards(self, number).may_be_numbered
-            )
+        if room_uses.of_message(self.uses.get(number, ()), message) is not None:
+            return
+        guards = AttemptGuards(self, number, message)
+        if guards.may_be_numbered:
+            self._note_number(number, message.sender.attempt)
+            self.failovers.take_over(number, message.sender.attempt)
+        elif not guards.contests_failover:
+            self.failovers.take_over(number)
 
     def _known_use(self, message: Inquiry) -> Use | None:
         """Find the use of a message and add its sender to it. Old uses are dropped first."""
@@ -122,7 +156,7 @@ class Attempts:
             since_s = rank.timers.clock_s() - remembered_s(rank.host.profile)
             uses = room_uses.recent(uses, current, since_s)
             self.uses[number] = uses
-        use = room_uses.find(uses, message.node, message.sender)
+        use = room_uses.of_message(uses, message)
         if use is not None and message.node not in use.nodes and not isinstance(message, KeepAlive):
             self.uses[number] = room_uses.joined(uses, use, message.node)
         return use
@@ -160,6 +194,7 @@ class Attempts:
             self.deleted.pop(number, None)
         self.noted_s.pop(number, None)
         self.rejected.pop(number, None)
+        self.decodes.ambiguous.pop(number, None)
 
     # -- actions
 
@@ -196,8 +231,11 @@ class Attempts:
             theirs=guards.message.sender,
             nodes=(guards.message.node,),
             since_s=self.rank.timers.clock_s(),
+            was_rejected=is_drain_rejection(guards.message),
         )
         self.uses[guards.number] = (*self.uses.get(guards.number, ()), use)
+        if use.was_rejected and attempt != REFUSED:
+            self.step("RejectionPaired", guards.number)
 
     def _act(self, action: str, cause: str, guards: AttemptGuards) -> None:
         rank = self.rank
@@ -210,6 +248,9 @@ class Attempts:
             rank.host.later(self._wait_s(guards.number), self._use_overdue, own, guards.message)
         elif action == "AwaitRequest":
             rank.host.later(self._wait_s(guards.number), self._request_overdue, own)
+        elif action == "AwaitRetry":
+            wait_s = RETRY_WAITS * rank.host.profile.number("failover_wait_s")
+            rank.host.later(max(wait_s, self._wait_s(guards.number)), self._request_overdue, own)
         elif action == "FailRequest":
             rank.host.mark(rank.node, "late_request_failed")
             rank.fail(
@@ -219,6 +260,16 @@ class Attempts:
             rank.fail(own, "room_in_use", "decode's pages in this room are for another attempt")
         elif action == "EndFailover":
             self.failovers.end_waits(guards.number)
+        elif action == "Contest":
+            self.failovers.contest(guards.number)
+            rank.host.later(rank.host.profile.number("reuse_wait_s"), self._contest_overdue, own)
+        elif action == "AcceptFailover":
+            self.failovers.take_over(guards.number)
+            self.failovers.end_waits(guards.number)
+        elif action == "ListForFailover":
+            self.registrar.register_spare(own, FOR_FAILOVER)
+        elif action == "ListForLateLeg":
+            self.registrar.register_spare(own, FOR_LATE_LEG)
         elif action == "EndAnnouncement":
             self.never_open(guards.number, "its KV has gone to another request with this room")
         elif guards.message is not NO_MESSAGE:
@@ -229,10 +280,11 @@ class Attempts:
         rank = self.rank
         message = guards.message
         if action == "Refuse":
-            rank.host.mark(rank.node, "use_refused")
-            if guards.room is not NO_ROOM:
-                self._remember(guards, REFUSED)
-            self.decodes.refuse(message, cause)
+            self._refuse(guards, cause)
+        elif action == "RefuseFailover":
+            self._refuse(guards, TOO_LATE)
+        elif action == "RequireDigest":
+            self.decodes.require_digest(message)
         elif action == "RefuseLate":
             rank.host.mark(rank.node, "late_message_refused")
             self.decodes.refuse(message, rank.numbers.last_cause(guards.number))
@@ -244,13 +296,21 @@ class Attempts:
             if is_kept:
                 rank.host.mark(rank.node, "attempt_ahead")
         elif action == "AwaitFailover" and isinstance(message, Abort):
-            self.failovers.hold(message)
+            may_be_earlier = not guards.room_is_busy or self._state(guards.number).follows_orphan
+            self.failovers.hold(message, may_be_earlier)
+            self.step("RejectionHeld", guards.number)
         elif (
             action == "CheckConflict"
             and self.conflicts is not None
             and isinstance(message, KeepAlive)
         ):
             self.conflicts.ask_about(message)
+
+    def _refuse(self, guards: AttemptGuards, cause: str) -> None:
+        self.rank.host.mark(self.rank.node, "use_refused")
+        if guards.room is not NO_ROOM:
+            self._remember(guards, REFUSED)
+        self.decodes.refuse(guards.message, cause)
 
     def resume(self, number: int) -> None:
         """Handle the deferred messages of a room again, after the current step."""
@@ -284,6 +344,10 @@ class Attempts:
     def _request_overdue(self, own: Incarnation) -> None:
         if self._is_current(own):
             self.step("RequestOverdue", own.room)
+
+    def _contest_overdue(self, own: Incarnation) -> None:
+        if any(leg.is_contested for leg in self.failovers.waiting.get(own.room, ())):
+            self.step("ContestOverdue", own.room)
 
     def _is_current(self, own: Incarnation) -> bool:
         return self.rank.rooms.get(own.room, NO_ROOM).incarnation == own and not self.rank.stopped

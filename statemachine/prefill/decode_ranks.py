@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from kvpoll.spec.vocabulary import Incarnation, Outcome
+from kvpoll.spec.vocabulary import AMBIGUOUS, Incarnation, Outcome
+from kvpoll.statemachine.prefill.room_uses import USES_MAX, replica_of
 from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import (
@@ -28,6 +29,7 @@ class DecodeRanks:
     destinations: what each decode rank has published for a room.
     askers: the decode ranks that have aborted it.
     waiters: those that had no pages yet when they sent a keep-alive (``spec/endings.toml``).
+    ambiguous: by room number, the replica and incarnation of each use that needs a digest.
     bit: the index by which they count this rank.
     """
 
@@ -37,6 +39,7 @@ class DecodeRanks:
         self.destinations: dict[tuple[int, ...], dict[int, Destination]] = {}
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
         self.waiters: dict[tuple[int, ...], dict[str, Incarnation]] = {}
+        self.ambiguous: dict[int, tuple[tuple[str, Incarnation], ...]] = {}
         self.dropped: Dropped | None = None
 
     def of(self, own: Incarnation) -> Collection[Destination]:
@@ -71,6 +74,13 @@ class DecodeRanks:
 
     # -- answers
 
+    def require_digest(self, inquiry: Inquiry) -> None:
+        """Action: have the Success of this use report that its KV may be another request's."""
+        number = inquiry.sender.room
+        use = (replica_of(inquiry.node), inquiry.sender)
+        others = [other for other in self.ambiguous.get(number, ()) if other != use]
+        self.ambiguous[number] = (*others, use)[-USES_MAX:]
+
     def notify(self, own: Incarnation, outcome: Outcome) -> None:
         """Action: send the outcome to every decode rank that has published pages, and a failure to
         the waiters.
@@ -95,6 +105,8 @@ class DecodeRanks:
         cause = None
         if outcome != "Success":
             cause = rank.host.why(own.pair, rank.cause_of(own) or self._unknown(own))
+        elif own.room in self.ambiguous and (replica_of(node), theirs) in self.ambiguous[own.room]:
+            cause = AMBIGUOUS
         status = Status(addressed=theirs, bit=self.bit, outcome=outcome, cause=cause)
         rank.host.send(rank.node, node, status)
 

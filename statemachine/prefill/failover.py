@@ -3,6 +3,11 @@
 A draining decode rejects a new leg, and sends prefill an abort. ``spec/attempts.toml`` decides
 whether that abort waits here, and what becomes of it afterwards. It is not acknowledged while it
 waits, so decode only sees a slow message.
+
+The router may instead give the request up, and use the room again. If it sends both legs at once
+and gives no attempt numbers, the next decode leg looks the same in both cases. It *contests* the
+rejected leg: it belongs to the next request if that arrives within ``reuse_wait_s``, and otherwise
+takes the leg over. Either can be wrong, so decode accepts the KV only if it compares a digest.
 """
 
 from __future__ import annotations
@@ -22,14 +27,25 @@ def is_drain_rejection(message: Inquiry) -> bool:
 
 
 class RejectedLeg(NamedTuple):
-    """Records a leg that one decode replica has rejected.
+    """A leg that one decode replica has rejected.
 
     aborts: one from each rank of that replica that has reported it.
+    since_s: when the first of them arrived.
+    may_be_earlier: it may belong to a request before the one that waits in the room.
+    is_contested: the end of the contest ends its wait, and its own timer does not.
     is_taken_over: another replica has since sent a message about the leg.
     """
 
     aborts: tuple[Abort, ...]
+    since_s: float
+    may_be_earlier: bool
+    is_contested: bool = False
     is_taken_over: bool = False
+
+    @property
+    def attempt(self) -> int:
+        """Return decode's attempt number for this leg."""
+        return self.aborts[0].sender.attempt
 
     def has_replica_of(self, message: Inquiry) -> bool:
         """Return whether a message comes from the replica that has rejected this leg."""
@@ -37,10 +53,6 @@ class RejectedLeg(NamedTuple):
         return is_same_replica(
             message.node, message.sender.epoch, nodes, self.aborts[0].sender.epoch
         )
-
-    def has_attempt_of(self, message: Inquiry) -> bool:
-        """Return whether a message has the attempt number of this leg."""
-        return message.sender.attempt == self.aborts[0].sender.attempt
 
 
 class Failovers:
@@ -55,14 +67,17 @@ class Failovers:
         self.waiting: dict[int, list[RejectedLeg]] = {}
         self.overdue: RejectedLeg | None = None
 
-    def hold(self, abort: Abort) -> None:
+    def hold(self, abort: Abort, may_be_earlier: bool) -> None:
         """Keep an abort for ``failover_wait_s``."""
         host = self.rank.host
         # The replica is about to exit, and only a known peer's Goodbye is recorded.
         self.rank.peers.meet(abort.node, Listing(abort.sender.epoch))
-        self.waiting.setdefault(abort.addressed.room, []).append(RejectedLeg(aborts=(abort,)))
+        leg = RejectedLeg(
+            aborts=(abort,), since_s=self.rank.timers.clock_s(), may_be_earlier=may_be_earlier
+        )
+        self.waiting.setdefault(abort.addressed.room, []).append(leg)
         host.mark(self.rank.node, "failover_awaited")
-        host.later(host.profile.number("failover_wait_s"), self._end_wait, abort)
+        host.later(host.profile.number("failover_wait_s"), self._expire, abort)
 
     def join(self, message: Inquiry) -> bool:
         """Hold a message if it reports a rejection that already waits. Returns whether it does."""
@@ -70,40 +85,48 @@ class Failovers:
             return False
         legs = self.waiting[message.addressed.room]
         for index, leg in enumerate(legs):
-            if leg.has_replica_of(message) and leg.has_attempt_of(message):
+            if leg.has_replica_of(message) and leg.attempt == message.sender.attempt:
                 if message not in leg.aborts:
                     self.rank.peers.meet(message.node, Listing(message.sender.epoch))
                     legs[index] = leg._replace(aborts=(*leg.aborts, message))
                 return True
         return False
 
-    def end_waits_before(self, message: Inquiry) -> None:
-        """Handle the held abort of the message's own use first, to keep the two in order."""
-        for leg in list(self.waiting[message.addressed.room]):
-            if leg.has_replica_of(message) and leg.has_attempt_of(message):
-                self._end_wait(leg.aborts[0])
-
-    def note_new_use(self, message: Inquiry, compares_numbers: bool) -> None:
-        """Record that the message's use has taken over the rejected legs of its room.
-
-        compares_numbers: it takes over only those with its attempt number.
-        """
-        legs = self.waiting.get(message.addressed.room, [])
+    def contest(self, number: int) -> None:
+        """Keep the rejected legs of a room waiting until ``end_waits``."""
+        legs = self.waiting.get(number, [])
         for index, leg in enumerate(legs):
-            if leg.has_attempt_of(message) or not compares_numbers:
+            legs[index] = leg._replace(is_contested=True)
+
+    def take_over(self, number: int, attempt: int | None = None) -> None:
+        """Record that another replica has a room's rejected legs, or those of one attempt."""
+        legs = self.waiting.get(number, [])
+        for index, leg in enumerate(legs):
+            if attempt in (None, leg.attempt):
                 legs[index] = leg._replace(is_taken_over=True)
 
-    def end_waits(self, number: int) -> None:
-        """Handle all held aborts of a room, after the current step."""
-        for leg in self.waiting.get(number, ()):
-            self.rank.host.after(0.0, self._end_wait, leg.aborts[0])
+    def end_waits_before(self, message: Inquiry) -> None:
+        """Handle the held aborts that the message's rank has sent earlier, to keep the order."""
+        for leg in list(self.waiting[message.addressed.room]):
+            senders = [(abort.node, abort.sender.epoch) for abort in leg.aborts]
+            is_same_rank = (message.node, message.sender.epoch) in senders
+            if is_same_rank and leg.attempt <= message.sender.attempt:
+                self._end_wait(leg)
 
-    def _end_wait(self, first_abort: Abort) -> None:
-        number = first_abort.addressed.room
-        legs = self.waiting.get(number, [])
-        leg = next((held for held in legs if held.aborts[0] == first_abort), None)
-        if leg is None:  # Its wait has ended early.
-            return
+    def end_waits(self, number: int, below: int | None = None) -> None:
+        """Handle the held aborts of a room now: all, or those with an attempt number ``below``."""
+        for leg in list(self.waiting.get(number, ())):
+            if below is None or leg.attempt < below:
+                self._end_wait(leg)
+
+    def _expire(self, first_abort: Abort) -> None:
+        for leg in list(self.waiting.get(first_abort.addressed.room, ())):
+            if leg.aborts[0] == first_abort and not leg.is_contested:
+                self._end_wait(leg)
+
+    def _end_wait(self, leg: RejectedLeg) -> None:
+        number = leg.aborts[0].addressed.room
+        legs = self.waiting[number]
         legs.remove(leg)
         if not legs:
             del self.waiting[number]

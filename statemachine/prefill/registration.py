@@ -97,6 +97,34 @@ class Registrar:
 
     # -- which DP rank runs a request
 
+    def dp_rank_to_list(self) -> int | None:
+        """Return the DP rank to register for each request, or None if this rank registers none."""
+        config = self.rank.config
+        profile = self.rank.host.profile
+        is_first_rank = self._decodes.bit == 0
+        if is_first_rank and decisions.must_register(profile, config.sizes.dp, config.follows_room):
+            return decisions.known_rank(profile, config.dp, config.dp_attention)
+        return None
+
+    def register_spare(self, own: Incarnation, kind: int) -> None:
+        """Register a spare entry for a request whose own a draining decode has claimed.
+
+        kind: ``FOR_FAILOVER`` or ``FOR_LATE_LEG`` of ``hosting/dp_table.py``.
+        """
+        rank = self.rank
+        dp = self.dp_rank_to_list()
+        if dp is None:
+            return
+        # A refresh would file an ordinary entry, which the room's next request could claim.
+        self.accepted.pop(own, None)
+        detail = ((own.room, kind), dp)
+        rank.host.request(
+            rank.node, rank.config.engine, "POST /register_dp_rank", detail, 0, self._spare_answered
+        )
+
+    def _spare_answered(self, status: int | str, body: Any) -> None:
+        """No-op: the wait for a failover is shorter than the timeout of a call that has failed."""
+
     def register_dp_rank(self, own: Incarnation, placement: Placement, repeat: int = 0) -> None:
         """Register the DP rank of a request at the bootstrap server."""
         rank = self.rank

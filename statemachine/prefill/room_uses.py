@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.messages import Abort, Inquiry
 
 REFUSED: Final = -1
 """A use that is paired with no attempt gets this number. The sender's table answers it as stale."""
@@ -22,12 +23,14 @@ class Use(NamedTuple):
     theirs: decode's incarnation.
     nodes: the decode ranks that have sent a message for it.
     since_s: when it was paired.
+    was_rejected: its replica was draining.
     """
 
     attempt: int
     theirs: Incarnation
     nodes: tuple[str, ...]
     since_s: float
+    was_rejected: bool = False
 
 
 def replica_of(node: str) -> str:
@@ -68,6 +71,17 @@ def find(uses: Sequence[Use], node: str, theirs: Incarnation) -> Use | None:
         if use.theirs == theirs and is_same_replica(node, theirs.epoch, use.nodes, theirs.epoch)
     ]
     return max(candidates, key=closeness, default=None)
+
+
+def of_message(uses: Sequence[Use], message: Inquiry) -> Use | None:
+    """Return the use that a message belongs to, or None.
+
+    Two TP groups with one epoch look alike. But a draining one sends only aborts, so any other
+    message of an unknown rank comes from the group that takes its leg over.
+    """
+    if not isinstance(message, Abort):
+        uses = [use for use in uses if not use.was_rejected or message.node in use.nodes]
+    return find(uses, message.node, message.sender)
 
 
 def joined(uses: Sequence[Use], use: Use, node: str) -> tuple[Use, ...]:

@@ -58,12 +58,12 @@ class Sender(Rank):
         super().__init__(host, client, config, host.machines.sender, prefill_timers(host.profile))
         self.unique_index = unique_index(config.sizes, config.pp, config.tp, config.cp)
         self.decodes = DecodeRanks(self, self.unique_index)
-        self.attempts = Attempts(self, self.decodes, Backlog())
         self.endings = PrefillEndings(self.decodes)
+        self.registrar = Registrar(self, self._unregistered, self.decodes, self.endings)
+        self.attempts = Attempts(self, self.decodes, Backlog(), self.registrar)
         self.inbox = Inbox(self.attempts, self.endings)
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
-        self.registrar = Registrar(self, self._unregistered, self.decodes, self.endings)
         self.departure: Drain | None = None
         self.is_server_down = False
         self._stops_writes = decisions.stops_writes(host.profile)
@@ -71,7 +71,7 @@ class Sender(Rank):
     def kept(self) -> dict[str, int]:
         return super().kept() | {
             "room_numbers": self.numbers.size
-            + len(self.attempts.states.keys() | self.attempts.uses),
+            + len(self.attempts.states.keys() | self.attempts.uses | self.decodes.ambiguous.keys()),
             "endings": len(self.endings.states),
             "destinations": len(self.decodes.destinations),
             "askers": len(self.decodes.askers),
@@ -110,6 +110,8 @@ class Sender(Rank):
             out until ``computed``, except the overall limit.
         prefill_dp: the DP rank that the router has named to both sides.
         """
+        if pair[0] in self.attempts.failovers.waiting:
+            self.attempts.interrupt_failover(*pair)
         rejection = DRAINING if self.is_draining else None
         entry = self._admit(pair, self.config.engine, prefill_dp, rejection)
         own = entry.incarnation
@@ -192,12 +194,9 @@ class Sender(Rank):
             self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
 
     def _list_dp_rank(self, own: Incarnation) -> None:
-        """Register a request's DP rank, if decode will ask. A replica's first rank does it."""
-        config = self.config
-        profile = self.host.profile
-        is_first_rank = self.unique_index == 0
-        if is_first_rank and decisions.must_register(profile, config.sizes.dp, config.follows_room):
-            dp = decisions.known_rank(profile, config.dp, config.dp_attention)
+        """Register a request's DP rank, if decode will ask."""
+        dp = self.registrar.dp_rank_to_list()
+        if dp is not None:
             self.registrar.register_dp_rank(own, Placement(dp))
 
     def wanted(self, pair: Pair) -> int:

@@ -119,6 +119,9 @@ class Client(Protocol):
     def clear_row(self, row: int) -> None:
         """Erase an aux row that is about to be published."""
 
+    def compares_prompt(self, entry: Entry) -> bool:
+        """Return whether ``has_own_prompt`` has a digest to compare for this request."""
+
     def has_own_prompt(self, entry: Entry) -> bool:
         """Return whether the aux row, which prefill has just filled, shows the expected prompt."""
 

@@ -97,7 +97,10 @@ class AbortAck(NamedTuple):
 
 
 class Status(NamedTuple):
-    """Prefill to decode: how this rank's part has ended."""
+    """Prefill to decode: how this rank's part has ended.
+
+    A Success has a cause only if its KV may be another request's: "room_ambiguous".
+    """
 
     addressed: Incarnation
     bit: int

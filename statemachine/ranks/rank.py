@@ -13,7 +13,7 @@ from typing import ClassVar, Final, Literal
 
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Detail, IllegalFactRaised, LoopStopped, Pair, Stepped
-from kvpoll.spec.vocabulary import Incarnation, Poll
+from kvpoll.spec.vocabulary import DRAINING, Incarnation, Poll
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
 from kvpoll.statemachine.groups import Pages
@@ -150,10 +150,9 @@ class Rank(ABC):
         entry = Entry(Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp)
         self.entries[pair] = entry
         room = self.rooms.get(pair[0])
-        is_being_aborted = room is not None and room.local.cleared and room.local.poll == "Failed"
         if rejection is not None:
             self._reject(entry, rejection)
-        elif is_being_aborted and self.tracks_attempts:
+        elif room is not None and self._is_being_vacated(room) and self.tracks_attempts:
             entry.is_parked = True
             self.parked.setdefault(pair[0], []).append(entry)
             self.host.later(self.host.profile.number("reuse_wait_s"), self._unpark, entry)
@@ -162,6 +161,14 @@ class Rank(ABC):
         if self.renewal_s:
             self.timers.repeat(self.renewal_s, self._renew)
         return entry
+
+    def _is_being_vacated(self, room: Room) -> bool:
+        """Return whether a room's request has failed, and its engine is not what holds it up.
+
+        The end of a wait for a failover may have failed it in this very step.
+        """
+        local = room.local
+        return local.poll == "Failed" and (local.cleared or local.cause == DRAINING)
 
     def _unpark(self, entry: Entry) -> None:
         if entry.is_parked and not self.stopped:

@@ -226,6 +226,9 @@ class Decode(LoneRank):
     def path_to(self, peer, epoch):
         return self._path
 
+    def compares_prompt(self, entry):
+        return True
+
     def has_own_prompt(self, entry):
         return self.is_own_prompt
 

@@ -10,7 +10,7 @@ import pytest
 from support.lone_rank import PAGES, Prefill
 
 from kvpoll.spec.protocol import SPEC
-from kvpoll.spec.vocabulary import DECLINED, DRAINING
+from kvpoll.spec.vocabulary import AMBIGUOUS, DECLINED, DRAINING
 from kvpoll.statemachine.machine import Machine
 
 WAIT_S = 3
@@ -116,7 +116,10 @@ def test_another_replica_is_served_after_draining_ones_have_rejected_the_leg(
     if waits_for_memory:
         prefill.gets_metadata("D1")
     assert send_what_is_ready(prefill) == [(0, "D1", 0)]
-    assert {"D0 AbortAck", "D2 AbortAck", "D1 Status Success"} <= set(prefill.take_sent())
+    # Without numbers, a use that first shows itself during the wait could be the next request's.
+    is_first_seen_last = order[-1] == "take" or (waits_for_memory and order[0] == "take")
+    cause = f" {AMBIGUOUS}" if attempt is None and is_first_seen_last else ""
+    assert {"D0 AbortAck", "D2 AbortAck", f"D1 Status Success{cause}"} <= set(prefill.take_sent())
 
 
 @pytest.mark.parametrize("attempt", [None, 0])
@@ -146,6 +149,31 @@ def test_another_attempt_does_not_take_over_a_rejected_leg(rejected, other):
     prefill.gets_metadata("D1", attempt=other)
     prefill.wait(WAIT_S + 0.1)
     assert prefill.state() == f"Failed {DRAINING}"
+
+
+@pytest.mark.parametrize("sign", ["admit", "gets_metadata", "gets_keep_alive"])
+def test_a_higher_number_ends_the_wait_for_a_failover_at_once(sign):
+    prefill = Prefill()
+    prefill.admit(attempt=0)
+    prefill.gets_abort("D1", cause=DRAINING)
+    getattr(prefill, sign)(attempt=1)
+    assert prefill.state() == f"Failed {DRAINING}"
+
+
+@pytest.mark.parametrize("attempt", [None, 0])
+@pytest.mark.parametrize("is_computing", [False, True])
+@pytest.mark.parametrize("sign", ["gets_metadata", "gets_keep_alive"])
+def test_a_late_failover_gets_the_real_cause_although_the_engine_keeps_the_request(
+    sign, is_computing, attempt
+):
+    prefill = Prefill()
+    prefill.admit(attempt=attempt, is_computing=is_computing)
+    prefill.gets_abort("D0", cause=DRAINING)
+    prefill.wait(WAIT_S + 1)
+    getattr(prefill, sign)("D1")
+    if attempt is None and not is_computing:
+        prefill.wait(1.5 * WAIT_S + 0.1)
+    assert prefill.take_sent()[-1].startswith(f"D1 Status Failed {DRAINING}: a draining decode")
 
 
 def test_a_message_of_the_rejected_leg_does_not_overtake_its_abort():

@@ -69,15 +69,40 @@ def serve(source, target, digest=b""):
     over(source, target)
 
 
-@pytest.mark.parametrize("attempt", [None, 3])
-def test_another_decode_serves_a_leg_that_a_draining_one_has_rejected(attempt):
-    with Stage(numbers={"failover_wait_s": LIMIT_S}) as stage:
-        source = stage.prefill.admit(ROOM, attempt)
-        with DecodeEndpoint(Settings(stage.decode.settings.layout)) as draining:
-            assert draining.drain(LIMIT_S)
-            assert draining.admit(ROOM, stage.address, attempt).failure == "endpoint_draining"
-            until(lambda: stage.prefill.rank.attempts.failovers.waiting, "the abort")
-        serve(source, stage.decode.admit(ROOM, stage.address, attempt))
+def reject_on_a_draining_decode(stage, attempt):
+    with DecodeEndpoint(Settings(stage.decode.settings.layout)) as draining:
+        assert draining.drain(LIMIT_S)
+        assert draining.admit(ROOM, stage.address, attempt).failure == "endpoint_draining"
+        until(lambda: stage.prefill.rank.attempts.failovers.waiting, "the abort")
+
+
+@pytest.mark.parametrize(
+    ("attempt", "digest", "is_prefill_first"),
+    [(3, b"", False), (None, b"digest", False), (None, b"", True)],
+)
+def test_another_decode_serves_a_leg_that_a_draining_one_has_rejected(
+    attempt, digest, is_prefill_first
+):
+    with Stage(numbers={"failover_wait_s": LIMIT_S, "reuse_wait_s": 0.1}) as stage:
+        source = stage.prefill.admit(ROOM, attempt, computing=is_prefill_first)
+        reject_on_a_draining_decode(stage, attempt)
+        serve(source, stage.decode.admit(ROOM, stage.address, attempt), digest)
+
+
+def test_a_leg_that_may_be_a_failover_or_a_new_request_fails_with_the_remedy(caplog):
+    with Stage(numbers={"failover_wait_s": LIMIT_S, "reuse_wait_s": 0.1}) as stage:
+        source = stage.prefill.admit(ROOM)
+        reject_on_a_draining_decode(stage, attempt=None)
+        target = stage.decode.admit(ROOM, stage.address)
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        target.publish((0, 1))
+        source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        source.send((0, 1), last=True)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        assert target.failure.startswith("room_ambiguous: ")
+        assert "attempt=" in target.failure and "expect=" in target.failure
+        assert "room_reused" in caplog.text
+        over(source, target)
 
 
 @pytest.mark.parametrize(
