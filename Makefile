@@ -156,7 +156,7 @@ scripted: $(FULL_STAMP)
 	@ALL_SCRIPTS=1 $(RUN) pytest tests/quality/test_scripted.py $(ARGS)
 
 generated: $(FULL_STAMP)
-	@$(VENV_PYTHON) -P tests/quality/generated.py $(ARGS)
+	@PYTHONPATH=tests $(VENV_PYTHON) -P tests/quality/generated.py $(ARGS)
 
 reductions: $(FULL_STAMP)
 	@$(VENV_PYTHON) -P tests/quality/unreduced.py $(ARGS)

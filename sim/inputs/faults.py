@@ -58,6 +58,7 @@ FAULTS_PATH = fault_traits.FAULTS_PATH
 
 TARGETS: Final = {
     "server": (("bootstrap",), "a bootstrap server (B0)"),
+    "the_router": (("router",), "the router (R)"),
     "any_engine": (("prefill", "decode"), "an engine or rank (P0, D0)"),
     "any_node": (("prefill", "decode", "*"), "an engine or rank (P0, D0)"),
     "any_sender": (

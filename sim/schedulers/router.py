@@ -57,6 +57,7 @@ class Fleet(Protocol):
     latency_s: how long it takes to learn that a connection is refused.
     prefill_first: decode gets a request after prefill's answer (vLLM), not at once (SGLang).
     avoids_draining, fails_over: as in ``Topology``.
+    knows_failovers: the ranks can tell a failover from the room's next request.
     """
 
     prefill: EngineShape
@@ -68,6 +69,7 @@ class Fleet(Protocol):
     prefill_first: bool
     avoids_draining: bool
     fails_over: bool
+    knows_failovers: bool
 
     def share(self, tokens: int) -> float:
         """Return the fraction of its ranks' capacity that a prompt takes (``share_of``)."""
@@ -311,11 +313,21 @@ class Router:
         elif is_turned_away and self.fleet.fails_over and request.rid in self.active:
             self._fail_over(request, cause)
             return
+        elif cause == DRAINING and self._is_about_to_fail_over(request):
+            # Prefill has passed the rejection on faster than decode. The trace must show that a
+            # healthy replica would have served the request (L8).
+            self._fail_over(request, cause)
+            request, _ = self.active[request.rid]
         if side == "prefill" and cause is None and request.rid in self.computing:
             self.computing.remove(request.rid)
             self._send("decode", request, "Request", ("open", request))
         success_fact = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
         self._step(request, success_fact if cause is None else "LegFailed", (side, cause))
+
+    def _is_about_to_fail_over(self, request: Request) -> bool:
+        is_rejected = request.rid in self.sent_to_draining
+        prefill_drains = self._engine("prefill", request) in self.draining
+        return self.fleet.fails_over and is_rejected and not prefill_drains
 
     def _fail_over(self, request: Request, cause: str | None) -> None:
         """Give the decode leg to the next engine, with the same room and attempt.
@@ -329,8 +341,8 @@ class Router:
         self.host.mark("R", "failed_over")
         # The invariants follow the ranks of the latest admission.
         self._trace_admission(request)
-        if cause == DECLINED:
-            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DECLINED))
+        if cause == DECLINED or not self.fleet.knows_failovers:
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=str(cause)))
         if any(self._engine(side, request) in self.draining for side in SIDES):
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
             self.sent_to_draining.add(request.rid)

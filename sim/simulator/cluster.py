@@ -221,6 +221,8 @@ class FleetShape:
         self.prefill_first = topology.prefill_first
         self.avoids_draining = topology.avoids_draining
         self.fails_over = topology.fails_over
+        has_identity = topology.counts_attempts or topology.has_digest
+        self.knows_failovers = has_identity or topology.prefill_first
         self.draw = host.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

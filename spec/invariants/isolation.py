@@ -21,6 +21,7 @@ from kvpoll.spec.invariants.monitor import (
 )
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
+from kvpoll.spec.vocabulary import DRAINING
 
 OF_REQUESTS: Final = frozenset(kinds_with("per_request"))
 """These kinds of fault act on single requests, which the trace names.
@@ -84,7 +85,8 @@ class HealthyRequests(RequestMonitor):
     is not ready again after such a fault. It is not healthy either if it is admitted in such a
     state, or less than ``heartbeat_s + propagate_s`` after its end, which is how long peers may
     need to notice. A drain harms no request that was admitted before it, and a fault of the
-    bootstrap server none whose decode ranks have all published their pages.
+    bootstrap server none whose decode ranks have all published their pages. A request that fails
+    over is healthy again, if the drain is all that has happened to it.
 
     A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the
     rank has Released its pages, or until the client has received its failure if the rank has none.
@@ -103,6 +105,9 @@ class HealthyRequests(RequestMonitor):
         # Where each outage acts, and until when it excuses requests.
         self._outages: dict[_Outage, tuple[Cut, float]] = {}
         self._draining: set[str] = set()
+        self._drain_outages: set[_Outage] = set()
+        # The first admission of each unanswered request; None once it has been aborted.
+        self._first: Recent[Pair, trace.Admitted | None] = Recent()
         # The decode ranks that have published pages for each healthy request.
         self._published: Recent[Pair, frozenset[str]] = Recent()
         self._failed_t: Recent[int, float] = Recent()  # by room
@@ -118,6 +123,12 @@ class HealthyRequests(RequestMonitor):
     def needs(self, event: trace.Admitted) -> Collection[str]:
         """Return the nodes whose faults can affect a request."""
         return with_servers((*event.prefill, *event.decode))
+
+    def _is_hit(self, event: trace.Admitted, outage: _Outage, cut: Cut) -> bool:
+        """Return whether an outage can affect a request. A drain affects only its own ranks."""
+        if outage in self._drain_outages:
+            return cut.hits(with_servers((*event.prefill, *event.decode)))
+        return cut.hits(self.needs(event))
 
     def room_exemption(self, event: trace.Admitted) -> str | None:
         """Return the exemption that a retry gets from earlier attempts in its room, if any."""
@@ -171,6 +182,10 @@ class HealthyRequests(RequestMonitor):
             for rival in rivals:
                 self.exempt("room_shared", rival)
             exemption = "room_shared" if rivals else self.room_exemption(event)
+        if event.pair in self._first:
+            exemption = exemption or self._failover_exemption(self._first[event.pair])
+        elif self._isolates:
+            self._first.remember(event.pair, event)
         if exemption is None and self._outages:
             self._forget_old_outages(event.t)
             exemption = self._outage_exemption(event)
@@ -178,6 +193,16 @@ class HealthyRequests(RequestMonitor):
             self._healthy.remember(event.pair, event)
         else:
             self._tally.exempt(exemption, event.pair)
+
+    def _failover_exemption(self, first: trace.Admitted | None) -> str | None:
+        """Return the exemption that a request has gained before its failover."""
+        if first is None:
+            return "aborted"
+        for outage, (cut, end_t) in self._outages.items():
+            is_unplanned = outage not in self._drain_outages
+            if is_unplanned and end_t >= first.t and cut.hits(self.needs(first)):
+                return outage.exemption
+        return None
 
     def _unfinished_in(self, room: int) -> list[Pair]:
         """Return the requests in this room that are not over on every rank."""
@@ -199,8 +224,9 @@ class HealthyRequests(RequestMonitor):
         }
         if not current:
             return None
-        nodes = self.needs(event)
-        exemptions = {outage.exemption for outage, cut in current.items() if cut.hits(nodes)}
+        exemptions = {
+            outage.exemption for outage, cut in current.items() if self._is_hit(event, outage, cut)
+        }
         if "own_fault" in exemptions:
             return "own_fault"
         return next(iter(exemptions), None)
@@ -223,10 +249,13 @@ class HealthyRequests(RequestMonitor):
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self.exempt("aborted", event.pair)
+        if event.cause != DRAINING and event.pair in self._first:
+            self._first[event.pair] = None
         if self._isolates:
             self._was_disturbed = True
 
     def on_resulted(self, event: trace.Resulted) -> None:
+        self._first.pop(event.pair, None)
         admitted = self._healthy.pop(event.pair, None)
         self._published.pop(event.pair, None)
         if event.ok:
@@ -325,6 +354,10 @@ class HealthyRequests(RequestMonitor):
         """Record an outage, and exempt the running requests that it affects."""
         if self._isolates:
             self._outages[outage] = cut, math.inf
+            if spares_admitted and engine_of(outage.node) in self._draining:
+                self._drain_outages.add(outage)
+            else:
+                self._drain_outages.discard(outage)
         elif not (spares_admitted and self._draining):
             for pair in list(self._healthy):
                 self.exempt("no_clock", pair)

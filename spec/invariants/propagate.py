@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
@@ -17,6 +18,9 @@ from kvpoll.spec.invariants.monitor import (
 )
 from kvpoll.spec.trace import Pair, engine_of
 from kvpoll.spec.vocabulary import DRAINING
+
+LATE_FAILOVER_WAITS: Final = 2.5
+"""The lookup and then prefill each wait to see whether a late leg belongs to a retry."""
 
 
 class Propagate(RequestMonitor, TimedMonitor):
@@ -45,7 +49,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     Stopped nodes are not checked, nor is a failure that only they knew of. L1 still applies.
 
     If a draining decode rejects the request, prefill gets ``failover_s`` longer. If the router then
-    moves the request to another decode replica, the rejection need not reach prefill at all.
+    moves the request to another decode replica, the rejection need not reach prefill at all. If
+    that replica comes too late, it gets ``LATE_FAILOVER_WAITS`` times ``failover_s`` longer.
     """
 
     invariant = "L2"
@@ -66,7 +71,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._failed_early: Recent[Pair, None] = Recent()
         # The requests that went to prefill first, with the decode ranks that prefill can reach.
         self._unrelayed: Recent[Pair, set[str]] = Recent()
-        # The requests that a draining decode has rejected, with prefill's extended deadlines.
+        # The requests that a draining decode has rejected, with the extended deadlines.
         self._rejected: Recent[Pair, dict[str, float]] = Recent()
 
     def on_admitted(self, event: trace.Admitted) -> None:
@@ -185,8 +190,9 @@ class Propagate(RequestMonitor, TimedMonitor):
             self._due_t[expected] = min(noticed_t, deadline) + self.bounds.propagate_s
             self.expect_sooner(self._due_t[expected], expected)
             return
-        if pair in self._rejected and self._holders[pair][node] == "sender":
-            end_t = self._rejected[pair].setdefault(node, deadline + self.bounds.failover_s)
+        if pair in self._rejected:
+            waits = 1 if self._holders[pair][node] == "sender" else LATE_FAILOVER_WAITS
+            end_t = self._rejected[pair].setdefault(node, deadline + waits * self.bounds.failover_s)
             if deadline < end_t:
                 self._tally.relax("failover", pair)
                 # The queue of deadlines stays in order only if none lies more than propagate_s

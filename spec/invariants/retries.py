@@ -8,7 +8,7 @@ from collections.abc import Collection
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.isolation import HealthyRequests
 from kvpoll.spec.invariants.monitor import OPENING, Kind, Recent, with_servers
-from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.spec.vocabulary import DRAINING, POLL_NUMBERS
 
 
 class _RoomHistory:
@@ -19,9 +19,10 @@ class _RoomHistory:
     holders: the ranks on which some attempt has not been cleared.
     earlier_ranks: the ranks of the attempts before the last one.
     changed_t: when an attempt was last opened, cleared or answered.
+    rejected: the last attempt whose client got the rejection of a draining decode.
     """
 
-    __slots__ = ("changed_t", "earlier_ranks", "holders", "latest", "unreached")
+    __slots__ = ("changed_t", "earlier_ranks", "holders", "latest", "rejected", "unreached")
 
     def __init__(self, first: trace.Admitted) -> None:
         self.latest = first
@@ -29,11 +30,17 @@ class _RoomHistory:
         self.holders: tuple[str, ...] = ()
         self.earlier_ranks: tuple[str, ...] = ()
         self.changed_t = first.t
+        self.rejected: trace.Admitted | None = None
 
     @property
     def all_ranks(self) -> set[str]:
         """Return the ranks of all attempts so far."""
         return {*self.earlier_ranks, *self.latest.prefill, *self.latest.decode}
+
+    def awaits_failover(self, pair: trace.Pair, node: str) -> bool:
+        """Return whether a rank can have this attempt only for a failover that will not come."""
+        rejected = self.rejected
+        return rejected is not None and pair == rejected.pair and node in rejected.prefill
 
 
 def _without(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
@@ -49,6 +56,7 @@ class RoomRecovers(HealthyRequests):
     A room is idle once the previous attempt has reached all its ranks, all ranks have cleared all
     attempts, and ``propagate_s`` has passed, so that no message is in flight. A fault on the ranks
     of an earlier attempt can hold such a message back, so it counts as a fault on the retry's own.
+    Prefill's wait for a failover does not keep a room busy once the router has answered the client.
 
     Without a clock, all rooms are idle at Healed, which the explorer emits only when nothing is in
     flight. The monitor keeps no state before that, so it adds no states to a search.
@@ -95,6 +103,7 @@ class RoomRecovers(HealthyRequests):
             earlier = self._rooms.pop(event.pair[0], None)
             if earlier is not None:
                 history.holders = earlier.holders
+                history.rejected = earlier.rejected
                 history.earlier_ranks = tuple(earlier.all_ranks)
             self._rooms.remember(event.pair[0], history)
         elif not self._was_disturbed:
@@ -113,6 +122,9 @@ class RoomRecovers(HealthyRequests):
         history = self._rooms.get(pair[0])
         if history is None:
             return
+        if event.fact != OPENING and history.awaits_failover(pair, node):
+            history.holders = _without(history.holders, node)
+            return
         history.changed_t = event.t
         if event.poll_after not in POLL_NUMBERS:
             history.holders = _without(history.holders, node)
@@ -130,8 +142,15 @@ class RoomRecovers(HealthyRequests):
 
     def on_resulted(self, event: trace.Resulted) -> None:
         super().on_resulted(event)
-        if history := self._rooms.get(event.pair[0]):
-            history.changed_t = event.t
+        history = self._rooms.get(event.pair[0])
+        if history is None:
+            return
+        history.changed_t = event.t
+        is_only_attempt = not history.earlier_ranks
+        if event.cause == DRAINING and is_only_attempt:
+            history.rejected = history.latest
+            for node in history.latest.prefill:
+                history.holders = _without(history.holders, node)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         super().on_node_stopped(event)

@@ -2,7 +2,7 @@
 invariant breaks.
 
 Half of the runs have faults that may outlast every timeout. Each run that breaks an invariant is
-saved as a scenario.
+saved as a scenario. The histories of two attempts in a room run with settings of their own.
 """
 
 import argparse
@@ -15,6 +15,8 @@ from pathlib import Path
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
+from support.histories import DEPLOYMENTS, histories
+from support.history_scenarios import known_limits, scenario_of
 
 from kvpoll import sim
 from kvpoll.sim.campaigns.swarm import draw_swarm
@@ -104,6 +106,30 @@ def swarm(number):
     return scenario | {"fault": list(map(fault_entry, faults))}
 
 
+def swarm_with_failovers(number):
+    """The same. If it has two decode engines, one drains unannounced, and most routers fail over."""
+    scenario = swarm(number)
+    if scenario["topology"]["decode"]["count"] == 1:
+        return scenario
+    draw = random.Random(f"{number}/failovers")
+    scenario["topology"] |= {"avoids_draining": False, "fails_over": draw.random() < 0.8}
+    # The engine rejects legs only while this answer keeps it from exiting.
+    long_answer = {"at_s": 0.0, "input_tokens": 512, "output_tokens": 500}
+    scenario["workload"]["requests"].insert(0, long_answer)
+    at_s = round(draw.uniform(1, BUSY_S / 2), 3)
+    scenario["fault"].append({"kind": "drain", "target": "D0", "at_s": at_s, "for_s": 10})
+    return scenario
+
+
+def history_runs(count, first_seed):
+    """So many histories of ``support.histories``, each in one deployment; None gives all."""
+    cases = [
+        (history, each) for history in histories() for each in DEPLOYMENTS if each.allows(history)
+    ]
+    random.Random(first_seed).shuffle(cases)
+    return [("-".join((*history, *each)), (history, each), None) for history, each in cases[:count]]
+
+
 def runs(generated, swarms, first_seed):
     cases = {
         f"scenario-{first_seed}-{number}": each
@@ -115,14 +141,20 @@ def runs(generated, swarms, first_seed):
 
 def violations(out, run):
     name, scenario, adapter = run
-    scenario = swarm(scenario) if isinstance(scenario, int) else scenario
-    found = sim.run(scenario, adapter=adapter).violations
+    limits = set()
+    if isinstance(scenario, int):
+        scenario = swarm_with_failovers(scenario)
+    elif isinstance(scenario, tuple):
+        limits = known_limits(*scenario)
+        scenario = scenario_of(*scenario)
+    result = sim.run(scenario, adapter=adapter)
+    found = [each for each in result.violations if each.invariant not in limits]
     if not found:
         return []
-    path = out / f"{name}-{adapter}.toml"
+    path = out / (f"{name}-{adapter}.toml" if adapter else f"{name}.toml")
     path.write_text(write({"title": name, "format": 3} | scenario), encoding="utf-8")
     return [
-        f"kvpoll run {path} --adapter {adapter}",
+        f"kvpoll run {path} --adapter {adapter}" if adapter else f"kvpoll run {path}",
         *(f"  {each.invariant} on {each.node}: {each.text}" for each in found),
     ]
 
@@ -140,13 +172,16 @@ def main():
         default=0,
         help="selects the scenarios, and is the first swarm seed",
     )
+    parser.add_argument("--histories", type=int, help="histories of two attempts (default: all)")
     parser.add_argument("--jobs", type=int, help="processes (default: one per core)")
     parser.add_argument(
         "--out", type=Path, default=Path("out/generated"), help="folder for the runs that break"
     )
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
-    todo, broken = runs(given.scenarios, given.swarms, given.first_seed), 0
+    todo = runs(given.scenarios, given.swarms, given.first_seed)
+    todo += history_runs(given.histories, given.first_seed)
+    broken = 0
     with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
         for done, found in enumerate(
             pool.imap_unordered(partial(violations, given.out), todo, 10), 1

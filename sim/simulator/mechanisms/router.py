@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from kvpoll.sim.hooks import RouterHooks
@@ -9,6 +10,7 @@ from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Fleet, Router
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.spec.trace import GivenUp
+from kvpoll.spec.vocabulary import DECLINED, DRAINING
 from kvpoll.statemachine.ranks.host import Request
 
 RESET: Final = "connection_reset"
@@ -18,11 +20,15 @@ class RetryingRouter(Router):
     """Routes and retries requests in a run with mechanisms.
 
     A retry is a new request, such as ``r0-retry``.
+
+    lags: the parameters of the fault ``router_lag``, for each request that it has hit.
     """
 
     def __init__(self, stage: MechanismContext, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)
         self.stage = stage
+        self.lags: dict[str, Mapping[str, float]] = {}
+        self.before_dispatch.append(self._note_lags)
         self.hooks = stage.chains.build(
             RouterHooks,
             "R",
@@ -57,8 +63,24 @@ class RetryingRouter(Router):
         delay = self.stage.fire_fault("leg_delay", engine)
         if delay is not None:
             self.host.after(delay.parameters["delay_s"], self._send_request, side, request)
+        elif request.rid in self.lags:
+            self._send_lagging(side, request)
         else:
             self._send_request(side, request)
+
+    def _note_lags(self, request: Request) -> None:
+        fault = self.stage.fire_fault("router_lag", "R")
+        if fault is not None:
+            self.lags[request.rid] = fault.parameters
+
+    def _send_lagging(self, side: str, request: Request) -> None:
+        """Send a leg late. It arrives even if its request ends meanwhile."""
+        is_failover = side == "decode" and request.rid in self.failed_over
+        lag_s = self.lags[request.rid]["failover_s" if is_failover else f"{side}_s"]
+        if is_failover and lag_s > self.stage.world.bounds.propagate_s:
+            # Prefill need not wait for so slow a router.
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
+        self.host.after(lag_s, super()._send, side, request, "Request", ("open", request))
 
     def _send_request(self, side: str, request: Request) -> None:
         """Send a leg, unless its request has ended while it was delayed."""
@@ -66,7 +88,12 @@ class RetryingRouter(Router):
             super()._send(side, request, "Request", ("open", request))
 
     def _send_cancel(self, request: Request, side: str, cause: str) -> None:
-        super()._send(side, request, "Cancel", ("abort", request.rid, cause))
+        command: Command = ("abort", request.rid, cause)
+        if request.rid in self.lags and cause in (DRAINING, DECLINED):
+            lag_s = self.lags[request.rid]["cancel_s"]
+            self.host.after(lag_s, super()._send, side, request, "Cancel", command)
+        else:
+            super()._send(side, request, "Cancel", command)
 
     def _reset(self, side: str, request: Request) -> None:
         """Break a leg's connection. The router cannot know whether the engine runs the request."""

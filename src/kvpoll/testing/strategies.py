@@ -30,7 +30,8 @@ def topologies(
     """``[topology]`` tables: parallel sizes, the transport and the load balancer.
 
     The limits are inclusive and apply to each side, except that only prefill has pipeline stages.
-    TP sizes are powers of two.
+    TP sizes are powers of two. With several decode engines, the router may send legs to one that
+    drains, and may fail over.
     """
     sizes = {
         "count": st.integers(1, max_engines),
@@ -43,7 +44,14 @@ def topologies(
         "transport": st.sampled_from(list(TRANSPORTS)),
         "load_balance": st.sampled_from(CHOICES["load_balance"]),
     }
-    return st.fixed_dictionaries(parts)
+    return st.fixed_dictionaries(parts).flatmap(_with_failovers)
+
+
+def _with_failovers(topology: Document) -> st.SearchStrategy[Document]:
+    if topology["decode"]["count"] == 1:
+        return st.just(topology)
+    unaware = {**topology, "avoids_draining": False}
+    return st.sampled_from([topology, unaware, {**unaware, "fails_over": True}])
 
 
 def workloads(

@@ -502,6 +502,7 @@ class Fleet:
         self.latency_s, self.prefill_first = 0.0, lengths.prefill_first
         self.avoids_draining = True
         self.fails_over = False
+        self.knows_failovers = False
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

@@ -1,0 +1,90 @@
+"""The invariants notice each way in which a failover, or a retry in its place, can go wrong."""
+
+import random
+
+import pytest
+from support.histories import DEPLOYMENTS, Deployment, histories
+from support.history_scenarios import known_limits, scenario_of
+
+from kvpoll import sim
+
+REMOVED_ROWS = {
+    "the next request gets the rejected prompt's KV": (
+        "prefill drain decode2 prefill2",
+        Deployment("neither", "plain"),
+        {"NewUsePublished": ["- Waiting if contests_failover: RequireDigest, Defer, Contest"]},
+        "S5",
+    ),
+    "a higher number does not end the wait": (
+        "prefill drain pause prefill2 decode2",
+        Deployment("numbers", "plain"),
+        {"NumberSeen": ["- Numbered: EndEarlierFailover", "+ Numbered ignored"]},
+        "L11",
+    ),
+    "a new request does not end the wait": (
+        "prefill drain pause prefill2 decode2",
+        Deployment("digest", "plain"),
+        {"RequestInterrupted": ["- Waiting: EndFailover", "+ Waiting ignored"]},
+        "L11",
+    ),
+    "the draining replica keeps the DP entry": (
+        "prefill drain failover",
+        Deployment("digest", "same-dp"),
+        {"RejectionHeld": ["- Waiting: ListForFailover", "+ Waiting ignored"]},
+        "L8",
+    ),
+    "a retry gets the DP entry that was meant for a failover": (
+        "prefill drain timeout decode2 prefill2",
+        Deployment("digest", "other-dp"),
+        {"RejectionPaired": ["- Paired: ListForLateLeg", "+ Paired ignored"]},
+        "L11",
+    ),
+    "a late leg waits for a request": (
+        "prefill drain timeout failover",
+        Deployment("digest", "plain"),
+        {
+            "NewUsePublished": [
+                "- Paired if follows_rejection, not rank_drains -> Doubted: Defer, AwaitRetry"
+            ]
+        },
+        "L2",
+    ),
+}
+
+
+def broken(result):
+    return {each.invariant for each in result.violations}
+
+
+@pytest.mark.parametrize("title", REMOVED_ROWS)
+def test_an_invariant_fails_without_each_decision(title):
+    history, deployment, rows, invariant = REMOVED_ROWS[title]
+    scenario = scenario_of(history.split(), deployment)
+    scenario["defect"] = {"removed": {"title": title, "attempt": rows}}
+    assert not broken(sim.run(scenario))
+    assert invariant in broken(sim.run(scenario, profile="reference+removed"))
+
+
+@pytest.mark.parametrize("routing", ["plain", "prefill-first"])
+def test_a_prefill_that_does_not_wait_fails_a_healthy_request(routing):
+    scenario = scenario_of(("prefill", "drain", "failover"), Deployment("numbers", routing))
+    assert "L8" in broken(sim.run(scenario, values={"failover_wait_s": 0}))
+
+
+@pytest.mark.parametrize("deployment", DEPLOYMENTS, ids="/".join)
+def test_the_reference_holds_in_a_sample_of_histories(deployment):
+    possible = list(filter(deployment.allows, histories()))
+    for history in random.Random("/".join(deployment)).sample(possible, 6):
+        result = sim.run(scenario_of(history, deployment))
+        assert broken(result) <= known_limits(history, deployment), history
+
+
+@pytest.mark.parametrize("identity", ["numbers", "digest"])
+@pytest.mark.parametrize("silent_rank", ["D1/tp0", "D1/tp1"])
+def test_a_tp_group_takes_over_from_one_of_which_a_rank_was_not_heard(silent_rank, identity):
+    scenario = scenario_of(("prefill", "drain", "failover"), Deployment(identity, "plain"))
+    scenario["topology"]["decode"]["tp"] = 2
+    scenario["fault"].append({"kind": "partition", "target": silent_rank, "peer": "P0", "at_s": 3})
+    result = sim.run(scenario)
+    assert not broken(result)
+    assert not result.outcome.causes
