@@ -11,8 +11,12 @@ from kvpoll.staging import servers
 
 FOLDERS = (Path(__file__).parent, Path(servers.__file__).parent)
 
-ADDED = {}
-"""The attributes that a helper adds on purpose, and what fails if the engine ignores them."""
+ADD_NAMES = {
+    "host_caches.py": "a row of the combinations fails if its host cache was not used",
+    "placing_connector.py": "its test requires the positions that only this patch gives",
+    "released_memory.py": "the server would not start, and its control must give wrong tokens",
+}
+"""The helpers that add names on purpose, and what shows that they have their effect."""
 
 
 def missing(engine, folders=FOLDERS):
@@ -22,9 +26,10 @@ def missing(engine, folders=FOLDERS):
     found = []
     for folder in folders:
         for path in sorted(folder.rglob("*.py")):
+            if path.name in ADD_NAMES:
+                continue
             for name in _assigned(ast.parse(path.read_text())):
-                is_added = name.rpartition(".")[2] in ADDED
-                if name.startswith(packages) and not is_added and not _exists(name):
+                if name.startswith(packages) and not _exists(name):
                     found.append(f"{path.name}: {name}")
     return found
 

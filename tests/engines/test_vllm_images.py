@@ -148,7 +148,7 @@ def test_text_that_looks_like_an_image_is_served(pair: VLLMPair) -> None:
 def test_a_prompt_that_ends_in_the_image_is_not_computed(pair: VLLMPair) -> None:
     """Decode always computes the last token."""
     asked, told = first(pair, "gray")
-    [(offset, length, _)] = [each.split(":") for each in told["kv_media"]]
+    [(offset, length, _)] = [each.split(":", 2) for each in told["kv_media"]]
     with refused(pair):
         second(pair, asked[: int(offset) + int(length)], told)
 
