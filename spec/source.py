@@ -16,15 +16,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.spec import file_limits
+from kvpoll.spec.bad_input import BadInput as BadInput
+
 _LISTED_NAMES: Final = 12
-
-
-class BadInput(ValueError):
-    """A file, name or value from the user is invalid.
-
-    The message is one line: where the problem is (such as "file:line"), what is wrong and, if
-    known, how to fix it. The command line prints it without a traceback.
-    """
 
 
 def nearest(name: object, valid: Iterable[str]) -> str:
@@ -72,7 +67,7 @@ class Source:
     """Parses a TOML file, and finds the line of each key. ``data`` is its content.
 
     If ``text`` is given, ``path`` is only the name in errors. Raises BadInput for an unreadable
-    file or invalid TOML.
+    file, invalid TOML, or one beyond ``file_limits``.
     """
 
     def __init__(self, path: Path | str, text: str | None = None) -> None:
@@ -80,6 +75,7 @@ class Source:
         if text is None:
             text = _read(Path(path))
         self.text = text
+        file_limits.check_toml(text, self.name)
         try:
             self.data: dict[str, Any] = tomllib.loads(text)
         except tomllib.TOMLDecodeError as error:
@@ -196,7 +192,7 @@ def _has_form(value: object, form: type) -> bool:
 def _read(path: Path) -> str:
     """Read a file as editors save it: UTF-8 or UTF-16, with any line ending."""
     try:
-        data = path.read_bytes()
+        data = file_limits.TOML.read(path)
         is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
     except OSError as error:
@@ -224,7 +220,7 @@ def _line_in(error: tomllib.TOMLDecodeError, text: str) -> int:
     return int(found.group(1)) if found else text.count("\n") + 1
 
 
-_HEADER: Final = re.compile(r"^\s*(\[\[?)\s*([^\]]+?)\s*\]\]?\s*(?:#.*)?$")
+_HEADER: Final = re.compile(r"^\s*(\[\[?)([^\]]++)\]\]?\s*(?:#.*)?$")
 _KEY: Final = re.compile(r"""^\s*("[^"]+"|'[^']+'|[A-Za-z0-9_.-]+)\s*=""")
 _INLINE_KEY: Final = re.compile(r"""[{,]\s*([A-Za-z0-9_-]+)\s*=""")
 
@@ -267,4 +263,6 @@ def _index(text: str) -> dict[Place, int]:
 def _split(dotted: str) -> Place:
     """Split a dotted key into its names, any of which may be quoted."""
     names = re.findall(r"""\"([^\"]+)\"|'([^']+)'|([^.\s]+)""", dotted)
+    # A line inside a long string may look like a key, and has no limit.
+    del names[file_limits.KEY_PARTS_MAX :]
     return tuple(double_quoted or quoted or bare for double_quoted, quoted, bare in names)

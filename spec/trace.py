@@ -21,6 +21,7 @@ from typing import IO, Any, ClassVar, Final, Literal, NamedTuple, Self, Union
 
 import msgspec
 
+from kvpoll.spec import file_limits
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
@@ -621,7 +622,7 @@ def read_header(line: str, where: str = "trace") -> dict[str, Any]:
     """
     try:
         header = json.loads(line)
-    except json.JSONDecodeError:
+    except (ValueError, RecursionError):
         header = None
     if not isinstance(header, dict) or header.get("kvpoll_trace") not in VERSIONS:
         raise BadInput(
@@ -636,7 +637,8 @@ def read_trace(file: IO[str], name: str) -> tuple[dict[str, Any], Iterator[Any]]
     Raises BadInput with ``name`` and the line number for a bad header and, during iteration, for a
     line that is not an event or is out of time order.
     """
-    return read_header(file.readline(), f"{name}:1"), _events(file, name)
+    lines = file_limits.TRACE_LINE.lines(file, name)
+    return read_header(next(lines, ""), f"{name}:1"), _events(lines, name)
 
 
 def decoder() -> Callable[[Any], list[Any]]:

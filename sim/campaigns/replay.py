@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 
 from kvpoll.sim.inputs.released import as_recorded
 from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import read_header
+from kvpoll.spec.trace import read_trace
 
 
 class Replayed(NamedTuple):
@@ -37,7 +38,8 @@ def replay(run: Run, path: Path) -> Replayed:
     ):
         outcome, number = run(), 0
         run.trace.seek(0)
-        for number, (old, new) in enumerate(zip_longest(recorded, run.trace), start=1):
+        lines = file_limits.TRACE_LINE.lines(recorded, path)
+        for number, (old, new) in enumerate(zip_longest(lines, run.trace), start=1):
             if old != new:
                 return Replayed(outcome, number, (old, new))
     return Replayed(outcome, number, None)
@@ -47,7 +49,8 @@ def _header(path: Path) -> dict[str, Any]:
     """The header of a recorded trace. Raises BadInput."""
     try:
         with path.open(encoding="utf-8") as file:
-            return read_header(file.readline(), f"{path}:1")
+            header, _ = read_trace(file, str(path))
+            return header
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
     except UnicodeDecodeError:

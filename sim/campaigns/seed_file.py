@@ -11,6 +11,7 @@ from typing import Any
 
 from kvpoll.sim.campaigns.campaign import CRASHED, Record
 from kvpoll.sim.campaigns.seed_store import Section, read_store
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
 
@@ -56,7 +57,7 @@ def append_to(name: str) -> tuple[bytes, Callable[[Mapping[str, Any]], None]]:
         raise BadInput(
             f"{name}: cannot be used as a store: {reason}; choose another --store"
         ) from None
-    text = Path(name).read_bytes()
+    text = file_limits.SEED_STORE.read(Path(name))
     cut_off = [text.rfind(b"\n") + 1]
 
     def write(record: Mapping[str, Any]) -> None:

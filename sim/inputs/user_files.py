@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
 
@@ -24,6 +25,7 @@ def run_file(option: str, reference: str) -> tuple[dict[str, Any], str]:
         raise BadInput(
             f"{option} {reference}: no such Python file; expected FILE.py or FILE.py:NAME"
         )
+    file_limits.PYTHON.check(Path(file).stat().st_size, file)
     try:
         with importing_from(Path(file).resolve().parent, Path.cwd()):  # as under `python -m pytest`
             return runpy.run_path(file, run_name="kvpoll_user_file"), name

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import IO, Any, Final
 
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
 Row = tuple[int, dict[str, Any]]
@@ -26,9 +27,6 @@ Row = tuple[int, dict[str, Any]]
 
 TITLE_LINES_MAX: Final = 20
 """How many lines may precede the header or the first JSON object."""
-
-LINE_CHARACTERS_MAX: Final = 1 << 28
-"""The limit of one line, and of a JSON array, because each is held in memory whole."""
 
 SEPARATORS: Final = ",;\t| "
 NAME_THEM: Final = (
@@ -90,12 +88,7 @@ def _lines(file: IO[str], path: Path) -> Iterator[tuple[int, str]]:
     """The lines with their numbers, except blank ones, comments and Markdown fences. "#N/A" is a
     cell.
     """
-    for number, line in enumerate(iter(lambda: file.readline(LINE_CHARACTERS_MAX), ""), 1):
-        if len(line) == LINE_CHARACTERS_MAX:
-            raise BadInput(
-                f"{path}:{number}: the line is over {LINE_CHARACTERS_MAX >> 20} MiB; "
-                "use one row a line"
-            )
+    for number, line in enumerate(file_limits.WORKLOAD_VALUE.lines(file, path), 1):
         if line.strip(" \t\n\x1a\xa0\ufeff") and not line.startswith(("# ", "#\n", "```")):
             yield number, line.lstrip("\ufeff")
 
@@ -155,13 +148,10 @@ def _json_array(path: Path, lines: Iterator[tuple[int, str]], brackets: str = ""
     """
     buffer, last = io.StringIO(), 0
     for number, line in lines:
-        buffer.write("\n" * (number - last - 1) + line)
+        skipped_lines = number - last - 1
+        file_limits.WORKLOAD_VALUE.check(buffer.tell() + skipped_lines + len(line), path)
+        buffer.write("\n" * skipped_lines + line)
         last = number
-        if buffer.tell() > LINE_CHARACTERS_MAX:
-            raise BadInput(
-                f"{path}: the JSON array is over {LINE_CHARACTERS_MAX >> 20} MiB; "
-                "use JSON Lines or CSV"
-            )
     text = brackets[:1] + buffer.getvalue() + brackets[1:]
     decoder, gap = json.JSONDecoder(), re.compile(r"[\s,]*")
     end, counted, number = text.index("[") + 1, 0, 1

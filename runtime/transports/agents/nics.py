@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import TransportError
+from kvpoll.spec import file_limits
 
 CLASSES: Final = Path("/sys/class")
 WATCH_PAUSE_S: Final = 0.5
@@ -54,8 +55,9 @@ def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
     found: Any = given.strip() if isinstance(given, str) else given
     if isinstance(found, str) and (found.startswith("{") or found.endswith(".json")):
         try:
-            found = json.loads(found if found.startswith("{") else Path(found).read_bytes())
-        except (OSError, ValueError) as error:
+            text = found if found.startswith("{") else file_limits.SETTINGS.read(Path(found))
+            found = json.loads(text)
+        except (OSError, ValueError, RecursionError) as error:
             raise TransportError(
                 f"the table of NICs {given} cannot be read: {error}; {FORMS}"
             ) from None

@@ -19,6 +19,7 @@ from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_address, 
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.runtime.transports import checked, installed_names, properties_of
 from kvpoll.runtime.transports.agents import setup_checks
+from kvpoll.spec import file_limits
 from kvpoll.spec.causes import known_causes
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.peer_check import PeerCheck
@@ -372,7 +373,7 @@ def _secret(path: Path | None) -> bytes | None:
     BadInput.
     """
     try:
-        secret = None if path is None else path.read_bytes().strip()
+        secret = None if path is None else file_limits.CREDENTIAL.read(path).strip()
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
     if secret == b"":

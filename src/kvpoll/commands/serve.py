@@ -9,6 +9,7 @@ from pathlib import Path
 from kvpoll.commands.options import add_profile, counted, whole
 from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.runtime.bootstrap.server import PORT, BootstrapServer, Limits
+from kvpoll.spec import file_limits
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -107,7 +108,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _read_token(path: Path) -> str:
     try:
-        return path.read_text(encoding="utf-8-sig").strip()
+        return file_limits.CREDENTIAL.read(path).decode("utf-8-sig").strip()
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
     except UnicodeDecodeError:

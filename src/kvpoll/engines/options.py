@@ -24,6 +24,7 @@ from kvpoll.runtime.system.addresses import (
     parse_address,
     parse_host,
 )
+from kvpoll.spec import file_limits
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
@@ -296,7 +297,7 @@ def read(given: Mapping[str, Any], what: str) -> str | None:
     if path is None:
         return None
     try:
-        return Path(path).read_bytes().decode(errors="surrogateescape").strip()
+        return file_limits.CREDENTIAL.read(Path(path)).decode(errors="surrogateescape").strip()
     except OSError as error:
         raise BadInput(
             f"{what}_file: {path}: {error.strerror}; give one that the server can read"

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.judge.trace import Trace
+from kvpoll.spec import file_limits
 from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import (
@@ -56,7 +57,7 @@ class Tail:
             return
         with self.path.open("rb") as file:
             file.seek(self._read)
-            for line in file:
+            for line in file_limits.TRACE_LINE.lines(file, self.path):
                 if not line.endswith(b"\n"):
                     return
                 self._read += len(line)

@@ -14,15 +14,13 @@ import weakref
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from kvpoll.judge.sglang import PROFILE
 from kvpoll.judge.sglang_trace import read_line
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import VERSIONS, decoder
-
-LINE_MAX: Final = 64 * 2**20
-"""The most bytes that are read as one line, so that no input can exhaust memory."""
 
 
 class Trace:
@@ -62,7 +60,7 @@ class Trace:
 
     def _read_lines(self, source: Any) -> Iterator[bytes]:
         try:
-            while line := source.readline(LINE_MAX):
+            for line in file_limits.TRACE_LINE.lines(source, self.name):
                 self.line += 1
                 yield line
         except (OSError, EOFError, zlib.error) as error:

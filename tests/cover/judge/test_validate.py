@@ -272,15 +272,6 @@ def test_what_cannot_be_judged_is_one_line(
     assert told.startswith(f"kvpoll: {said}"), told
 
 
-def test_a_line_without_end_is_not_read_into_memory(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(trace_file, "LINE_MAX", 1000)
-    place = tmp_path / "long.jsonl"
-    place.write_text(HEADER + '\n{"t":0,"event":"Marked","node":"R","mark":"' + "x" * 5000 + '"}\n')
-    assert main(["validate", str(place)]) == 2
-
-
 # -- the command
 
 

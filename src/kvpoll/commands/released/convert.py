@@ -14,6 +14,7 @@ from kvpoll.compat.spec_files import SpecFile
 from kvpoll.sim.campaigns.plan import shown
 from kvpoll.sim.inputs.scenario import load_scenario
 from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.spec import file_limits
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 
@@ -68,7 +69,7 @@ def _spec(path: Path, folder: Path) -> dict[str, str]:
 
 def _write(path: Path, text: str) -> str:
     folder_to_write(path.parent)
-    if path.exists() and path.read_bytes() != text.encode():
+    if path.exists() and file_limits.TOML.read(path) != text.encode():
         raise BadInput(f"{path}: exists with other content; choose another --out")
     path.write_text(text, encoding="utf-8")
     return shown(path)

@@ -31,6 +31,7 @@ from kvpoll.engines.vllm import plugin, releases
 from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
 from kvpoll.engines.weights import checkpoints, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
+from kvpoll.spec import file_limits
 
 if TYPE_CHECKING:
     from vllm.config import ModelConfig, VllmConfig
@@ -176,7 +177,7 @@ class Updates:
             with file.open("rb") as opened:
                 now = os.fstat(opened.fileno())
             revision = now.st_dev, now.st_ino, now.st_size, now.st_mtime_ns, now.st_ctime_ns
-            config = (folder / "adapter_config.json").read_bytes()
+            config = file_limits.SETTINGS.read(folder / "adapter_config.json")
             return _described_adapter(path, file, config, self._config.model_config.dtype, revision)
         except Exception:  # Files that are missing or half written are vLLM's to report.
             return stamps.Adapter()

@@ -22,6 +22,7 @@ import msgspec
 
 from kvpoll.engines.weights import checkpoints, digests, stamps
 from kvpoll.engines.weights.checkpoints import WHOLE, Sample
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -138,7 +139,8 @@ def adapter_weights(
     """
     if tensors is None:
         with suppress(ImportError, OSError, ValueError):
-            config = json.loads((checkpoints.folder(path) / "adapter_config.json").read_bytes())
+            file = checkpoints.folder(path) / "adapter_config.json"
+            config = json.loads(file_limits.SETTINGS.read(file))
         samples = _of_files(path)
     else:
         samples = {name: _of_tensor(tensor) for name, tensor in tensors.items()}

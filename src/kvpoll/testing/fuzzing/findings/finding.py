@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvpoll.spec import file_limits
 from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_CALLS, FaultBegan, Violated, encode
@@ -29,7 +30,6 @@ fields, and the cases of cache connectors. The fourth adds faults at startup, Hi
 models. The fifth adds faults of any library call, and further options.
 """
 
-HEADER_BYTES_MAX: Final = 1 << 20
 LOGS_SHOWN: Final = 4
 
 
@@ -212,7 +212,7 @@ def _header(path: Path) -> dict[str, Any]:
     """The header of a finding's file, which may span several lines. The events are not read."""
     try:
         with path.open("rb") as file:
-            data = file.read(HEADER_BYTES_MAX)
+            data = file.read(file_limits.FINDING_HEADER.mib * file_limits.MIB)
         header, _ = json.JSONDecoder().raw_decode(
             data.decode(json.detect_encoding(data), "replace").lstrip()
         )
@@ -220,7 +220,8 @@ def _header(path: Path) -> dict[str, Any]:
         raise BadInput(f"{path}: cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
         raise BadInput(
-            f"{path}: does not start with a JSON object ({error}); give a file of `kvpoll fuzz`"
+            f"{path}: does not start with a JSON object of at most "
+            f"{file_limits.FINDING_HEADER.mib} MiB ({error}); give a file of `kvpoll fuzz`"
         ) from None
     if not isinstance(header, dict) or not header.keys() >= {"kvpoll_fuzz", "case"}:
         raise BadInput(

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from kvpoll.spec import RELEASE
+from kvpoll.spec import RELEASE, file_limits
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.fuzzing.case import Case, Data
@@ -27,7 +27,6 @@ FORMATS: Final = (1, 2)
 ``logs``.
 """
 
-FILE_BYTES_MAX: Final = 8 << 20
 CASES_MAX: Final = 50_000
 
 
@@ -84,15 +83,14 @@ def load_known(path: Path) -> Known:
     """Read a file of known findings. Raises BadInput."""
     remedy = "write it with `kvpoll fuzz BACKEND --known FILE --update-known`"
     try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+        data = file_limits.KNOWN_FINDINGS.read(path)
         found = json.loads(data) if data.strip() else {"kvpoll_known": FORMATS[-1], "known": []}
         is_readable = not isinstance(found, dict) or found.get("kvpoll_known", 1) in FORMATS
         known = msgspec.convert(found, Known) if is_readable else None
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
+    except BadInput:
+        raise
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise BadInput(
             f"{path}: not a file of known findings ({error}); fix that, or {remedy}"

@@ -12,14 +12,13 @@ from typing import Final
 
 import msgspec
 
+from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case, Data, Fault
 from kvpoll.testing.fuzzing.given import Given
 
 FORMAT: Final = 2
 """The second adds the faults of any library call. A corpus without one keeps the first."""
-
-FILE_BYTES_MAX: Final = 32 << 20
 
 
 class Stored(Data, frozen=True):
@@ -51,11 +50,8 @@ def load_corpus(path: Path) -> Stored:
     """
     try:
         path.resolve().parent.mkdir(parents=True, exist_ok=True)
-        with path.open("a+b") as file:
-            file.seek(0)
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+        path.open("a+b").close()
+        data = file_limits.CORPUS.read(path)
         found = json.loads(data) if data.strip() else {"kvpoll_corpus": FORMAT}
         if not isinstance(found, dict) or found.get("kvpoll_corpus", FORMAT) in (1, FORMAT):
             return msgspec.convert(found, Stored)
@@ -63,6 +59,8 @@ def load_corpus(path: Path) -> Stored:
         raise BadInput(
             f"{path}: cannot hold a corpus: {error.strerror}; name a writable file"
         ) from None
+    except BadInput:
+        raise
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise BadInput(f"{path}: not a corpus ({error}); fix that, or name a new file") from None
     raise BadInput(

@@ -1,0 +1,97 @@
+"""Every reader refuses a file that is too large, before it parses it."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from kvpoll.cli import main
+from kvpoll.engines import options
+from kvpoll.runtime.transports.agents import nics
+from kvpoll.runtime.transports.interface import TransportError
+from kvpoll.spec import file_limits
+from kvpoll.spec.source import BadInput, Source
+from kvpoll.testing.fuzzing.findings.known import load_known
+from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus
+
+DOTTED = ".".join("a" * 20_000)
+
+
+def huge(name):
+    """Make a file of 2 GiB without a line end, which takes no space."""
+    Path(name).write_text("{")
+    os.truncate(name, 2 << 30)
+    return Path(name)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "run huge.toml",
+        "explore huge.toml",
+        "run happy --defect huge.toml",
+        "run happy --hooks huge.py",
+        "run happy --seeds 1 --store huge.jsonl",
+        "validate huge.jsonl",
+        "replay huge.jsonl",
+        "shrink huge.jsonl",
+        "view huge.jsonl",
+        "serve --port 0 --token-file huge",
+        pytest.param("run happy --trace huge.jsonl", marks=pytest.mark.slow),
+    ],
+)
+def test_a_command_refuses_a_huge_file(command, capsys, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    huge(command.split()[-1])
+    assert main(command.split()) == 2
+    assert re.search(r"huge\S* is over [\d,]+ MiB, the limit of ", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        load_known,
+        load_corpus,
+        lambda path: options.read({"secret_file": path}, "secret"),
+        lambda path: nics.of_gpu(str(path), 0),
+    ],
+)
+def test_a_reader_refuses_a_huge_file(read, tmp_path):
+    with pytest.raises((BadInput, TransportError), match="MiB, the limit of "):
+        read(huge(tmp_path / "huge.json"))
+
+
+def test_a_file_without_an_end_is_refused():
+    with pytest.raises(BadInput, match="is over 4 MiB"):
+        Source("/dev/zero")
+
+
+COSTLY = {
+    "key": (f"\n{DOTTED} = 1", ":2: a dotted key has over 16 parts"),
+    "header": (f"[[{DOTTED}]]", ":1: a dotted key"),
+    "quoted": ("x = {" + " . ".join(['"#"', "'='"] * 9) + " = 1}", ":1: a dotted key"),
+    "after strings": (f'x = ["""\n\\""""", \'\'\'"\'\'\'\', {{{DOTTED} = 1}}]', ":2: a dotted key"),
+    "number": ("x = " + "9" * 5000, ":1: a key or number has over 256 characters"),
+    "tables": ("".join(f"k{n}{'.a' * 15} = 1\n" for n in range(7000)), "over 100,000 tables"),
+}
+
+
+@pytest.mark.parametrize(("text", "error"), COSTLY.values(), ids=COSTLY)
+def test_a_small_toml_file_of_a_costly_shape_is_refused(text, error):
+    with pytest.raises(BadInput, match=error):
+        Source("costly.toml", text)
+
+
+def test_strings_comments_and_numbers_are_not_keys():
+    story = f"[{DOTTED}]\n[{' ' * 20_000}\n"
+    numbers = [0.5] * 100
+    text = f'# {DOTTED}\nstory = """\n{story}"""\ntitle = "{DOTTED}"\nnumbers = {numbers}'
+    assert Source("fine.toml", text).data == {"story": story, "title": DOTTED, "numbers": numbers}
+
+
+def test_the_manual_states_the_limits():
+    manual = (Path(__file__).parents[3] / "docs/limits.md").read_text(encoding="utf-8")
+    for limit in vars(file_limits).values():
+        if isinstance(limit, file_limits.Limit):
+            assert re.search(rf"\| {limit.mib:,} \| .*{limit.what}", manual)
