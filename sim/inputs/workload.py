@@ -246,6 +246,8 @@ class Played(NamedTuple):
     unit_note: the rate that an assumed unit of time gives, and how to change the unit.
     is_unit_doubtful: that rate is implausible. untimed: the turns that wait for an answer.
     with_history: rows whose prompt was extended by the earlier turns of their session.
+    columns: the fields that gave the time, the prompt length and the output length.
+    without_request: rows that hold no request, such as a cancelled one without lengths.
     """
 
     arrivals: list[Arrival]
@@ -261,6 +263,8 @@ class Played(NamedTuple):
     is_unit_doubtful: bool = False
     untimed: int = 0
     with_history: int = 0
+    columns: tuple[str, ...] = ()
+    without_request: int = 0
 
     def as_json(self) -> dict[str, object]:
         """The fields, with the number of played rows in place of the arrivals."""
@@ -277,6 +281,7 @@ class Played(NamedTuple):
         ]
         parts.append(f"{len(self.arrivals):,} of {self.rows:,} rows played")
         for count, what in (
+            (self.without_request, "without a request skipped"),
             (self.without_output, "with 0 output tokens played with 1"),
             (self.without_prompt, "with 0 prompt tokens skipped"),
             (
@@ -293,6 +298,7 @@ class Played(NamedTuple):
             ),
         ):
             parts += [f"{count:,} {what}"] if count else []
+        parts.append(f"time, prompt and output from {', '.join(self.columns)}")
         return f"workload {self.path}: {'; '.join(parts)}" + f". {self.unit_note}" * bool(
             self.unit_note
         )
@@ -356,7 +362,7 @@ class WorkloadFile:
             rows.format,
             rows.container,
             rows.unit,
-            len(rows.times),
+            len(rows.times) + rows.without_request,
             from_first_row,
             sum(not rows.outputs[place] for place in places),
             len(inside) - len(places),
@@ -364,6 +370,8 @@ class WorkloadFile:
             rows.is_unit_doubtful,
             sum(isinstance(each, Turn) for each in arrivals),
             rows.with_history,
+            rows.columns,
+            rows.without_request,
         )
 
 

@@ -21,7 +21,8 @@ from kvpoll.sim.inputs.workload_meaning import (
     ThousandsPoints,
     with_round_time,
 )
-from kvpoll.sim.inputs.workload_nesting import Fields, flattened, lists_in, name_sets
+from kvpoll.sim.inputs.workload_nesting import Fields, flattened, lists_in, name_sets, spellings
+from kvpoll.sim.inputs.workload_results import COLUMNS, ResultFile, Tool, tool_of, transposed
 from kvpoll.sim.inputs.workload_rows import NAME_THEM, normalized, read_rows
 from kvpoll.spec.source import BadInput
 
@@ -161,7 +162,8 @@ class Requests:
     unit_note: the rate that the unit gives, if it was taken from the column names.
     is_unit_doubtful: that rate is implausible. follows: a row's index -> that of the row whose
     answer it waits for; their times differ by the pause after that answer. with_history: how many
-    prompts were extended by earlier turns.
+    prompts were extended by earlier turns. columns: the fields that gave the time, the prompt
+    length and the output length. without_request: how many rows of a result file were skipped.
     """
 
     format: str = ""
@@ -175,77 +177,152 @@ class Requests:
     is_unit_doubtful: bool = False
     follows: dict[int, int] = field(default_factory=dict)
     with_history: int = 0
+    columns: tuple[str, ...] = ()
+    without_request: int = 0
 
 
 def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
     """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load.
     Raises BadInput.
     """
-    found, known, history, is_ragpulse = Requests(), None, History(), True
-    clock = _Clock(found)
-    meaning: Meaning | None = None
-    named = None if fields is None else named_format(fields)
-
-    def recognized(names: Collection[str]) -> Format | None:
-        return (
-            format_of(names)
-            if named is None
-            else named
-            if all(each in names for each in named.columns)
-            else None
-        )
-
-    for found.container, (number, row) in read_rows(
-        path, lambda names: recognized(names) is not None
-    ):
+    reader = _Reader(time_unit, fields)
+    rows = read_rows(path, lambda names: reader.recognized(names) is not None)
+    for container, (number, record) in rows:
+        reader.found.container = container
         try:
-            is_ragpulse = is_ragpulse and _is_ragpulse(row)
-            if known is None or not all(map(row.__contains__, known.columns)):
-                row = flattened(row)
-            known = (
-                known
-                or recognized(row)
-                or next(filter(None, map(recognized, name_sets(row))), None)
-            )
-            if known is None and [] in row.values() and any(name in row for name in SESSION_LISTS):
-                continue
-            if known is None:
-                wanted = fields or "time, prompt length and output length"
-                raise ValueError(
-                    f"no {wanted} among the keys {', '.join(next(name_sets(row)))[:200]}; "
-                    f"{NAME_THEM}"
-                )
-            if known is UNTIMED_ROUNDS:
-                raise ValueError(f"the rows have no times; {GIVE_TIMES}")
-            row = with_round_time(row) if known is TRACELAB else row
-            for time, request in clock.requests_in(row, known.columns, time_unit or known.unit):
-                found.times.append(time)
-                meaning = meaning or Meaning(
-                    request, known.columns, known.name in ("generic", "Mooncake")
-                )
-                meaning.add(number, time, request)
-                prompt = _tokens(request.get(known.columns[1]), "prompt length")
-                for name in known.added:
-                    prompt = _tokens(
-                        prompt + _tokens(request.get(name), "prefix length"), "prompt length"
-                    )
-                found.outputs.append(_tokens(request.get(known.columns[2]), "output length"))
-                if known.name == "Mooncake" and (
-                    earlier := history.before(request, prompt + found.outputs[-1])
-                ):
-                    prompt = _tokens(earlier + prompt, "prompt length with its earlier turns")
-                    found.with_history += 1
-                found.inputs.append(prompt)
-            if len(found.times) > ROWS_MAX:
-                raise ValueError(f"at most {ROWS_MAX:,} rows are read; cut the file")
+            reader.add(number, record)
         except ValueError as error:
             raise BadInput(f"{path}:{number}: {error}") from None
-    if known is None or meaning is None:
-        raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
-    if problem := meaning.problem(found.inputs, found.outputs, bool(found.follows)):
-        raise BadInput(f"{path}: {problem}")
-    _settle_times(path, found, clock, known, time_unit, is_ragpulse)
-    return found
+    return reader.finish(path)
+
+
+class _Reader:
+    """Collects the requests of one file. Its first records determine the format."""
+
+    def __init__(self, time_unit: str | None, fields: str | None) -> None:
+        self.found = Requests()
+        self._time_unit = time_unit
+        self._fields = fields
+        self._named = None if fields is None else named_format(fields)
+        self._format: Format | None = None
+        self._tool: Tool | None = None
+        self._results: ResultFile | None = None
+        self._skipped: Fields = {}
+        self._clock = _Clock(self.found)
+        self._history = History()
+        self._meaning: Meaning | None = None
+        self._is_ragpulse = True
+
+    def recognized(self, names: Collection[str]) -> Format | None:
+        """Return the format of a row with these normalized names, if it has one."""
+        if self._named is None:
+            return format_of(names)
+        return self._named if all(name in names for name in self._named.columns) else None
+
+    def add(self, line: int, record: Fields) -> None:
+        """Take the requests of one record. Raises ValueError."""
+        if self._format is None and self._tool is None:
+            self._recognize_tool(record)
+        row = self._results.row_of(record) if self._results else self._row_of(record)
+        known = self._format
+        if row is None or known is None:
+            self.found.without_request += 1
+            self._skipped = record
+            return
+        has_lists = type(row.get(known.columns[0])) is list
+        unit = self._time_unit or known.unit
+        for each in transposed(row, known.columns) if has_lists else (row,):
+            for time, request in self._clock.requests_in(each, known.columns, unit):
+                self._add_request(line, known, time, request)
+        if len(self.found.times) > ROWS_MAX:
+            raise ValueError(f"at most {ROWS_MAX:,} rows are read; cut the file")
+
+    def _recognize_tool(self, record: Fields) -> None:
+        # A dataset may have columns that are named like a tool's, beside its own three.
+        if format_of([*map(normalized, record)]) is not None or "CSV" in self.found.container:
+            return
+        self._tool = tool_of(record)
+        if self._tool is not None and self._named is None:
+            self._results = ResultFile(self._tool)
+            self._format = Format(self._tool.name, COLUMNS, self._tool.unit)
+
+    def _row_of(self, record: Fields) -> Fields | None:
+        """Return a record's fields by normalized name, or None if it has no request."""
+        row = {normalized(key): value for key, value in record.items()}
+        self._is_ragpulse = self._is_ragpulse and _is_ragpulse(row)
+        if self._format is None or not all(map(row.__contains__, self._format.columns)):
+            row = flattened(row)
+        if self._tool is not None and not any(map(self.recognized, name_sets(row))):
+            return None
+        if self._format is None:
+            self._recognize_format(row, record)
+        return with_round_time(row) if self._format is TRACELAB else row
+
+    def _recognize_format(self, row: Fields, record: Fields) -> None:
+        nested = filter(None, map(self.recognized, name_sets(row)))
+        known = self.recognized(row) or next(nested, None)
+        if known is None:
+            is_empty_session = [] in row.values() and any(name in row for name in SESSION_LISTS)
+            if is_empty_session:
+                return
+            raise ValueError(self._missing_fields(record))
+        if known is UNTIMED_ROUNDS:
+            raise ValueError(f"the rows have no times; {GIVE_TIMES}")
+        self._format = known
+        spelled = spellings(record)
+        time, prompt, output = known.columns[:3]
+        self.found.columns = tuple(
+            " + ".join(spelled.get(name, name).strip() for name in names)
+            for names in ([time], [*known.added, prompt], [output])
+        )
+
+    def _missing_fields(self, record: Fields) -> str:
+        wanted = self._fields or "time, prompt length and output length"
+        keys = ", ".join(dict.fromkeys(spellings(record).values()))
+        return f"no {wanted} among the keys {keys[:600]}; {NAME_THEM}"
+
+    def _add_request(self, line: int, known: Format, time: float, request: Fields) -> None:
+        found = self.found
+        if self._meaning is None:
+            self._meaning = Meaning(request, known.columns, known.name in ("generic", "Mooncake"))
+        self._meaning.add(line, time, request)
+        prompt = _tokens(request.get(known.columns[1]), "prompt length")
+        for name in known.added:
+            prompt = _tokens(prompt + _tokens(request.get(name), "prefix length"), "prompt length")
+        output = _tokens(request.get(known.columns[2]), "output length")
+        earlier = self._history.before(request, prompt + output) if known.name == "Mooncake" else 0
+        if earlier:
+            prompt = _tokens(earlier + prompt, "prompt length with its earlier turns")
+            found.with_history += 1
+        found.times.append(time)
+        found.inputs.append(prompt)
+        found.outputs.append(output)
+
+    def finish(self, path: Path) -> Requests:
+        """Make the checks that need all rows, and return the requests. Raises BadInput."""
+        found = self.found
+        known = self._format
+        if known is None or self._meaning is None:
+            raise BadInput(f"{path}:1: {self._why_empty()}")
+        if self._results is not None:
+            found.format = known.name
+            found.columns = self._results.columns
+            found.unit = self._time_unit or str(known.unit)
+            # A tool writes its clock's reading, which does not start with the run.
+            found.is_absolute = True
+            return found
+        if problem := self._meaning.problem(found.inputs, found.outputs, bool(found.follows)):
+            raise BadInput(f"{path}: {problem}")
+        _settle_times(path, found, self._clock, known, self._time_unit, self._is_ragpulse)
+        return found
+
+    def _why_empty(self) -> str:
+        tool = self._tool
+        if tool is None:
+            return "the file has no rows; give a workload with one request a row"
+        if self._named is not None:
+            return self._missing_fields(self._skipped)
+        return f"no request has {tool.times[0]} and {tool.prompts[0]}; {tool.remedy}"
 
 
 def _settle_times(

@@ -48,3 +48,21 @@ def name_sets(row: Fields, depth: int = 0) -> Iterator[Fields]:
         for each in objects:
             yield from (row | inner for inner in name_sets(each, depth + 1))
     yield row
+
+
+def spellings(record: Fields) -> dict[str, str]:
+    """Map each normalized name in a record to its dotted path, as the file spells it."""
+    found: dict[str, str] = {}
+    for names in name_sets(flattened(_paths(record, "", 0))):
+        found = {name: path for name, path in names.items() if isinstance(path, str)} | found
+    return {normalized(key): key for key in record if isinstance(record[key], list)} | found
+
+
+def _paths(value: Any, path: str, depth: int) -> Any:
+    """Copy a JSON value, with the path of each field in place of its content."""
+    if depth < DEPTH_MAX and isinstance(value, dict):
+        prefix = f"{path}." if path else ""
+        return {key: _paths(each, prefix + key, depth + 1) for key, each in value.items()}
+    if isinstance(value, list) and value and isinstance(value[0], dict):
+        return [_paths(each, path, depth) for each in value if isinstance(each, dict)]
+    return path

@@ -23,7 +23,7 @@ from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
 Row = tuple[int, dict[str, Any]]
-"""A line number, and the values of that row by normalized column name."""
+"""A line number, and the values of that row by column name, as the file spells it."""
 
 TITLE_LINES_MAX: Final = 20
 """How many lines may precede the header or the first JSON object."""
@@ -128,7 +128,7 @@ def _detect(
 def _object(path: Path, number: int, value: Any) -> Row:
     if not isinstance(value, dict):
         raise BadInput(f"{path}:{number}: {NOT_JSON}")
-    return number, {normalized(key): each for key, each in value.items()}
+    return number, value
 
 
 def _json_lines(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
@@ -179,16 +179,15 @@ def _csv(path: Path, lines: Iterator[tuple[int, str]], separator: str) -> Iterat
     reader = csv.reader(texts(), delimiter=separator, skipinitialspace=True, strict=False)
     try:
         header = next(reader)
-        names = [*map(normalized, header)]
         for cells in reader:
             if cells == header or not any(map(str.strip, cells)):
                 continue  # concatenated files repeat their header
-            if any(map(str.strip, cells[len(names) :])):
+            if any(map(str.strip, cells[len(header) :])):
                 problem = (
-                    f"{len(cells)} cells for {len(names)} columns; "
+                    f"{len(cells)} cells for {len(header)} columns; "
                     f"quote the values that contain {separator!r}"
                 )
                 raise BadInput(f"{path}:{number}: {problem}")
-            yield number, dict(zip(names, cells, strict=False))
+            yield number, dict(zip(header, cells, strict=False))
     except csv.Error as error:
         raise BadInput(f"{path}:{number}: not valid CSV: {error}; check its quotes") from None
