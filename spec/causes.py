@@ -36,6 +36,8 @@ class Cause(NamedTuple):
     is_symptom: bool = False
     is_general: bool = False
     is_per_request: bool = False
+    is_latent: bool = False
+    yields_to: str = ""
 
 
 @functools.cache
@@ -71,5 +73,6 @@ def cause_in(output: str) -> Cause | None:
                     matches.append((cause.is_general, is_hint, match.start(), cause.name))
     if not matches:
         return None
-    *_, name = min(matches)
+    names = [name for *_, name in sorted(matches)]
+    name = next(name for name in names if known_causes()[name].yields_to not in names)
     return known_causes()[name]

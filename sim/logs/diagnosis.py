@@ -8,6 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from string import ascii_letters
 from typing import Final, NamedTuple
 
 from kvpoll.sim.logs import figures
@@ -245,7 +246,10 @@ class Diagnosis:
         ]
         if not found:
             return "", []
-        example = printable(RAY_REPEATS.sub("", line[min(start for start, _ in found) :]))
+        start = min(start for start, _ in found)
+        # A text may begin inside a word, as "Error: " does in "ImportError: ".
+        start = len(line[:start].rstrip(ascii_letters)) if line[start].isalpha() else start
+        example = printable(RAY_REPEATS.sub("", line[start:]))
         repeats, messages, time_s = RAY_REPEATS.search(line), [], log.scanner.time_s
         is_mild = is_survived or is_tolerated(line) or is_source(line)
         for each in _most_telling([each for _, each in found]):
@@ -377,6 +381,8 @@ class Diagnosis:
         )
 
         def is_noise(hint: Group) -> bool:
+            if hint.message.cause and hint.message.cause.is_latent:
+                return False
             return (
                 is_explained
                 or hint.message.is_general
@@ -505,6 +511,10 @@ def _most_telling(found: list[Pattern]) -> Iterable[Pattern]:
     """One pattern for each message in a line. A general message counts only if the line has nothing
     better.
     """
+    names = {each.message.name for each in found}
+    found = [
+        each for each in found if not (each.message.cause and each.message.cause.yields_to in names)
+    ]
     named = [each for each in found if not each.message.is_general]
     if not any(
         each.message.cause or each.message.is_normal or each.message.is_specific for each in named

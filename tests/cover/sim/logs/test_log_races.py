@@ -22,6 +22,7 @@ from kvpoll.sim.logs.diagnosis import Diagnosis
 from kvpoll.sim.logs.messages import GAP, families, known_messages
 from kvpoll.sim.logs.search import Search
 from kvpoll.sim.outcomes.catalogue import known_races
+from kvpoll.spec.causes import cause_in
 from kvpoll.spec.protocol import load
 
 HERE = Path(__file__).parent
@@ -579,3 +580,51 @@ def test_a_librarys_warning_is_shown_only_if_a_failure_soon_follows(listed, warn
     for text in (warning, failure + warning, warning + serving("08:00") + failure):
         Path("a").write_text(text)
         assert "the ring is odd" not in listed("a")
+
+
+NOT_FOUND = "cannot open shared object file: No such file or directory"
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (f"libnuma.so.1: {NOT_FOUND}", "missing-library"),
+        (f"libcurl.so.4: {NOT_FOUND}", "missing-library"),
+        (f"libcudart.so.12: {NOT_FOUND}", "wrong-libraries"),
+        ("libstdc++.so.6: version `GLIBCXX_3.4.32' not found (required by a.so)", "old-library"),
+        ("engine.so: undefined symbol: ibv_reg_dmabuf_mr", "old-library"),
+        ("_C.so: undefined symbol: _ZN3c104cuda9SetDeviceEi", "wrong-libraries"),
+    ],
+)
+def test_only_a_library_of_cuda_or_torch_gets_the_advice_of_another_wheel(listed, error, cause):
+    line = f"ImportError: {error}"
+    Path("a.log").write_text(line)
+    [found] = listed("a.log", "--json")["errors"]
+    assert (found["name"], found["example"]) == (cause, line)
+    assert cause_in(line).name == cause
+
+
+def test_a_wrong_ucx_is_shown_although_the_server_starts(listed):
+    warning = "UCX  WARN  UCP API version is incompatible: required >= 1.20, actual 1.17.0"
+    Path("a.log").write_text(f"{warning}\nThe server is fired up and ready to roll!\n")
+    assert "Warning that may be related: wrong-ucx" in listed("a.log")
+
+
+@pytest.mark.parametrize(
+    ("assertion", "race"),
+    [
+        ("req_id in self.requests", "vllm-43226"),
+        ("RequestStatus.is_finished(req.status)", "vllm-51786"),
+    ],
+)
+def test_vllms_assertion_on_a_completion_leads_to_its_race(listed, assertion, race):
+    lines = [
+        "EngineCore encountered a fatal error.",
+        '  File "sched/scheduler.py", line 3224, in _update_from_kv_xfer_finished',
+        f"    assert {assertion}",
+        "AssertionError",
+    ]
+    text = "".join(f"(EngineCore pid=7) ERROR [core.py:1] {line}\n" for line in lines)
+    Path("a.log").write_text(text)
+    for given in ("a.log", text):
+        assert listed(given, "--json")["races"][0]["name"] == race
