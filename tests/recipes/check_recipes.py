@@ -1,7 +1,7 @@
 """Lists the recipes of one engine that kvpoll would refuse: ``check_recipes.py ENGINE FOLDER``.
 
 Only the connector of each recipe is changed. The exit status is 0 if all are accepted, 1 if some
-are refused or unreadable, and 2 for bad arguments.
+are refused or unreadable, 2 for bad arguments, and 3 if there is no recipe for this engine.
 """
 
 import logging
@@ -20,6 +20,7 @@ from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput
 
 PROGRESS_FILES = 200
+NOTHING_CHECKED = 3
 
 
 def check_deployment(engine: str, servers: list[Server]) -> set[str]:
@@ -35,14 +36,14 @@ def check_deployment(engine: str, servers: list[Server]) -> set[str]:
         protocol.changed(protocol.profile(REFERENCE), values=options["numbers"])
         warnings.update(own_warnings)
     prefill, decode = map(checks.traits, servers)
-    for name in prefill.keys() & decode.keys():
+    for name in sorted(prefill.keys() & decode.keys()):
         if prefill[name] != decode[name]:
             raise BadInput(f"each request fails, because the servers differ in {name}")
     return warnings
 
 
 def check_files(engine: str, paths: list[Path]) -> int:
-    """Print the report, and return the number of refused files.
+    """Print the report, and return the exit status.
 
     A file with several deployments is one recipe, which is accepted only if all of them are.
     """
@@ -66,10 +67,16 @@ def check_files(engine: str, paths: list[Path]) -> int:
         print(f"\nRefused, {len(files)}: {cause}")
         print(*(f"    {path}" for path in files), sep="\n")
     refusals = sum(map(len, refused.values()))
+    if not accepted and not refusals:
+        print(
+            f"{engine}: nothing was checked. None of the {len(paths)} YAML files is a recipe of "
+            "srt-slurm with a prefill and a decode server of this engine."
+        )
+        return NOTHING_CHECKED
     print(
         f"\n{engine} {version(engine)}: {accepted} of {accepted + refusals} recipes are accepted.\n"
     )
-    return refusals
+    return 1 if refusals else 0
 
 
 def main(engine: str, folder: str) -> int:
@@ -84,7 +91,7 @@ def main(engine: str, folder: str) -> int:
             f"{folder!r} has no YAML files; run make check-recipes RECIPES=FOLDER", file=sys.stderr
         )
         return 2
-    return 1 if check_files(engine, paths) else 0
+    return check_files(engine, paths)
 
 
 if __name__ == "__main__":

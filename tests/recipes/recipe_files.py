@@ -1,6 +1,11 @@
-"""Reads the disaggregated deployments of a recipe in the YAML format of srt-slurm."""
+"""Reads the disaggregated deployments of a recipe in the YAML format of srt-slurm.
+
+Schema 2 describes each server under ``roles``. Schema 1, which has no number, spreads the same
+settings over ``backend``.
+"""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,7 +15,12 @@ import yaml
 from kvpoll.spec.source import BadInput
 
 SIDES = ("prefill", "decode")
+SCHEMAS = ("1", "2")
+DEFAULT_ENGINE = "sglang"
 BYTES_MAX = 1 << 20
+
+RECIPE_KEY = re.compile(rb"""\b(prefill|decode|extends)["']?\s*:""")
+"""A disaggregated recipe has one of these keys."""
 
 Table = dict[str, Any]
 
@@ -45,22 +55,74 @@ class Server(NamedTuple):
 def deployments(path: Path, engine: str) -> list[list[Server]]:
     """Return prefill and decode of each deployment of an engine in a file. Raises BadInput."""
     try:
-        if path.stat().st_size > BYTES_MAX:
-            raise BadInput("the file is larger than 1 MiB; move it out of the folder")
-        content = path.read_bytes()
         # A repository has other YAML files too, some with tags that only their own tool reads.
         # Dropping the zero bytes finds the key in UTF-16 as well.
-        if f"{engine}_config".encode() not in content.replace(b"\0", b""):
+        if not RECIPE_KEY.search(_content(path).replace(b"\0", b"")):
             return []
-        found = []
-        for recipe in _variants(_table(yaml.safe_load(content))):
-            flags = _table(recipe, "backend", f"{engine}_config")
-            if any(side in flags for side in SIDES):
-                found.append([_server(recipe, _table(flags, side), side) for side in SIDES])
-        return found
+        recipes = [_in_schema_2(recipe) for recipe in _variants(_document(path))]
     except (OSError, yaml.YAMLError, RecursionError) as error:
         problem = " ".join(str(error).split())
         raise BadInput(f"the file cannot be read ({problem}); correct it") from None
+    return [
+        [_server(recipe, side) for side in SIDES] for recipe in recipes if _runs_on(recipe, engine)
+    ]
+
+
+def _content(path: Path) -> bytes:
+    if path.stat().st_size > BYTES_MAX:
+        raise BadInput("the file is larger than 1 MiB; move it out of the folder")
+    return path.read_bytes()
+
+
+def _document(path: Path, extending: tuple[Path, ...] = ()) -> Table:
+    """Read a file. The files that it ``extends`` become its base."""
+    if path.resolve() in extending:
+        raise BadInput(f"{path.name} extends itself; correct it")
+    document = yaml.safe_load(_content(path))
+    if not isinstance(document, dict):
+        return {"base": {}}
+    if str(document.get("schema", 1)) not in SCHEMAS:
+        raise BadInput(f"schema {document['schema']} is unknown; use {' or '.join(SCHEMAS)}")
+    names = document.pop("extends", None) or []
+    inherited: Table = {}
+    for name in names if isinstance(names, list) else [names]:
+        parent = _document(path.parent / str(name), (*extending, path.resolve()))
+        inherited = _merged(inherited, parent["base"])
+    return document | {"base": _merged(inherited, document.get("base", document))}
+
+
+def _in_schema_2(recipe: Table) -> Table:
+    """Give a recipe of either schema its ``roles``, each with all settings of its engine."""
+    backend = _table(recipe, "backend")
+    implied = "vllm" if "vllm_config" in backend else DEFAULT_ENGINE
+    shared = {"type": implied} | backend | _engine(recipe)
+    roles = _table(recipe, "roles")
+    flags = _table(backend, f"{shared['type']}_config")
+    if any(side in flags for side in SIDES):
+        roles = {
+            side: {"args": flags.get(side), "env": backend.get(f"{side}_environment")}
+            for side in SIDES
+        }
+    if not any(side in roles for side in SIDES):
+        return {}
+    complete = {}
+    for side in SIDES:
+        role = _table(roles, side)
+        complete[side] = role | {"engine": shared | _engine(role)}
+    return recipe | {"roles": complete}
+
+
+def _engine(owner: Table) -> Table:
+    """Return the key ``engine`` of a recipe or a role, whose short form is only the type."""
+    given = owner.get("engine")
+    return {"type": given} if isinstance(given, str) else _table(given)
+
+
+def _runs_on(recipe: Table, engine: str) -> bool:
+    prefill, decode = (_table(recipe, "roles", side, "engine").get("type") for side in SIDES)
+    if prefill != decode and engine in (prefill, decode):
+        raise BadInput(f"prefill runs {prefill} and decode {decode}; kvpoll needs one engine")
+    return prefill == engine
 
 
 def _table(value: Any, *keys: str) -> Table:
@@ -72,10 +134,12 @@ def _table(value: Any, *keys: str) -> Table:
     return _table(value.get(keys[0]), *keys[1:]) if keys else value
 
 
-def _server(recipe: Table, given: Table, side: str) -> Server:
+def _server(recipe: Table, side: str) -> Server:
+    role = recipe["roles"][side]
+    given = _table(role, "args") | _flags_in(role.get("extra_args") or [])
     flags = {str(name).replace("_", "-"): value for name, value in given.items()}
-    variables = _table(recipe, "backend", f"{side}_environment") | _table(recipe, "environment")
-    connector = flags.pop("connector", None) or recipe["backend"].get("connector", "nixl")
+    variables = _table(role, "env") | _table(recipe, "environment")
+    connector = flags.pop("connector", None) or role["engine"].get("connector", "nixl")
     names = [_table(recipe, "model").get("path"), flags.get("served-model-name")]
     return Server(
         side=side,
@@ -86,10 +150,25 @@ def _server(recipe: Table, given: Table, side: str) -> Server:
     )
 
 
+def _flags_in(words: Any) -> Table:
+    """Return the values of each flag in a list of command-line words."""
+    if not isinstance(words, list):
+        raise BadInput("extra_args is not a list; correct it")
+    flags: Table = {}
+    values: list[str] = []
+    for word in map(str, words):
+        if word.startswith("--"):
+            name, *values = word.removeprefix("--").split("=", 1)
+            flags[name] = values
+        else:
+            values.append(word)
+    return {
+        name: values[0] if len(values) == 1 else values or True for name, values in flags.items()
+    }
+
+
 def _variants(document: Table) -> list[Table]:
-    """Return the recipes of a file, which may consist of a ``base`` and its overrides."""
-    if "base" not in document:
-        return [document]
+    """Return the recipes of a file, which consists of a ``base`` and any overrides."""
     overrides = []
     for name in map(str, document):
         if name.startswith("override_"):

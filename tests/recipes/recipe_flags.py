@@ -31,6 +31,6 @@ def _accepts(parser: argparse.ArgumentParser, *words: str) -> bool:
     try:
         with redirect_stderr(io.StringIO()):
             parser.parse_args(list(words))
-    except (SystemExit, ValueError):
+    except (SystemExit, ValueError, IndexError):  # The last is vLLM's, for a missing value.
         return False
     return True

@@ -9,9 +9,11 @@ WITH_NEWEST_VLLM = $(call ON_VLLM,$(VLLM_NEWEST)) VLLM_LOGGING_LEVEL=ERROR $(VLL
 WITH_NEWEST_SGLANG = $(call ON_SGLANG,$(SGLANG_NEWEST)) $(SGLANG)/bin/python
 
 # Status 1 means that there are refusals, so the second engine is still checked. Status 2 is bad input.
+# Status 3 means that an engine has no recipe, which fails only if the other has none either.
 check-recipes: $(NEWEST_VLLM_UNPACKED) $(NEWEST_SGLANG_UNPACKED)
-	@$(WITH_NEWEST_VLLM) tests/recipes/check_recipes.py vllm "$$RECIPES"; status=$$?; \
-	    test $$status != 2 && $(WITH_NEWEST_SGLANG) tests/recipes/check_recipes.py sglang "$$RECIPES" && exit $$status
+	@$(WITH_NEWEST_VLLM) tests/recipes/check_recipes.py vllm "$$RECIPES"; vllm=$$?; test $$vllm != 2 || exit 2; \
+	    $(WITH_NEWEST_SGLANG) tests/recipes/check_recipes.py sglang "$$RECIPES"; \
+	    case $$vllm,$$? in 0,0 | 0,3 | 3,0) exit 0;; 3,3) exit 3;; *) exit 1;; esac
 
 test-recipes: $(NEWEST_VLLM_UNPACKED) $(NEWEST_SGLANG_UNPACKED)
 	@$(WITH_NEWEST_VLLM) -P -m pytest tests/recipes $(ARGS)

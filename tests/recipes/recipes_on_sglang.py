@@ -71,10 +71,11 @@ def check_server(server: Server) -> recipes.Recipe:
 
 def traits(server: Server) -> dict[str, str]:
     """Return what the two servers compare at the first request, as far as the flags decide it."""
-    if _model_pattern(server) != DEEPSEEK_V4:
-        return {}
     parsed, _ = recipe_flags.parse(PARSER, server, *NO_MODEL)
-    return dict([groups.speculation_trait(parsed.speculative_algorithm)])
+    if _model_pattern(server) != DEEPSEEK_V4:
+        return {"--enable-fp4-indexer": str(parsed.enable_fp4_indexer)}
+    indexer = ("--enable-deepseek-v4-fp4-indexer", str(parsed.enable_deepseek_v4_fp4_indexer))
+    return dict([groups.speculation_trait(parsed.speculative_algorithm), indexer])
 
 
 def _check_with_sglang(server_args: ServerArgs) -> None:

@@ -10,7 +10,7 @@ from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from kvpoll.engines import recipes
-from kvpoll.engines.vllm import internals, timeouts
+from kvpoll.engines.vllm import caches, internals, timeouts
 from kvpoll.spec.source import BadInput
 
 PARSER = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser())
@@ -54,8 +54,19 @@ def check_server(server: Server) -> recipes.Recipe:
 
 
 def traits(server: Server) -> dict[str, str]:
-    """Return nothing, because all that vLLM's servers compare comes from the loaded model."""
-    return {}
+    """Return what the two servers compare at the first request, as far as the flags decide it."""
+    given = server.flags.get("attention-config") or {}
+    text = given if isinstance(given, str) else json.dumps(given)
+    attention = recipes.json_object(text, "--attention-config")
+    for name, value in server.flags.items():
+        flag, _, key = name.partition(".")
+        if flag == "attention-config" and key:
+            attention[key.replace("-", "_")] = value
+    # Earlier releases, which most recipes pin, have a switch for FP4.
+    default = "mxfp4" if attention.get("use_fp4_indexer_cache") else "auto"
+    dtype = str(attention.get("indexer_kv_dtype", default))
+    # The model decides what "auto" means, so only FP4 is known to differ from it.
+    return {caches.INDEXER: dtype if "fp4" in dtype else "not FP4"}
 
 
 def _transfer_config(server: Server) -> Table:
