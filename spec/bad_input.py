@@ -7,5 +7,3 @@ class BadInput(ValueError):
     The message is one line: where the problem is (such as "file:line"), what is wrong and, if
     known, how to fix it. The command line prints it without a traceback.
     """
-
-    __module__ = "kvpoll.spec.source"

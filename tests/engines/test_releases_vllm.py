@@ -218,7 +218,7 @@ from kvpoll.engines.vllm import KvpollConnector
     assert "kvpoll has not been tested with vLLM 0.99.0" in done.stdout + done.stderr
     error = done.stderr.splitlines()[-1]
     assert (
-        error.startswith("kvpoll.spec.source.BadInput: kvpoll cannot run in vLLM 0.99.0: ")
+        error.startswith("kvpoll.spec.bad_input.BadInput: kvpoll cannot run in vLLM 0.99.0: ")
         and "0.36" in error
     )
     for name in ("parallel_state.get_pp_group", "RequestStatus.FINISHED_STOPPED"):
