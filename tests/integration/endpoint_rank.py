@@ -68,10 +68,13 @@ class Rank:
         to = (room,) if isinstance(self.endpoint, PrefillEndpoint) else (room, self.address)
         self.transfers[room] = self.endpoint.admit(*to)
 
+    def await_pages(self, room: int) -> int:
+        return int(self.transfers[room].wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S))
+
     def send(self, room: int) -> int:
-        reached = self.transfers[room].wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        reached = self.await_pages(room)
         self.transfers[room].send(list(range(PAGES)), last=True, first_token=room)
-        return int(reached)
+        return reached
 
     def publish(self, room: int) -> int:
         reached = self.transfers[room].wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)

@@ -279,6 +279,7 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(
             decode.host.path_to = lambda peer, epoch: DataPath(can_offer=False, can_ask=False)
             child.call("admit", 1)
             transfer = published(decode, server, 1)
+            assert child.call("await_pages", 1) == KVPoll.WaitingForInput
             child.pause()
             clock.advance_until(lambda: transfer.poll() == KVPoll.Failed, "the end of the silence")
             assert transfer.failure == "prefill_lost"
