@@ -27,6 +27,9 @@ TESTED = "Caught only by a unit test"
 TIMED = "Failed only a real-time test, which load can cause too"
 EQUIVALENT, MISSED = "Survived, equivalent", "Survived, not equivalent"
 UNEXPLAINED = "Survived, not examined"
+FEW = ("run ", "aimed run ", "explore ", "swarm ")
+"""The kinds of check that --stride keeps whole."""
+
 REASONS = Path(__file__).with_name("survivors.toml")
 
 
@@ -148,6 +151,9 @@ def main() -> int:
     parser.add_argument(
         "--budget", type=float, default=20, help="CPU seconds for each mutant and kind of check"
     )
+    parser.add_argument(
+        "--stride", type=int, default=1, help="use one in so many scripts and drawn scenarios"
+    )
     parser.add_argument("--no-unit-tests", action="store_true", help="only simulate and explore")
     parser.add_argument(
         "--invariants-only", action="store_true", help="also leave out the written expectations"
@@ -166,10 +172,17 @@ def main() -> int:
         parser.error(
             "no mutant is selected; use a positive --count, and a text like 'Rank.abort' for --only"
         )
+    if given.stride < 1:
+        parser.error("--stride must be 1 or more")
     given.out.mkdir(parents=True, exist_ok=True)
     drawn = random.Random(given.seed).sample(pool, min(given.count, len(pool)))
     campaign = Campaign(switches, drawn, given.budget, given.out)
-    campaign.try_checks(dict(invariant_checks.checks()), "simulations and explorations", SIMULATED)
+    checks = {
+        name: check
+        for index, (name, check) in enumerate(invariant_checks.checks())
+        if name.startswith(FEW) or index % given.stride == 0
+    }
+    campaign.try_checks(checks, "simulations and explorations", SIMULATED)
     if not given.invariants_only:
         campaign.try_checks(dict(simulated.checks()), "expectations", EXPECTED)
     runs_tests = not given.no_unit_tests and not given.invariants_only
