@@ -6,6 +6,7 @@ settings over ``backend``.
 
 import json
 import re
+import unicodedata
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -120,6 +121,8 @@ def _engine(owner: Table) -> Table:
 
 def _runs_on(recipe: Table, engine: str) -> bool:
     prefill, decode = (_table(recipe, "roles", side, "engine").get("type") for side in SIDES)
+    if prefill != engine and engine in unicodedata.normalize("NFKC", str(prefill)).lower():
+        raise BadInput(f"the engine {prefill!r} is unknown; did you mean {engine!r}?")
     if prefill != decode and engine in (prefill, decode):
         raise BadInput(f"prefill runs {prefill} and decode {decode}; kvpoll needs one engine")
     return prefill == engine

@@ -92,6 +92,7 @@ def test_a_broken_file_is_named_and_the_others_are_still_checked(tmp_path, capsy
     [
         ({"engine": "trtllm"}, 3, "nothing was checked"),
         ({"roles": {"agg": {}}}, 3, "nothing was checked"),
+        ({"engine": ENGINE.upper()}, 1, "did you mean"),
         ({"schema": 3}, 1, "schema 3 is unknown"),
         ({"extends": "recipe.yaml"}, 1, "extends itself"),
         ({"roles": {"prefill": {}, "decode": {"engine": "tilert"}}}, 1, "needs one engine"),
