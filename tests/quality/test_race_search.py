@@ -3,9 +3,11 @@
 import functools
 import json
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.cli import main
 from kvpoll.sim.outcomes import race_search
@@ -13,6 +15,7 @@ from kvpoll.sim.outcomes.catalogue import known_races
 from kvpoll.spec.protocol import load
 
 DESCRIPTIONS = tomllib.loads(Path(__file__).with_name("race_descriptions.toml").read_text())
+TITLES = tomllib.loads(Path(__file__).with_name("issue_titles.toml").read_text(encoding="utf-8"))
 races = functools.cache(lambda: known_races(load()))
 
 
@@ -91,3 +94,55 @@ def test_weak_matches_are_called_the_nearest(searched, capsys):
 )
 def test_a_log_line_or_an_unrelated_word_gets_no_race(searched, text):
     assert searched(text) == [[], []]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("searched")
+@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 14, 3), ("held_out", 4, 5)])
+def test_likely_races_for_real_titles(capsys, half, right, wrong):
+    """These counts are the figures in reports/diagnosis.md."""
+    counts = Counter()
+    for title, fitting in TITLES[half].items():
+        assert main(["list", "races", title, "--json"]) == 0
+        answer = json.loads(capsys.readouterr().out)
+        shown = {race["name"] for race in (answer["races"] + answer["nearest"])[:5]}
+        likely = {race["name"] for race in answer["likely"]}
+        counts["with a race" if fitting else "without"] += 1
+        counts["among five"] += not shown.isdisjoint(fitting)
+        if not likely.isdisjoint(fitting):
+            counts["likely, and right"] += 1
+        elif likely:
+            counts["likely, but another" if fitting else "likely, but none fits"] += 1
+    print(counts)
+    assert counts["likely, and right"] >= right
+    assert counts["likely, but another"] + counts["likely, but none fits"] <= wrong
+
+
+@pytest.mark.usefixtures("searched")
+def test_a_likely_race_is_set_apart_from_the_near_ones(capsys):
+    main(["list", "races", "Avoid scheduler crash on stale KV transfer completion, on Tuesdays"])
+    likely, _, _ = capsys.readouterr().out.partition("Nearest races")
+    assert likely.startswith("Likely races") and "vllm-43226" in likely
+    main(["list", "races", "Qwen3.5 crashes during CUDA graph capture"])
+    assert "Likely races" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a retracted request hangs after Decode out of memory happened",
+        "Decode out of memory happened, and the retracted request hangs",
+    ],
+)
+def test_words_around_a_known_warning_are_searched(searched, text):
+    _, nearest = searched(text)
+    assert "sglang-23668" in nearest
+
+
+@pytest.mark.slow
+def test_the_search_needs_no_sqlite():
+    program = (
+        "import sys; sys.modules['_sqlite3'] = None; from kvpoll.cli import main; "
+        "main(['list', 'races', 'frozen after a retraction'])"
+    )
+    assert "sglang-23668" in processes.run(processes.python("-c", program)).stdout

@@ -86,7 +86,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         rows = [[_cell(value) for value in entry.values()] for entry in section]
         if name == "defects":
             rows = [[*row[:2], with_names(row[2]), *row[3:]] for row in rows]
-        screen.table([HEADINGS.get(key, key) for key in section[0]], rows)
+        screen.listing([HEADINGS.get(key, key) for key in section[0]], rows)
         screen.say()
     screen.say(shlex.join(["kvpoll", "list", *arguments.sections, "--profile", profile.name]))
     return HOLDS
@@ -136,36 +136,44 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
         nearest_races = [] if answer["races"] else (ranking.matches + ranking.nearest)[:ANSWERS_MIN]
 
     if as_json:
-        screen.json(answer | {"nearest": [race.as_json() for race in nearest_races]})
+        answer["nearest"] = [race.as_json() for race in nearest_races]
+        answer["likely"] = [race.as_json() for race in ranking.likely]
+        screen.json(answer)
     elif logs.is_empty:
         # A few words that match are a search. Anything longer may be a pasted log.
-        is_search = ranking.matches and len(" ".join(words)) <= SEARCH_CHARACTERS_MAX
+        is_found = ranking.matches or ranking.likely
+        is_search = is_found and len(" ".join(words)) <= SEARCH_CHARACTERS_MAX
         if words and not literal and not is_search:
             screen.say("Found no log file and no known transfer error in these words.")
         _show_ranking(ranking, words, screen)
         _show_total(len(ranking.matches), len(races), words, profile, screen)
     else:
         list_logs.show(logs, races, screen)
-        _show_nearest(nearest_races, screen)
+        _show_nearest(nearest_races, ranking, screen)
     return HOLDS
 
 
 def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
     from kvpoll.sim.outcomes.race_search import ANSWERS_MIN
 
-    if words and not ranking.matches:
+    if words and not ranking.matches and not ranking.likely:
         screen.wrap("No race matches all these words.")
     described = ANSWERS_MIN if words else 0
     for place, race in enumerate(ranking.matches):
         _show_race(race, screen, with_cause=place < described)
-    _show_nearest(ranking.nearest, screen)
+    _show_nearest(ranking.nearest, ranking, screen)
 
 
-def _show_nearest(races: list[Race], screen: Screen) -> None:
-    if races:
-        screen.say("Nearest races, which share some of the words and may be unrelated:\n")
-    for race in races:
-        _show_race(race, screen, with_cause=True)
+def _show_nearest(races: list[Race], ranking: Ranking, screen: Screen) -> None:
+    for is_likely, heading in (
+        (True, "Likely races, which share the most telling of the words:\n"),
+        (False, "Nearest races, which share some of the words and may be unrelated:\n"),
+    ):
+        section = [race for race in races if (race in ranking.likely) == is_likely]
+        if section:
+            screen.say(heading)
+        for race in section:
+            _show_race(race, screen, with_cause=True)
 
 
 def _show_race(race: Race, screen: Screen, *, with_cause: bool) -> None:
@@ -193,7 +201,7 @@ def _show_total(found: int, known: int, words: list[str], profile: Profile, scre
         )
         screen.say(shlex.join(["kvpoll", "list", "defects", "--profile", profile.name]))
     elif words:
-        screen.say(f"{found} of {known} races match {shlex.join(words)}")
+        screen.say(f"{found} of {known} races match {shlex.join(words)} in every word")
         screen.say("To read about one: kvpoll list races NAME. To list all: kvpoll list races")
     else:
         screen.say(

@@ -58,9 +58,11 @@ def is_description(text: str, found: Diagnosis) -> bool:
     """
     if found.files or LOG_LINE.search(text):
         return False
-    if any(group.message.cause for group in found.groups.values()):
+    # A set-up fault explains the words. A mere warning does not, wherever it stands in them.
+    errors = [group for group in found.groups.values() if not group.is_hint]
+    if any(group.message.cause for group in errors):
         return False
-    messages = [group.example for group in found.groups.values()]
+    messages = [group.example for group in errors]
     messages += [seen.error.text for seen in found.first_errors() if seen.error.form in REAL]
     return not text.strip().startswith(tuple(messages))
 
@@ -168,10 +170,11 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
         screen.say(f"No known transfer error, crash or fatal exception in {read}.")
         screen.say("Races that return wrong tokens usually log nothing: kvpoll list races S5")
         return
-    if advice := _next_step(firsts, [each for each in groups if each not in consequences], read):
-        screen.wrap(advice)
     candidates = found.candidates(races)
     if not candidates:
+        leads = [each for each in groups if each not in consequences]
+        if advice := _next_step(firsts, leads, read):
+            screen.wrap(advice)
         screen.say("No known race matches: none of these errors is specific to one.")
         for name in (
             each.message.name

@@ -122,6 +122,20 @@ class Screen:
             for row in rows:
                 self.say(f"  {row[columns.index(below)]}")
 
+    def listing(self, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        """Print a table whose first column names its rows.
+
+        Only a terminal gets wrapped cells. Elsewhere, a wide table becomes one paragraph a row.
+        """
+        width = sum(max(map(len, cells)) + len(GAP) for cells in zip(columns, *rows, strict=True))
+        if self.out is not None or width <= WIDTH:
+            self.table(columns, rows)
+            return
+        for name, *cells in rows:
+            labelled = zip(columns[1:], cells, strict=True)
+            fields = [f"{column}: {cell}" for column, cell in labelled if cell not in ("", "-")]
+            self.wrap(f"{name}{GAP}{' | '.join(fields)}", 0, 4)
+
     @contextlib.contextmanager
     def status(self, label: str, in_logs: bool = False) -> Iterator[Callable[[str], None]]:
         """Show a spinner with a label on a terminal's standard error. Yields the function that
