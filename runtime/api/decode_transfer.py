@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING, SUCCESS, KVPoll, TransferError
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_distinct, page_list
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.host import is_of
+
+NO_PAYLOAD: Final = "prefill sent no payload; pass payload= to its last send, to match expect="
 
 
 class DecodeTransfer(Transfer):
@@ -164,6 +167,9 @@ class DecodeTransfer(Transfer):
         if not self._expected:
             return True
         row = self._read_row(index)
+        if row is not None and not row.payload:
+            own = Incarnation(*self.pending.pair, self.endpoint.epoch)
+            self.endpoint.host.explain(own, NO_PAYLOAD)
         return row is not None and row.payload.startswith(self._expected)
 
     def _read_row(self, index: int) -> aux_row.AuxRow | None:

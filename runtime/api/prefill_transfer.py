@@ -11,6 +11,8 @@ from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING, KVPoll, TransferErr
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import page_list
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.prefill.sender import Sender
 
 
@@ -186,10 +188,18 @@ class PrefillTransfer(Transfer):
             if not self._take("send", pages, filler, work):
                 return False
             self._sent_last = last
+        if pages and self.pending.filler:
+            # The rank would count decode's placeholder as a page.
+            self._call_rank(self._explain_unwanted, len(pages), last)
         if filler:
             pages = (*pages, *filler)
         self._call_rank(self._rank.send, pages, last, aux, work)
         return True
+
+    def _explain_unwanted(self, pair: Pair, count: int, last: bool) -> None:
+        or_more = "" if last else " or more"
+        reason = f"prefill has {count} pages{or_more}, decode published 0"
+        self.endpoint.host.explain(Incarnation(*pair, self.endpoint.epoch), reason)
 
     def _note_missing_digest(self) -> None:
         # Only the last pipeline stage is asked to give aux data.

@@ -4,6 +4,7 @@ BadInput.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -155,11 +156,12 @@ def _named(what: str, tensor: Any, group: Layout, names: tuple[str, ...]) -> Fou
         raise BadInput(
             f"{seen} with the strides {list(tensor.stride())}, so its pages overlap or are not "
             "contiguous; allocate it with tokens and heads, in either order, "
-            "and then dim as its innermost axes"
+            f"and then dim as its innermost axes{_other_order(axes, group)}"
         )
     if changes := found.changes(group.geometry):
         raise BadInput(
             f"{seen}, which the layout would misread; give the Layout {', '.join(changes)}"
+            f"{_other_order(axes, group)}"
         )
     page = (found.page_tokens, group.local_heads)[:: 1 if found.order == "NHD" else -1]
     return Found(
@@ -168,6 +170,16 @@ def _named(what: str, tensor: Any, group: Layout, names: tuple[str, ...]) -> Fou
         found.order,
         (group.pages, *page, group.head_dim),
     )
+
+
+def _other_order(axes: dict[str, Axis], group: Layout) -> str:
+    """Return the second remedy, if the same names in another order would fit the layout."""
+    for names in itertools.permutations(axes):
+        renamed = dict(zip(names, axes.values(), strict=True))
+        found = fit(renamed, group.geometry) if renamed.get("kv", Axis(2)).size == 2 else None
+        if found is not None and not found.changes(group.geometry):
+            return f', or pass axes="{" ".join(names)}"'
+    return ""
 
 
 def _unnamed(what: str, tensor: Any, group: Layout) -> Found:

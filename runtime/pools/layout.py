@@ -23,6 +23,7 @@ import functools
 import itertools
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from numbers import Integral
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -168,6 +169,8 @@ class Layout:
     block_pages: int = 0
 
     def __post_init__(self) -> None:
+        if isinstance(self.layers, Integral):
+            raise BadInput(f"KV layout: layers takes ids, such as range({self.layers})")
         # also of a list, a range, an array
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))
         object.__setattr__(self, "segments", tuple(map(int, self.segments)))

@@ -48,7 +48,7 @@ def _transfers(figure: Any, rows: Sequence[Row]) -> None:
 
 def _long_prompts(figure: Any, rows: Sequence[Row]) -> None:
     titles = {
-        "beside SGLang's Mooncake classes": "Speed-up over SGLang",
+        "beside SGLang's Mooncake classes": "Speed-up over SGLang,\nboth over TCP",
         "longest stall": "Longest stall, ms",
         "extra memory": "Extra memory, MiB",
     }

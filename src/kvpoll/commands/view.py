@@ -88,6 +88,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.perfetto:
         with screen.status(f"writing {arguments.perfetto}"):
             written.append(_export(subject, Path(arguments.perfetto)))
+    if outputs := repeated(arguments, "out", "perfetto"):
+        line += f" {shlex.join(outputs)}"
     _report(subject, written, line, arguments.json, screen)
     return HOLDS
 
@@ -179,4 +181,4 @@ def _report(
             screen.wrap(f"note: {notice}", 2, 4)
     for path in written:
         screen.say(f"wrote {path} ({path.stat().st_size / 1000:,.0f} kB)")
-    screen.say(line)
+    screen.command(line)

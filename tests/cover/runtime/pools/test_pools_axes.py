@@ -349,3 +349,9 @@ def test_a_misread_tensor_fails_the_transfer_on_both_sides() -> None:
             with end:
                 assert end.wait(timeout_s=LIMIT_S) == KVPoll.Failed
                 assert re.fullmatch('layout_mismatch: .*axes="pages heads tokens dim"', end.failure)
+
+
+def test_swapped_names_are_offered_in_their_right_order() -> None:
+    cache = [(torch.zeros(P, T, H, D), torch.zeros(P, T, H, D))]
+    with pytest.raises(BadInput, match='or pass axes="pages tokens heads dim"'):
+        KVPool.adopt(BASE, cache, axes="pages heads tokens dim")
