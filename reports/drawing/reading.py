@@ -77,12 +77,13 @@ class Mark(NamedTuple):
 
 class Beat(NamedTuple):
     """A collective that a rank entered. agrees: kind and shape are the same on every rank that
-    entered it.
+    entered it. label: its kind and shape.
     """
 
     node: str
     at_s: float
     agrees: bool
+    label: str = ""
 
 
 class Story(NamedTuple):
@@ -367,7 +368,7 @@ def _beats(
     timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float
 ) -> list[Beat]:
     return [
-        Beat(event.node, event.t, index not in timeline.mismatches)
+        Beat(event.node, event.t, index not in timeline.mismatches, f"{event.kind} ({event.shape})")
         for index, event in enumerate(timeline.events)
         if isinstance(event, trace.CollectiveEntered)
         and event.node in taking_part

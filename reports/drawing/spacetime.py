@@ -412,13 +412,18 @@ def _marks_on(frame: _Frame, legend: Legend) -> None:
 
 def _beats_on(frame: _Frame, legend: Legend) -> None:
     """Draw collectives as ticks below the lease bar. Those that are too close together share a
-    tick.
+    tick. A rank's first unlike one is named, if there is room.
     """
     last: dict[tuple[str, bool], float] = {}
     for beat in frame.told.beats:
         x, y = frame.x(beat.at_s), frame.y(beat.node) + _LEASE[1] + 1.5
         if x - last.get((beat.node, beat.agrees), -math.inf) < _BEAT_APART:
             continue
+        if not beat.agrees and (beat.node, False) not in last:
+            words = f"in {beat.label}"
+            box = (x + 4, y - 4, x + 4 + style.text_width_pt(words), y + 6)
+            if frame.places.best([box], crossings=99):
+                frame.sheet.text(x + 4, y + 1, words, style.ALARM)
         last[beat.node, beat.agrees] = x
         colour, width = (style.QUIET, 0.6) if beat.agrees else (style.ALARM, 1.4)
         frame.sheet.line([x, x], [y, y + 3.5], colour, width, zorder=2)
