@@ -168,8 +168,8 @@ class DecodeTransfer(Transfer):
             return True
         row = self._read_row(index)
         if row is not None and not row.payload:
-            own = Incarnation(*self.pending.pair, self.endpoint.epoch)
-            self.endpoint.host.explain(own, NO_PAYLOAD)
+            own = Incarnation(*self.pending.pair, self._rank.epoch)
+            self._rank.host.explain(own, NO_PAYLOAD)
         return row is not None and row.payload.startswith(self._expected)
 
     def _read_row(self, index: int) -> aux_row.AuxRow | None:

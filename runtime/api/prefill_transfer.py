@@ -199,7 +199,7 @@ class PrefillTransfer(Transfer):
     def _explain_unwanted(self, pair: Pair, count: int, last: bool) -> None:
         or_more = "" if last else " or more"
         reason = f"prefill has {count} pages{or_more}, decode published 0"
-        self.endpoint.host.explain(Incarnation(*pair, self.endpoint.epoch), reason)
+        self._rank.host.explain(Incarnation(*pair, self._rank.epoch), reason)
 
     def _note_missing_digest(self) -> None:
         # Only the last pipeline stage is asked to give aux data.

@@ -152,7 +152,7 @@ class Transfer(Handled):
         self._kept = None
         self._loop = callbacks.loop_for(on_poll, on_pages_free, on_pages_reusable)
         self.endpoint = endpoint
-        self._rank = rank  # only to name the methods that the endpoint's thread will call
+        self._rank = rank  # Only the endpoint's thread may call its methods.
         self._rid = rid
         self.room = _as_int(room)
         self.is_counted = attempt is not None
