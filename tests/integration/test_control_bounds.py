@@ -447,6 +447,7 @@ def test_long_commands_that_look_like_a_fleet_are_cut_once_they_cost_memory(
         memory = b"x" * (2 * HELLOS_MEMORY_BYTES)
         until(lambda: all(map(has_ended, stalled[:3])), "the oldest are cut")
         del memory
+        assert not any(map(has_ended, stalled[3:]))
 
 
 def test_peers_that_have_passed_make_room_for_the_rest_of_their_fleet(

@@ -160,7 +160,7 @@ def test_what_an_embedding_engine_installs_is_enough_for_its_verbs(
 def test_list_names_everything(tell: Any) -> None:
     told = tell("list")
     assert told.status == 0
-    headings = [line for line in told.out.splitlines() if line.isupper()]
+    headings = [line for line in told.out.splitlines() if line.isupper() and line.isalpha()]
     assert headings == [
         "SCENARIOS",
         "PROFILES",

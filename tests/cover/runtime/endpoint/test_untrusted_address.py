@@ -164,9 +164,10 @@ def test_servers_that_hang_do_not_delay_a_known_one(monkeypatch, silent_port):
     monkeypatch.setattr(client, "SERVERS_MAX", 1)
     with Stage(numbers={"http_timeout_s": 2 * LIMIT_S, "topology_attempts": 100}) as stage:
         stage.served()
-        with stage.decode.admit(99, f"127.0.0.1:{silent_port}"):
+        with stage.decode.admit(99, f"127.0.0.1:{silent_port}") as hanging:
             stage.decode.do(stage.decode.rank.rerouted, stage.address)
             stage.served()
+            assert hanging.poll() is KVPoll.Bootstrapping
 
 
 @pytest.mark.parametrize("limit", ["ENGINES_MAX", "ALIASES_MAX"])

@@ -268,7 +268,11 @@ def pair(*shape: int, **more):
             "batch heads tokens dim",
             "give the Layout page_tokens=96, pages=1$",
         ),
-        (pair(P, H, T, D), "pages tokens heads dim", "give the Layout heads=16, page_tokens=4$"),
+        (
+            pair(P, H, T, D),
+            "pages tokens heads dim",
+            'give the Layout heads=16, page_tokens=4, or pass axes="pages heads tokens dim"$',
+        ),
         (pair(P - 1, T, H, D), "pages tokens heads dim", "give the Layout pages=5$"),
         (
             pair(P, T, H, D, dtype=torch.half),
@@ -349,9 +353,3 @@ def test_a_misread_tensor_fails_the_transfer_on_both_sides() -> None:
             with end:
                 assert end.wait(timeout_s=LIMIT_S) == KVPoll.Failed
                 assert re.fullmatch('layout_mismatch: .*axes="pages heads tokens dim"', end.failure)
-
-
-def test_swapped_names_are_offered_in_their_right_order() -> None:
-    cache = [(torch.zeros(P, T, H, D), torch.zeros(P, T, H, D))]
-    with pytest.raises(BadInput, match='or pass axes="pages tokens heads dim"'):
-        KVPool.adopt(BASE, cache, axes="pages heads tokens dim")
