@@ -13,7 +13,6 @@ from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_distinct, page_list
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
-from kvpoll.statemachine.ranks.host import is_of
 
 NO_PAYLOAD: Final = "prefill sent no payload; pass payload= to its last send, to match expect="
 
@@ -141,9 +140,7 @@ class DecodeTransfer(Transfer):
 
     def prefill_release(self) -> str | None:
         """Return the kvpoll release of the request's prefill, or None if it has reported none."""
-        by_rank = self.endpoint.host.peer_watch.releases.copy()
-        reported = (release for rank, release in by_rank.items() if is_of(rank, self._bootstrap))
-        return next(filter(None, reported), None)
+        return self.endpoint.release_of(self._bootstrap)
 
     def _frees_unreleased(self) -> bool:
         # After a Success, the engine keeps the pages until it releases or aborts the transfer.

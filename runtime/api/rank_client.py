@@ -39,7 +39,7 @@ from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.host import engine_of
+from kvpoll.statemachine.ranks.host import engine_of, is_of
 
 ATTEMPT_MAX: Final = 2**31 - 1
 
@@ -168,6 +168,12 @@ class RankClient:
             rid=transfer.rid,
             text=UNCHECKED_REUSE,
         )
+
+    def release_of(self, engine: str) -> str | None:
+        """Return the kvpoll release of a peer engine, or None if it has reported none."""
+        by_rank = self.host.peer_watch.releases.copy()
+        reported = (release for rank, release in by_rank.items() if is_of(rank, engine))
+        return next(filter(None, reported), None)
 
     def last_problem(self, bootstrap: str) -> str | None:
         """Return what keeps this rank from serving requests of the prefill engine at this address.

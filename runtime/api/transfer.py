@@ -65,6 +65,9 @@ class Owner(Protocol):
     def note_missing_digest(self, transfer: Transfer) -> None:
         """Record that a transfer has no digest of its prompt."""
 
+    def release_of(self, engine: str) -> str | None:
+        """Return the kvpoll release of a peer engine, or None if it has reported none."""
+
     def last_problem(self, bootstrap: str) -> str | None:
         """Return what keeps this rank from serving requests of the prefill engine at
         this address.

@@ -5,6 +5,7 @@ from support.endpoint_stage import LIMIT_S, Stage, fill, same_bytes
 from support.manual_clock import ManualClock
 
 from kvpoll.runtime import KVPoll
+from kvpoll.spec import RELEASE
 from kvpoll.spec.adapters import ADAPTERS
 
 NUMBERS = {**ADAPTERS["sglang"].numbers, "bootstrap_timeout_s": 30, "admission_timeout_s": 20}
@@ -64,6 +65,7 @@ def test_a_request_waits_for_a_suspended_prefill(stage, clock, known, monkeypatc
     source.send((2,), last=True)
     assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
     assert same_bytes(stage, (2,), (1,))
+    assert target.prefill_release() == RELEASE
 
 
 def test_the_wait_has_a_limit(stage, clock):
