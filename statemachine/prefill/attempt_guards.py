@@ -198,8 +198,10 @@ class AttemptGuards:
 
     @property
     def names_rejected(self) -> bool:
-        """The message has the number of a later attempt that this rank has rejected."""
+        """The message names an attempt that this rank has rejected, or another replica declined."""
         attempt = self.message.addressed.attempt
+        if self.room.local.cause == DECLINED and attempt == self.current:
+            return self.has_use
         return attempt > self.current and attempt in self.attempts.rejected.get(self.number, ())
 
     @property

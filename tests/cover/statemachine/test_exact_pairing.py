@@ -176,6 +176,14 @@ def test_a_late_failover_gets_the_real_cause_although_the_engine_keeps_the_reque
     assert prefill.take_sent()[-1].startswith(f"D1 Status Failed {DRAINING}: a draining decode")
 
 
+def test_a_replica_that_waits_for_memory_learns_that_its_leg_was_declined_before():
+    prefill = Prefill()
+    prefill.admit(attempt=0)
+    prefill.gets_abort("D0", cause=DECLINED)
+    prefill.gets_keep_alive("D1")
+    assert prefill.take_sent() == ["D0 AbortAck", "D1 Status Failed room_in_use"]
+
+
 def test_a_message_of_the_rejected_leg_does_not_overtake_its_abort():
     prefill = Prefill()
     prefill.admit()
