@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from mutation.retry_runs import crowded_room, failover_runs, retry_run
 from mutation.small_runs import small_run
 from mutation.trials import Check
 from quality import generated
@@ -35,6 +36,8 @@ AIMED = Path(__file__).with_name("aimed_runs.toml")
 
 SWARMS = 36
 SMALL_RUNS = 1500
+RETRY_RUNS = 1000
+CROWDED_ROOMS = 2000
 EXPLORED = Limits(states=2_000, first=True)
 
 
@@ -65,6 +68,14 @@ def _run_document(document: dict[str, Any]) -> str:
 
 def _small_run(number: int) -> str:
     return _run_document(small_run(number))
+
+
+def _retry_run(number: int) -> str:
+    return _run_document(retry_run(number))
+
+
+def _crowded_room(number: int) -> str:
+    return _run_document(crowded_room(number))
 
 
 def _swarm(number: int) -> str:
@@ -119,3 +130,9 @@ def checks() -> Iterator[tuple[str, Check]]:
         yield f"swarm {number}", partial(_swarm, number)
     for number in range(SMALL_RUNS):
         yield f"small run {number}", partial(_small_run, number)
+    for number in range(RETRY_RUNS):
+        yield f"retry run {number}", partial(_retry_run, number)
+    for number in range(CROWDED_ROOMS):
+        yield f"crowded room {number}", partial(_crowded_room, number)
+    for document in failover_runs():
+        yield f"failover run '{document['title']}'", partial(_run_document, document)

@@ -12,6 +12,14 @@ NEVER_S = 1e6
 AIM_S = 0.001
 """A fault that lasts from this long before a dispatch to this long after it hits no other."""
 
+DOUBTFUL_ORDERS = [
+    ("decline", "failover"),
+    ("decline", "prefill", "prefill2"),
+    ("decode2", "prefill2"),
+    ("failover", "prefill2"),
+]
+"""Orders in which a leg of one attempt may still wait when a leg of the other arrives."""
+
 
 def scenario_of(history, deployment):
     """The first attempt goes to D1, a failover to D2, and the second attempt to D0."""
@@ -32,7 +40,7 @@ def scenario_of(history, deployment):
         requests.append(_request(other_s, input_tokens=16))
         requests.append(_request(second_s, room=ROOM))
         lags = {"prefill_s": at_s["prefill2"] - second_s, "decode_s": at_s["decode2"] - second_s}
-        faults.append(_aimed("router_lag", second_s, **lags))
+        faults.append(aimed("router_lag", second_s, **lags))
     return {
         "title": f"{' '.join(history)} ({', '.join(deployment)})",
         "format": 3,
@@ -68,25 +76,25 @@ def _first_attempt(history, at_s, dispatch_s):
     if is_answered and is_in_order(history, decode_step, "cancel"):
         lags["cancel_s"] = after_s["cancel"] - decode_s
     elif "cancel" in history:
-        faults.append(_aimed("prefill_abort", dispatch_s, share=1, after_s=after_s["cancel"]))
+        faults.append(aimed("prefill_abort", dispatch_s, share=1, after_s=after_s["cancel"]))
     if "leave" in history:
         leave = {"share": 1, "after_s": after_s["leave"], "random": False}
-        faults.append(_aimed("decode_abort", dispatch_s, **leave))
+        faults.append(aimed("decode_abort", dispatch_s, **leave))
     if decode_step is None or "prefill" not in history:
         # No rank can end a request whose only open leg is lost, so its client gives up.
-        faults.append(_aimed("client_abort", dispatch_s, share=1, after_s=9, random=False))
+        faults.append(aimed("client_abort", dispatch_s, share=1, after_s=9, random=False))
     if "drain" in history:
         faults.append({"kind": "drain", "target": "D1", "at_s": 2, "for_s": 20})
     if "decline" in history:
         faults.append({"kind": "rejection", "target": "D1", "at_s": 2, "for_s": 20})
-    return [*faults, _aimed("router_lag", dispatch_s, **lags)]
+    return [*faults, aimed("router_lag", dispatch_s, **lags)]
 
 
 def _request(at_s, **changes):
     return {"at_s": at_s, "input_tokens": 512, "output_tokens": 2, **changes}
 
 
-def _aimed(kind, dispatch_s, **parameters):
+def aimed(kind, dispatch_s, **parameters):
     return {
         "kind": kind,
         "target": "R",
@@ -97,26 +105,28 @@ def _aimed(kind, dispatch_s, **parameters):
 
 
 def known_limits(history, deployment):
-    """Return the invariants that may break, because without numbers the pairing is a guess.
+    """Return the invariants that may break in a history.
 
     docs/api/runtime.md lists these cases. The monitors have no exemption for them, so that a user
     whose router behaves like this gets a violation.
     """
+    reaches_decode = bool({"decode", "decline", "drain"} & set(history))
+    limits = set()
+    if deployment.routing == "prefill-first" and not reaches_decode:
+        limits.add("L12")  # Only decode could tell prefill that the client has left.
     if deployment.identity == "numbers":
-        return set()
-    is_one_sided = "prefill" not in history or not {"decode", "decline", "drain"} & set(history)
-    is_declined_failover = is_in_order(history, "decline", "failover")
-    may_meet_first_request = is_in_order(history, "decode2", "prefill2") or is_in_order(
-        history, "decline", "prefill", "prefill2"
-    )
-    meets_late_failover = is_in_order(history, "failover", "prefill2")
-    if (
-        is_one_sided
-        or is_declined_failover
-        or may_meet_first_request
-        or meets_late_failover
+        return limits
+
+    if "prefill" not in history:
+        limits |= {"L8", "L10"}  # Its decode leg can take the KV of the second attempt.
+    can_mispair = (
+        "prefill" not in history
+        or not reaches_decode
         or overlaps(history)
-    ):
-        waits = {"L2", "L9", "L11", "R1", "S9"}
-        return waits if deployment.identity == "digest" else {*waits, "S5"}
-    return set()
+        or any(is_in_order(history, *steps) for steps in DOUBTFUL_ORDERS)
+    )
+    if can_mispair:
+        limits |= {"L2", "L9", "L11", "R1", "S9"}
+    if can_mispair and deployment.identity == "neither":
+        limits.add("S5")
+    return limits
