@@ -134,6 +134,9 @@ def main() -> int:
         if not any(text in name for name in names):
             parser.error(f"no decision has {text!r} in its name; --list prints them")
     search = Search(switches, options)
+    for text in options.checks or ():
+        if not any(name.startswith(text) for name in search.checks):
+            parser.error(f"no check starts with {text!r}; try aimed, run, explore or script")
     are_complete = [examine_part(search, part) for part in parts]
     return int(not all(are_complete))
 
