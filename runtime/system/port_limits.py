@@ -25,22 +25,24 @@ class PortLimits(NamedTuple):
     * connections: how many are open at a time.
     * request_bytes: the size of a handshake or an HTTP request.
     * request_s: the time for all of it, however its bytes are spaced.
+    * silent_s: how long a connection that has sent nothing stays with the kernel, and is not
+      counted. Linux rounds it up to 1, 3, 7, 15 and so on.
     """
 
     connections: int
     request_bytes: int
     request_s: float
+    silent_s: int = 1
 
 
 CONTROL: Final = PortLimits(connections=256, request_bytes=4 * KIB, request_s=5.0)
-BOOTSTRAP: Final = PortLimits(connections=192, request_bytes=256 * KIB, request_s=10.0)
+# A busy rank may connect, and send its request only just before its own timeout of 5 s.
+BOOTSTRAP: Final = PortLimits(connections=192, request_bytes=256 * KIB, request_s=10.0, silent_s=7)
 TCP: Final = PortLimits(connections=128, request_bytes=4 * KIB, request_s=5.0)
 METRICS: Final = PortLimits(connections=64, request_bytes=32 * KIB, request_s=10.0)
 
 BACKLOG: Final = 4096
 """How many connections the kernel keeps until they are accepted. They take no file descriptor."""
-
-DEFER_ACCEPT_S: Final = 1
 
 C = TypeVar("C", bound=Hashable)
 
@@ -51,7 +53,7 @@ def listen_for_requests(host: str, port: int, limits: PortLimits) -> socket.sock
     # The kernel holds a connection back until its first bytes arrive. Otherwise the ranks of a
     # fleet that connect at the same moment would evict each other before any of them has sent its
     # credentials.
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, limits.silent_s)
     # Accepted connections inherit this. Without it, the kernel keeps an answer that nobody reads,
     # even after close().
     listener.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(1000 * limits.request_s))

@@ -30,6 +30,7 @@ from support.waiting import until
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.control import messages
 from kvpoll.runtime.system.own_host import own_token
+from kvpoll.runtime.system.port_limits import BOOTSTRAP
 from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.writing import posting
 from kvpoll.spec.vocabulary import Incarnation
@@ -141,7 +142,9 @@ def d27_idle_connections_silence_server():
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (256, 256))
     port = json.loads(server.read_line())["port"]
     idle = [connect(port) for _ in range(256)]
-    assert select.select(idle, [], [], 5)[0], "no idle connection had to make room"
+    assert select.select(idle, [], [], BOOTSTRAP.silent_s + 5)[0], (
+        "no idle connection had to make room"
+    )
     until(lambda: status_of(f"127.0.0.1:{port}", "health") == 200, "the server answers")
     stage.request(new_prefill(f"127.0.0.1:{port}"), new_decode(), 1)
 

@@ -8,6 +8,7 @@ import asyncio
 import gc
 import json
 import socket
+import time
 import tracemalloc
 from collections.abc import Iterator
 from typing import Any
@@ -43,7 +44,7 @@ def target() -> Iterator[BootstrapServer]:
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> Iterator[BootstrapServer]:
-    monkeypatch.setattr(bootstrap, "BOOTSTRAP", BOOTSTRAP._replace(request_s=0.3))
+    monkeypatch.setattr(bootstrap, "BOOTSTRAP", BOOTSTRAP._replace(request_s=0.3, silent_s=1))
     with server(REFERENCE.with_values({"http_timeout_s": 0.1}), token=TOKEN) as made:
         yield made
 
@@ -137,9 +138,11 @@ def test_a_refused_body_is_freed_without_the_garbage_collector(
     assert kept_bytes < 4 * size
 
 
-def test_a_fleet_that_connects_at_once_is_served(target: BootstrapServer) -> None:
+@pytest.mark.parametrize("busy_s", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_a_fleet_that_connects_at_once_is_served(target: BootstrapServer, busy_s: float) -> None:
     with RawClients(target.port) as clients:
         fleet = [clients.connect() for _ in range(2 * BOOTSTRAP.connections)]
+        time.sleep(busy_s)  # The kernel's timer decides when a silent connection is accepted.
         for connection in fleet:
             connection.sendall(HEALTH)
         assert all(connection.recv(4096).startswith(OK) for connection in fleet)

@@ -603,8 +603,11 @@ def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
     assert caplog.records[0].exc_info is None
 
 
-def test_connections_that_say_nothing_do_not_silence_the_server() -> None:
+def test_connections_that_say_nothing_do_not_silence_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Nothing ended them, and at the limit of open files no rank could register any more."""
+    monkeypatch.setattr("kvpoll.runtime.bootstrap.server.BOOTSTRAP", BOOTSTRAP._replace(silent_s=1))
     held = threading.Event()  # they come while the server is busy
     with server() as target, ExitStack() as idle:
         assert target._loop is not None
