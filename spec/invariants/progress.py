@@ -27,6 +27,9 @@ from kvpoll.spec.trace import Pair
 SLOWING: Final = kinds_with("slows")
 """Under these kinds of fault, the target may take any time."""
 
+LOSS_DETECTORS: Final = ("Ping", "Missed")
+"""The messages by which two ranks find out that another one was lost."""
+
 
 class PatientMonitor(RequestMonitor, TimedMonitor):
     """Allows each request ``stall_s`` per step, and tracks which nodes a fault keeps from acting.
@@ -137,6 +140,9 @@ class NoStall(PatientMonitor):
     due while one of the request's ranks is down, slowed or cut off from the others; nor, until
     decode has found prefill, while that holds for its bootstrap server or prefill reports that it
     is not ready. A request ends here when one of its ranks stops; L1 remains.
+
+    The clock starts again when a heartbeat between two of its ranks, or the answer, is lost. Each
+    such loss delays the repair of an earlier one.
     """
 
     invariant = "L9"
@@ -199,6 +205,10 @@ class NoStall(PatientMonitor):
             if event.node in (*moving.prefill, *moving.decode):
                 self._exempt("rank_stopped", pair)
         super().on_node_stopped(event)
+
+    def on_lost(self, event: trace.Lost) -> None:
+        if event.message in LOSS_DETECTORS:
+            self.hindrance_changed(event.t, Cut((event.sender,), event.node))
 
     def hindrance_changed(self, t: float, cut: Cut) -> None:
         for pair, moving in self._moving.items():

@@ -96,7 +96,7 @@ def computed(t: float) -> trace.Computed:
 
 def lost(t: float, node: str, pair: Pair = (0, 0)) -> trace.Lost:
     """A message from P0 is lost. One without a room is a heartbeat."""
-    return trace.Lost(t, node, "P0", "any", incarnation(pair), 0)
+    return trace.Lost(t, node, "P0", "Status Failed" if pair[0] else "Ping", incarnation(pair), 0)
 
 
 WITH_DUMMY = admitted(0, prefill=("P0/tp0", "P0/tp1"), writers=(("P0/tp0",),), share=0.1)
@@ -328,6 +328,8 @@ STORIES: dict[str, list[Story]] = {
     "L9": [
         Story("prefill never gets the pages",
             [admitted(0), *both(0), resolved(1, "D0", A), addressed(2), end(50)], [("L9", 12, "P0", A)]),
+        Story("a lost heartbeat delays the repair, and one to another engine does not",
+            [admitted(0), *both(0), resolved(1, "D0", A), addressed(2), lost(4, "D0"), lost(8, "D1"), end(50)], [("L9", 14, "P0", A)]),
         Story("decode waits for memory", [admitted(0), *both(0), resolved(1, "D0", A), end(50)], []),
         Story("the clock starts when the link is back",
             [admitted(0), *both(0), severed(1, "P0"), restored(30), end(50)], [("L9", 40, "D0", A)]),
