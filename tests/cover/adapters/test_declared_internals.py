@@ -52,8 +52,9 @@ NOT_LOOKED_UP_IN_THE_ENGINE = {
     "value",
     "user_middleware",
     "KV_CONNECTOR_PROTOCOLS",
+    "iter_content",
 }
-"""Strings that name something of torch, transformers, kvpoll, Python, FastAPI and Dynamo."""
+"""Names that belong to torch, transformers, kvpoll, Python, FastAPI, Dynamo and requests."""
 
 COMPUTED_LOOKUPS = {
     "vllm": {
