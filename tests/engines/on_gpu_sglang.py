@@ -147,6 +147,8 @@ def hand_over(prefill, decode):
     """Returns whether decode holds the KV that was sent, and no other bytes."""
     with model_running(may_wait=("kvpoll page numbers",)):
         for rank in (*prefill, *decode):
+            # The ranks share this process, and with it the setting from which the hook takes a GPU.
+            CONTEXT.get_device()._set("gpu_id", rank.suite.index)
             rank.open(0, 5)
         for rank in decode:
             states = [[np.array(PUBLISHED_SLOT)]] if rank.suite.states else None
