@@ -106,8 +106,8 @@ class HealthyRequests(RequestMonitor):
         self._outages: dict[_Outage, tuple[Cut, float]] = {}
         self._draining: set[str] = set()
         self._drain_outages: set[_Outage] = set()
-        # The first admission of each unanswered request; None once it has been aborted.
-        self._first: Recent[Pair, trace.Admitted | None] = Recent()
+        # The first admission of each unanswered request, or the exemption of its failover.
+        self._first: Recent[Pair, trace.Admitted | str] = Recent()
         # The decode ranks that have published pages for each healthy request.
         self._published: Recent[Pair, frozenset[str]] = Recent()
         self._failed_t: Recent[int, float] = Recent()  # by room
@@ -181,6 +181,7 @@ class HealthyRequests(RequestMonitor):
             rivals = self._unfinished_in(room)
             for rival in rivals:
                 self.exempt("room_shared", rival)
+                self._exempt_failover("room_shared", rival)
             exemption = "room_shared" if rivals else self.room_exemption(event)
         if event.pair in self._first:
             exemption = exemption or self._failover_exemption(self._first[event.pair])
@@ -194,10 +195,14 @@ class HealthyRequests(RequestMonitor):
         else:
             self._tally.exempt(exemption, event.pair)
 
-    def _failover_exemption(self, first: trace.Admitted | None) -> str | None:
+    def _exempt_failover(self, name: str, pair: Pair) -> None:
+        if pair in self._first:
+            self._first[pair] = name
+
+    def _failover_exemption(self, first: trace.Admitted | str) -> str | None:
         """Return the exemption that a request has gained before its failover."""
-        if first is None:
-            return "aborted"
+        if isinstance(first, str):
+            return first
         for outage, (cut, end_t) in self._outages.items():
             is_unplanned = outage not in self._drain_outages
             if is_unplanned and end_t >= first.t and cut.hits(self.needs(first)):
@@ -249,8 +254,8 @@ class HealthyRequests(RequestMonitor):
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self.exempt("aborted", event.pair)
-        if event.cause != DRAINING and event.pair in self._first:
-            self._first[event.pair] = None
+        if event.cause != DRAINING:
+            self._exempt_failover("aborted", event.pair)
         if self._isolates:
             self._was_disturbed = True
 

@@ -88,3 +88,10 @@ def test_a_tp_group_takes_over_from_one_of_which_a_rank_was_not_heard(silent_ran
     result = sim.run(scenario)
     assert not broken(result)
     assert not result.outcome.causes
+
+
+def test_a_failover_into_a_room_that_another_attempt_has_taken_is_no_needless_failure():
+    history = ("prefill2", "drain", "failover", "pause", "decode2")
+    result = sim.run(scenario_of(history, Deployment("numbers", "plain")))
+    assert result.outcome.causes == {"room_in_use": 1}
+    assert not broken(result)

@@ -15,6 +15,7 @@ AIM_S = 0.001
 DOUBTFUL_ORDERS = [
     ("decline", "failover"),
     ("decline", "prefill", "prefill2"),
+    ("leave", "prefill", "prefill2"),
     ("decode2", "prefill2"),
     ("failover", "prefill2"),
 ]
@@ -117,8 +118,6 @@ def known_limits(history, deployment):
     if deployment.identity == "numbers":
         return limits
 
-    if "prefill" not in history:
-        limits |= {"L8", "L10"}  # Its decode leg can take the KV of the second attempt.
     can_mispair = (
         "prefill" not in history
         or not reaches_decode
