@@ -8,6 +8,7 @@ import gc
 import json
 import multiprocessing
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -181,7 +182,11 @@ def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the workers too
         ended = process.finish(status=130)
     out = ended.stdout
-    assert ended.stderr == ""
+    # In three simulated seconds, some faults meet no request. Which depends on the seeds that ran.
+    at_most_that_warning = re.compile(
+        r"(kvpoll: warning: faults that never fired in any seed: .*\n)?"
+    )
+    assert at_most_that_warning.fullmatch(ended.stderr)
     done = stored("s.jsonl")
     assert 3 <= len(done) < 300
     told = {
@@ -199,7 +204,8 @@ def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
 
     wanted = max(record["seed"] for record in done) + 2
     again = processes.run([*words, wanted], forked=True)
-    assert (again.returncode, again.stderr) == (0, "")
+    assert again.returncode == 0
+    assert at_most_that_warning.fullmatch(again.stderr)
     assert stored("s.jsonl")[: len(done)] == done
     assert sorted(record["seed"] for record in stored("s.jsonl")) == [*range(wanted)]
 
