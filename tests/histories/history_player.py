@@ -43,11 +43,13 @@ def play(deployment, histories):
     with ManualClock() as clock, ExitStack() as stack:
         engines = Engines(deployment, len(histories), clock, stack)
         for tick in range(max(last_ticks.values()) + 1):
-            for room, ticks in schedules.items():
-                for step in (step for step in ticks if ticks[step] == tick):
-                    engines.take(step, room)
-                if tick == last_ticks[room]:
-                    outcomes[room] = engines.outcome(room)
+            # Otherwise prefill's thread may or may not run between a cancel and the next admit.
+            with clock.blocking(engines.prefills[0]):
+                for room, ticks in schedules.items():
+                    for step in (step for step in ticks if ticks[step] == tick):
+                        engines.take(step, room)
+                    if tick == last_ticks[room]:
+                        outcomes[room] = engines.outcome(room)
             engines.serve()
             clock.advance(STEP_S)
             engines.serve()

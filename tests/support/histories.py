@@ -52,9 +52,12 @@ class Deployment(NamedTuple):
         return self.routing.endswith("-dp")
 
     def has_race(self, history):
-        """Return whether two lookups can wait for one entry, so that either may get it."""
+        """Return whether the outcome depends on which of two HTTP calls arrives first."""
         if not self.looks_up or self.identity == "numbers":
             return False
+        registers_twice = self.routing == "other-dp" and ("cancel", "prefill2") in pairwise(history)
+        if registers_twice and {"drain", "failover"} <= set(history):
+            return True
         lookups = ("decode", "decline", "drain", "failover", "decode2")
         waiting = 0
         for step in history:
