@@ -54,10 +54,12 @@ class FirstContacts:
         self._waiting[peer] = deque()
         self._by_replica.setdefault(_replica(peer.name), set()).add(peer)
 
-    def answered(self, peer: PeerInstance) -> None:
-        """Record a peer's first message, and send it those that have waited."""
-        for message in self.remove(peer):
-            self._send(peer, message)
+    def answered(self, peer: PeerInstance, has_left: bool = False) -> None:
+        """Record a peer's first message, and send it those that have waited, unless it has left."""
+        waiting = self.remove(peer)
+        if not has_left:
+            for message in waiting:
+                self._send(peer, message)
 
     def remove(self, peer: PeerInstance) -> deque[Message]:
         """Forget an unanswered peer, and return the messages that waited for it."""

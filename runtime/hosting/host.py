@@ -392,7 +392,7 @@ class Host:
                 sender = name
                 self.peer_watch.heard(peer)
                 if peer in self._unanswered:
-                    self._unanswered.answered(peer)
+                    self._unanswered.answered(peer, has_left=kind is wire.Goodbye)
             elif kind in ASKS and is_for_rank:
                 peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
             if kind is wire.Missed:
