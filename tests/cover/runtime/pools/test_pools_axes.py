@@ -136,10 +136,13 @@ def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(
         try:
             return KVPool.adopt(layout, torch.from_numpy(view), axes=CANONICAL), view
         except BadInput as error:
-            if not suggested(error):
+            changes = suggested(error)
+            # The names are right here, so the remedy that renames the axes does not apply.
+            changes.pop("axes", None)
+            if not changes:
                 raise
             return KVPool.adopt(
-                replace(layout, **suggested(error)), torch.from_numpy(view), axes=CANONICAL
+                replace(layout, **changes), torch.from_numpy(view), axes=CANONICAL
             ), view
 
     try:
