@@ -41,7 +41,7 @@ CONTENTS: Final = {
         "kvpoll.testing.strategies": "topologies workloads faults scenarios",
     },
     "fuzzing.md": {
-        "kvpoll.testing.fuzzing.api": """
+        "kvpoll.fuzzing.api": """
             configured vllm_connector Connector Cache Proxy Call Site Port Transfer OwnEngine
             Server Memory EngineCluster
         """

@@ -4,7 +4,7 @@ declared.py:Declared
 
 from typing import Any, ClassVar
 
-from kvpoll.testing.fuzzing.api import Call, Connector, Port, Proxy, Topology
+from kvpoll.fuzzing.api import Call, Connector, Port, Proxy, Topology
 
 
 class Link:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from kvpoll.testing.fuzzing.api import Cache, Site, Topology
+from kvpoll.fuzzing.api import Cache, Site, Topology
 
 CACHED_PAGES = 20
 

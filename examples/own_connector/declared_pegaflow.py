@@ -9,7 +9,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-from kvpoll.testing.fuzzing.api import Cache, Port, Site, Topology
+from kvpoll.fuzzing.api import Cache, Port, Site, Topology
 
 
 @dataclass

@@ -13,8 +13,8 @@ import torch
 import transformers
 from engine import Engine
 
+from kvpoll.fuzzing.api import Job, Node, OwnEngine
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, PrefillEndpoint, Settings
-from kvpoll.testing.fuzzing.api import Job, Node, OwnEngine
 
 PORT = 8998
 BOOTSTRAP = f"127.0.0.1:{PORT}"

@@ -9,13 +9,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from importlib import import_module
+from importlib import import_module, util
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any, Final
 
 from kvpoll.lazy import import_lazily
+
+TREES: Final = {"kvpoll.testing.fuzzing": "kvpoll.fuzzing"}
+"""Old package -> its new name, if it moved with everything below it. The other tables use the new
+name.
+"""
 
 PACKAGES: Final = {
     "kvpoll.runtime.cluster": (
@@ -61,13 +66,13 @@ GROUPED: Final = {
     ),
     "reports.pages": "defect_pages diagrams engines matrix presets race_list",
     "reports.model_checking": "tla tlc",
-    "testing.fuzzing.generation": "deployments generator shrinker",
-    "testing.fuzzing.playing": "cluster engine_cluster injector player router runner",
-    "testing.fuzzing.checks": "memory message_events polls sources tables tags",
-    "testing.fuzzing.findings": "causes finding",
-    "testing.fuzzing.searching": "search worker",
-    "testing.fuzzing.system": "clock forks messages namespace processes rebinding",
-    "testing.fuzzing.backend": "backend_driver backend_rank",
+    "fuzzing.generation": "deployments generator shrinker",
+    "fuzzing.playing": "cluster engine_cluster injector player router runner",
+    "fuzzing.checks": "memory message_events polls sources tables tags",
+    "fuzzing.findings": "causes finding",
+    "fuzzing.searching": "search worker",
+    "fuzzing.system": "clock forks messages namespace processes rebinding",
+    "fuzzing.backend": "backend_driver backend_rank",
 }
 """Package -> its modules that were released directly in its parent."""
 
@@ -156,7 +161,7 @@ SPLIT: Final = {
     "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
     "kvpoll.commands.verdict": ("kvpoll.sim.outcomes.results",),
     "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
-    "kvpoll.testing.fuzzing.findings.causes": ("kvpoll.testing.fuzzing.findings.known",),
+    "kvpoll.fuzzing.findings.causes": ("kvpoll.fuzzing.findings.known",),
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
     "kvpoll.sim.ordered": (
         "kvpoll.sim.simulator.ordered",
@@ -219,6 +224,18 @@ def find_spec(name: str) -> ModuleSpec | None:
         # An old package has an empty search path; with the new one, its modules would be loaded a
         # second time.
         return ModuleSpec(name, _AliasLoader(), is_package=name in PACKAGES)
+    new = _in_moved_tree(name)
+    found = util.find_spec(new) if new else None
+    if found is None:
+        return None
+    return ModuleSpec(name, _AliasLoader(), is_package=found.submodule_search_locations is not None)
+
+
+def _in_moved_tree(name: str) -> str | None:
+    """The new name of a module in one of ``TREES``, or None for any other module."""
+    for old, new in TREES.items():
+        if name == old or name.startswith(f"{old}."):
+            return new + name.removeprefix(old)
     return None
 
 
@@ -231,10 +248,12 @@ class _AliasLoader(Loader):
             sys.modules[old] = import_module(MODULES[old])
         elif old in SPLIT:
             vars(module)["__getattr__"] = forward(old)
+        elif (new := _in_moved_tree(old)) and not hasattr(module, "__path__"):
+            sys.modules[old] = import_module(new)
 
     def get_code(self, old: str) -> CodeType:
         """What ``python -m`` runs for an old module."""
-        new = MODULES.get(old) or SPLIT[old][0]
+        new = MODULES.get(old) or _in_moved_tree(old) or SPLIT[old][0]
         return compile(
             f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)",
             old,

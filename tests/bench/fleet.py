@@ -101,7 +101,7 @@ def simulated_s(count: int) -> float:
 
 
 if __name__ == "__main__":
-    from kvpoll.testing.fuzzing.system import namespace
+    from kvpoll.fuzzing.system import namespace
 
     one_round = lambda _: import_module(sys.argv[1]).measure()  # noqa: E731
     print(json.dumps(list(namespace.isolated(lambda: map(one_round, range(int(sys.argv[2])))))))

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from kvpoll.fuzzing.system.forks import Child
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -27,7 +28,6 @@ from kvpoll.runtime import (
 )
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
-from kvpoll.testing.fuzzing.system.forks import Child
 
 TOKEN, LIMIT_S = "t" * 32, 90.0
 

@@ -50,11 +50,11 @@ def fuzzing(rounds: Rounds) -> Iterator[Row]:
 
 def measure(backend: str, rounds: int) -> list:
     """The title of the tested code, and (cases, CPU seconds) of each round."""
+    from kvpoll.fuzzing import targets
+    from kvpoll.fuzzing.generation import generator
+    from kvpoll.fuzzing.playing import runner
+    from kvpoll.fuzzing.system import namespace
     from kvpoll.spec.source import BadInput
-    from kvpoll.testing.fuzzing import targets
-    from kvpoll.testing.fuzzing.generation import generator
-    from kvpoll.testing.fuzzing.playing import runner
-    from kvpoll.testing.fuzzing.system import namespace
 
     def run() -> Iterator:
         runner.prepare(driver := targets.driver_of(backend))

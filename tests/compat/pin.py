@@ -230,9 +230,8 @@ def copy_findings() -> list[dict[str, Any]]:
     """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports
     for it.
     """
-    from kvpoll.testing.fuzzing.finding import read_case
-
     from kvpoll.testing.fuzzing.case import describe
+    from kvpoll.testing.fuzzing.finding import read_case
 
     found = []
     for name in FINDINGS:

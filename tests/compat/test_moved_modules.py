@@ -44,7 +44,7 @@ NEED_AN_ENGINE |= {
 NEED_AN_ENGINE |= {
     f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")
 }
-NEED_AN_ENGINE |= {"kvpoll.testing.fuzzing.backend_rank", "kvpoll.engines.vllm.offers"}
+NEED_AN_ENGINE |= {"kvpoll.fuzzing.backend_rank", "kvpoll.engines.vllm.offers"}
 
 
 @pytest.mark.parametrize("old", sorted((RELEASED_PATHS | PUBLIC_NAMES.keys()) - NEED_AN_ENGINE))
@@ -59,6 +59,13 @@ def test_a_released_path_imports_and_has_its_public_names(old: str) -> None:
 @pytest.mark.parametrize("old", sorted(NEED_AN_ENGINE))
 def test_a_module_that_needs_an_engine_is_found(old: str) -> None:
     assert find_spec(old) is not None and find_spec(MODULES[old]) is not None
+
+
+@pytest.mark.parametrize("name", ["api", "case", "causes", "findings.causes", "vllm.proxy"])
+def test_the_fuzzer_is_also_where_it_was_released(name: str) -> None:
+    released = import_module(f"kvpoll.testing.fuzzing.{name}")
+    assert released is import_module(f"kvpoll.fuzzing.{name}")
+    assert find_spec("kvpoll.testing.fuzzing.nothing") is None
 
 
 def test_every_form_of_import_works_in_a_fresh_process() -> None:

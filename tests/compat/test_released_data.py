@@ -16,12 +16,12 @@ import msgspec
 import pytest
 from kvpoll.testing.fuzzing.causes import add_known, read_known
 from kvpoll.testing.fuzzing.finding import read_case
+from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from release_source import LAST_COMMIT
 from snapshot import run_json
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
-from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 
 Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))

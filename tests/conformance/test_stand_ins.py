@@ -22,14 +22,14 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from kvpoll.testing.fuzzing.case import Case, Fault
-from kvpoll.testing.fuzzing.libraries import interface, modules, mooncake, mooncake_store, nixl
-from kvpoll.testing.fuzzing.libraries.fabric import Armed
-from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
-from kvpoll.testing.fuzzing.system.forks import Child
-from kvpoll.testing.fuzzing.system.namespace import isolated
-from kvpoll.testing.fuzzing.virtual import patches
-from kvpoll.testing.fuzzing.virtual.kernel import Kernel
+from kvpoll.fuzzing.case import Case, Fault
+from kvpoll.fuzzing.libraries import interface, modules, mooncake, mooncake_store, nixl
+from kvpoll.fuzzing.libraries.fabric import Armed
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.system.forks import Child
+from kvpoll.fuzzing.system.namespace import isolated
+from kvpoll.fuzzing.virtual import patches
+from kvpoll.fuzzing.virtual.kernel import Kernel
 
 PAGES, PAGE = 64, 1 << 16
 

@@ -5,9 +5,9 @@ declaration.
 import contextlib
 from importlib import import_module
 
-from kvpoll.testing.fuzzing.libraries import device, mooncake_store
-from kvpoll.testing.fuzzing.system.rebinding import around
-from kvpoll.testing.fuzzing.vllm.cache_connectors import (
+from kvpoll.fuzzing.libraries import device, mooncake_store
+from kvpoll.fuzzing.system.rebinding import around
+from kvpoll.fuzzing.vllm.cache_connectors import (
     MooncakeStore,
     Offloading,
     SharedStorage,

@@ -12,11 +12,11 @@ from packaging.version import Version
 
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.queued_kernels import QueuedKernels
+from kvpoll.fuzzing.api import replay_all
+from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Retry, Setup, Topology, Wait
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
-from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Retry, Setup, Topology, Wait
 
 pytestmark = pytest.mark.ci
 

@@ -7,9 +7,9 @@ import re
 
 import pytest
 
-from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Abort, Case, Request, Setup, Wait
-from kvpoll.testing.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.api import replay_all
+from kvpoll.fuzzing.case import Abort, Case, Request, Setup, Wait
+from kvpoll.fuzzing.findings.markdown import report
 
 RULES = {
     1: None,

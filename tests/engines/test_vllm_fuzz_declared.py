@@ -12,15 +12,15 @@ import vllm.model_executor.models.llama
 import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and so need not import these)
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
+from kvpoll.fuzzing.api import configured, fuzz, replay, replay_all
+from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Reset, Setup, Topology, Wait
+from kvpoll.fuzzing.findings import markdown
+from kvpoll.fuzzing.libraries import device
+from kvpoll.fuzzing.system.rebinding import around
+from kvpoll.fuzzing.virtual.kernel import running
+from kvpoll.fuzzing.vllm import catalogue
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.api import configured, fuzz, replay, replay_all
-from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Reset, Setup, Topology, Wait
-from kvpoll.testing.fuzzing.findings import markdown
-from kvpoll.testing.fuzzing.libraries import device
-from kvpoll.testing.fuzzing.system.rebinding import around
-from kvpoll.testing.fuzzing.virtual.kernel import running
-from kvpoll.testing.fuzzing.vllm import catalogue
 
 pytestmark = pytest.mark.ci
 

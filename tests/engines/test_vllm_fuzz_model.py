@@ -7,9 +7,9 @@ import vllm.v1.engine.core  # noqa: F401  (each replay is forked from here)
 from packaging.version import Version
 
 from kvpoll.engines.vllm import releases
+from kvpoll.fuzzing.api import configured, replay, replay_all
+from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.api import configured, replay, replay_all
-from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
 
 STEPS = (
     Request(1, tokens=62, shared=62, answer=8),

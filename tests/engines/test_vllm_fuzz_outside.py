@@ -12,11 +12,11 @@ import vllm.model_executor.models.llama
 import vllm.v1.engine.core  # noqa: F401  (each replay is forked from here, and so need not import these)
 from support.snippets import snippets
 
+from kvpoll.fuzzing.api import Cache, replay, replay_all
+from kvpoll.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
+from kvpoll.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.vllm import groups
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.api import Cache, replay, replay_all
-from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
-from kvpoll.testing.fuzzing.findings.markdown import report
-from kvpoll.testing.fuzzing.vllm import groups
 
 ALONE, TWO = Topology(alone=True), Topology(decode=Engine(tp=2), alone=True)
 GLUE = """

@@ -26,8 +26,8 @@ from vllm.v1.request import RequestStatus
 from vllm_without_model import LIMIT_S, Engine
 
 from kvpoll.engines import identity
+from kvpoll.fuzzing.vllm.connectors import PARTNER
 from kvpoll.staging.servers.server import Tokens, prompt
-from kvpoll.testing.fuzzing.vllm.connectors import PARTNER
 
 pytestmark = pytest.mark.ci
 

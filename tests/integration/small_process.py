@@ -10,9 +10,9 @@ import io
 from typing import NamedTuple
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing import api
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.worker import Worker
-from kvpoll.testing.fuzzing import api
 
 LIMIT_S = 600.0
 
@@ -25,7 +25,7 @@ class Printed(NamedTuple):
 
 
 class Fuzzer:
-    """The functions of ``kvpoll.testing.fuzzing.api`` and the command, in one small process."""
+    """The functions of ``kvpoll.fuzzing.api`` and the command, in one small process."""
 
     def __init__(self):
         self._worker = Worker("fuzzer", limit_s=LIMIT_S)

@@ -17,16 +17,16 @@ import pytest
 import zmq
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.case import Abort, Case, Engine, Fault, Request, Topology, Wait
+from kvpoll.fuzzing.findings.finding import read_case
+from kvpoll.fuzzing.generation.shrinker import shrink
+from kvpoll.fuzzing.playing.cluster import Cluster
+from kvpoll.fuzzing.system import clock, messages
+from kvpoll.fuzzing.system.namespace import isolated
+from kvpoll.fuzzing.system.processes import Processes
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
-from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Topology, Wait
-from kvpoll.testing.fuzzing.findings.finding import read_case
-from kvpoll.testing.fuzzing.generation.shrinker import shrink
-from kvpoll.testing.fuzzing.playing.cluster import Cluster
-from kvpoll.testing.fuzzing.system import clock, messages
-from kvpoll.testing.fuzzing.system.namespace import isolated
-from kvpoll.testing.fuzzing.system.processes import Processes
 
 # The virtual clock moves on when every thread sleeps. A thread that is late on a busy machine stays
 # runnable, but one that `make delays` holds up sleeps, so it seems to have finished its work.

@@ -4,9 +4,9 @@ import contextlib
 
 import pytest
 
-from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Case, Fault, Request
-from kvpoll.testing.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.api import replay_all
+from kvpoll.fuzzing.case import Case, Fault, Request
+from kvpoll.fuzzing.findings.markdown import report
 from kvpoll.testing.sglang_backends import Mori
 
 pytestmark = pytest.mark.engines

@@ -12,10 +12,10 @@ import pytest
 import toy_engines
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.case import START_FAULTS, Case, Fault, Request, ingredients
+from kvpoll.fuzzing.generation.generator import generate
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.case import START_FAULTS, Case, Fault, Request, ingredients
-from kvpoll.testing.fuzzing.generation.generator import generate
 
 
 def words_for(name, tmp_path, *words):

@@ -20,12 +20,12 @@ from support.waiting import until
 from toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.api import replay_all
+from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Wait
+from kvpoll.fuzzing.findings.causes import Cause
+from kvpoll.fuzzing.findings.known import add_known
+from kvpoll.fuzzing.findings.markdown import report
 from kvpoll.testing import replay
-from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Wait
-from kvpoll.testing.fuzzing.findings.causes import Cause
-from kvpoll.testing.fuzzing.findings.known import add_known
-from kvpoll.testing.fuzzing.findings.markdown import report
 
 FAILED = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
 ABORTED = Case(steps=(Request(), Wait(until="decode"), Abort("decode")))

@@ -10,19 +10,19 @@ import msgspec
 import pytest
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.api import EngineCluster, configured
+from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Reset, Wait
+from kvpoll.fuzzing.generation.generator import batches, draws_for, generate
+from kvpoll.fuzzing.generation.interleavings import REPEATS, Batch, overlaps
+from kvpoll.fuzzing.generation.mutation import Mutator, inserted
+from kvpoll.fuzzing.generation.shrinker import shrink
+from kvpoll.fuzzing.given import Given
+from kvpoll.fuzzing.guidance.corpus import Entry, Parent
+from kvpoll.fuzzing.guidance.tracer import Moment
+from kvpoll.fuzzing.playing.engine_cluster import kvpoll_paths
+from kvpoll.fuzzing.playing.refusals import obstacle
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.fuzzing.api import EngineCluster, configured
-from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Reset, Wait
-from kvpoll.testing.fuzzing.generation.generator import batches, draws_for, generate
-from kvpoll.testing.fuzzing.generation.interleavings import REPEATS, Batch, overlaps
-from kvpoll.testing.fuzzing.generation.mutation import Mutator, inserted
-from kvpoll.testing.fuzzing.generation.shrinker import shrink
-from kvpoll.testing.fuzzing.given import Given
-from kvpoll.testing.fuzzing.guidance.corpus import Entry, Parent
-from kvpoll.testing.fuzzing.guidance.tracer import Moment
-from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_paths
-from kvpoll.testing.fuzzing.playing.refusals import obstacle
 
 DECLARED = {
     "options": (kvpoll_paths({}),),

@@ -9,13 +9,13 @@ from toy_engines import Correct, SmallBatches
 from toy_recovery import LeaksInOneStep
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Setup, Wait, ingredients
+from kvpoll.fuzzing.guidance.corpus_file import load_corpus, save_corpus
+from kvpoll.fuzzing.guidance.coverage import Coverage
+from kvpoll.fuzzing.guidance.scope import Scope
+from kvpoll.fuzzing.guidance.tracer import Moment
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Setup, Wait, ingredients
-from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
-from kvpoll.testing.fuzzing.guidance.coverage import Coverage
-from kvpoll.testing.fuzzing.guidance.scope import Scope
-from kvpoll.testing.fuzzing.guidance.tracer import Moment
 
 NAME = f"{sys.modules[LeaksInOneStep.__module__].__file__}:LeaksInOneStep"
 FAILS = Fault("transfer_fail", "decode", 0.0), Request()

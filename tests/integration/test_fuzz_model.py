@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import toy_engines
 
+from kvpoll.fuzzing import limits
+from kvpoll.fuzzing.case import Case, Fault, Request, Setup
+from kvpoll.fuzzing.libraries import interface, mooncake, mooncake_store, mori, nixl
+from kvpoll.fuzzing.searching.search import Search
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing import limits
-from kvpoll.testing.fuzzing.case import Case, Fault, Request, Setup
-from kvpoll.testing.fuzzing.libraries import interface, mooncake, mooncake_store, mori, nixl
-from kvpoll.testing.fuzzing.searching.search import Search
 
 LIMITS_PAGE = Path(__file__).parents[2] / "docs/fuzz-limits.md"
 GENERATED = (

@@ -9,9 +9,9 @@ import subprocess
 import pytest
 import toy_engines
 
-from kvpoll.testing.fuzzing.case import Case, Fault, Request
-from kvpoll.testing.fuzzing.findings.markdown import report
-from kvpoll.testing.fuzzing.system.namespace import isolated
+from kvpoll.fuzzing.case import Case, Fault, Request
+from kvpoll.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.system.namespace import isolated
 
 
 @pytest.mark.slow

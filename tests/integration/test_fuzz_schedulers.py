@@ -14,16 +14,16 @@ import msgspec
 import pytest
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.api import configured, driver_of, replay_all
+from kvpoll.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
+from kvpoll.fuzzing.findings.finding import finding_of, read_case
+from kvpoll.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.libraries import modules
+from kvpoll.fuzzing.playing.runner import Runner, prepare
+from kvpoll.fuzzing.system import namespace
+from kvpoll.fuzzing.system.forks import Child
 from kvpoll.spec.trace import Computed, Queued, Resulted
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing.api import configured, driver_of, replay_all
-from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
-from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
-from kvpoll.testing.fuzzing.findings.markdown import report
-from kvpoll.testing.fuzzing.libraries import modules
-from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
-from kvpoll.testing.fuzzing.system import namespace
-from kvpoll.testing.fuzzing.system.forks import Child
 from kvpoll.testing.sglang_backends import Kvpoll, Mooncake
 
 pytestmark = pytest.mark.engines
@@ -41,7 +41,7 @@ def _importer(folder, requests):
     tempfile.tempdir = str(folder)
     gc.disable()
     modules.install()
-    import_module("kvpoll.testing.fuzzing.sglang.rank")
+    import_module("kvpoll.fuzzing.sglang.rank")
     ours = None
     for backend, cases in requests:
         if backend == "kvpoll":

@@ -19,11 +19,11 @@ import zmq
 import zmq.asyncio
 from aiohttp import web
 
-from kvpoll.testing.fuzzing.system import messages
-from kvpoll.testing.fuzzing.system.forks import Child
-from kvpoll.testing.fuzzing.system.namespace import isolated
-from kvpoll.testing.fuzzing.virtual import patches, private
-from kvpoll.testing.fuzzing.virtual.kernel import Kernel
+from kvpoll.fuzzing.system import messages
+from kvpoll.fuzzing.system.forks import Child
+from kvpoll.fuzzing.system.namespace import isolated
+from kvpoll.fuzzing.virtual import patches, private
+from kvpoll.fuzzing.virtual.kernel import Kernel
 
 ADDRESS = "tcp://127.0.0.1:5555"
 LOCAL = threading.local()

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import CALL_FAULTS, LIBRARY_FAULTS, PROMPT_MAX, START_FAULTS
-from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.case import CALL_FAULTS, LIBRARY_FAULTS, PROMPT_MAX, START_FAULTS
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 
 
 class Correct(EngineCluster):

@@ -17,17 +17,17 @@ from pathlib import Path
 
 from planting import SITES_MAX, Planter
 
+from kvpoll.fuzzing.case import Case, Request, deployment, late_starts
+from kvpoll.fuzzing.findings.causes import causes_of
+from kvpoll.fuzzing.findings.known import add_known, describe_entry, digest, load_known
+from kvpoll.fuzzing.generation.generator import generate
+from kvpoll.fuzzing.playing.runner import Runner, prepare
+from kvpoll.fuzzing.searching.search import Search
+from kvpoll.fuzzing.searching.worker import Worker
+from kvpoll.fuzzing.system import namespace
+from kvpoll.fuzzing.system.forks import Child
+from kvpoll.fuzzing.targets import driver_of
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.case import Case, Request, deployment, late_starts
-from kvpoll.testing.fuzzing.findings.causes import causes_of
-from kvpoll.testing.fuzzing.findings.known import add_known, describe_entry, digest, load_known
-from kvpoll.testing.fuzzing.generation.generator import generate
-from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
-from kvpoll.testing.fuzzing.searching.search import Search
-from kvpoll.testing.fuzzing.searching.worker import Worker
-from kvpoll.testing.fuzzing.system import namespace
-from kvpoll.testing.fuzzing.system.forks import Child
-from kvpoll.testing.fuzzing.targets import driver_of
 
 FILES = {
     "NixlConnector": r"/v1/nixl/.*(worker|scheduler)\.py",

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvpoll.testing.fuzzing.libraries import mori
+from kvpoll.fuzzing.libraries import mori
 
 
 def source(name):

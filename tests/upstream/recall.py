@@ -24,13 +24,13 @@ from pathlib import Path
 
 import msgspec
 
+from kvpoll.fuzzing.case import Case, describe, ingredients
+from kvpoll.fuzzing.playing.runner import Runner, prepare
+from kvpoll.fuzzing.system.namespace import isolated
+from kvpoll.fuzzing.targets import driver_of
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing.case import Case, describe, ingredients
-from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
-from kvpoll.testing.fuzzing.system.namespace import isolated
-from kvpoll.testing.fuzzing.targets import driver_of
 
 ROOT = Path(__file__).resolve().parents[2]
 STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"

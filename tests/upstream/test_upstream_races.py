@@ -15,7 +15,7 @@ SEARCH = """
 import sys
 from pathlib import Path
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing.api import without_schedulers
+from kvpoll.fuzzing.api import without_schedulers
 from upstream_races import RACES
 
 is_shown_by = RACES["25125"].is_shown_by

@@ -6,7 +6,7 @@ The fuzzer never sees this file. It is used only on the findings that the fuzzer
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvpoll.testing.fuzzing.case import Fault, ingredients
+from kvpoll.fuzzing.case import Fault, ingredients
 
 
 class Race(NamedTuple):

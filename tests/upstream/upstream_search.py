@@ -15,10 +15,10 @@ from pathlib import Path
 import msgspec
 from upstream_races import RACES
 
+from kvpoll.fuzzing.playing import runner
+from kvpoll.fuzzing.system import namespace
+from kvpoll.fuzzing.targets import driver_of
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing.playing import runner
-from kvpoll.testing.fuzzing.system import namespace
-from kvpoll.testing.fuzzing.targets import driver_of
 
 FOLDER = Path(__file__).parents[2] / "reports" / "upstream"
 BUDGET_S, PATIENCE = 300, 10

@@ -19,12 +19,12 @@ from upstream_races import RACES
 from upstream_search import BUDGET_S, FOLDER, driver, store, stored
 
 from kvpoll import sim
+from kvpoll.fuzzing.api import replay, replay_all
+from kvpoll.fuzzing.case import Case, Fault, describe, ingredients
+from kvpoll.fuzzing.findings.finding import read_case
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec import invariants
 from kvpoll.spec.protocol import load
-from kvpoll.testing.fuzzing.api import replay, replay_all
-from kvpoll.testing.fuzzing.case import Case, Fault, describe, ingredients
-from kvpoll.testing.fuzzing.findings.finding import read_case
 
 RELEASES = Path(sys.prefix) / "releases"
 SEEDS = 10

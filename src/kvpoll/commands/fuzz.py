@@ -21,8 +21,8 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.signals import hearing
 
 if TYPE_CHECKING:
-    from kvpoll.testing.fuzzing.findings.finding import Finding
-    from kvpoll.testing.fuzzing.searching.search import Report
+    from kvpoll.fuzzing.findings.finding import Finding
+    from kvpoll.fuzzing.searching.search import Report
 
 BUDGET_S: Final = 60.0
 PROGRESS_S: Final = 30.0
@@ -130,7 +130,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 f"{arguments.log}: cannot be written: {error.strerror}; choose another path"
             ) from None
     try:
-        api = import_module("kvpoll.testing.fuzzing.api")
+        api = import_module("kvpoll.fuzzing.api")
     except ModuleNotFoundError as error:
         raise BadInput(
             f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'"
@@ -193,7 +193,7 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
         folder_to_write(Path(arguments.out or "findings")),
         arguments.budget or BUDGET_S,
     )
-    add_known = import_module("kvpoll.testing.fuzzing.findings.known").add_known
+    add_known = import_module("kvpoll.fuzzing.findings.known").add_known
     if arguments.update_known:
         add_known(arguments.known, [])
     paths: list[Path] = []
@@ -317,7 +317,7 @@ def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) ->
     for reason, count in report.refused.items():
         verb = (
             "finish"
-            if reason.startswith(import_module("kvpoll.testing.fuzzing.checks.gaps").LACKS)
+            if reason.startswith(import_module("kvpoll.fuzzing.checks.gaps").LACKS)
             else "start"
         )
         screen.say(
@@ -402,7 +402,7 @@ def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path
 
 
 def _write_report(finding: Finding, path: Path, arguments: argparse.Namespace) -> None:
-    text = import_module("kvpoll.testing.fuzzing.findings.markdown").report(
+    text = import_module("kvpoll.fuzzing.findings.markdown").report(
         finding, shlex.join(_target(arguments))
     )
     path.with_suffix(".md").write_text(text, encoding="utf-8")

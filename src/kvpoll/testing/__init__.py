@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
+    from kvpoll.fuzzing.api import fuzz, replay
     from kvpoll.sim.inputs.own_invariants import invariant
     from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
     from kvpoll.testing.backend import BackendClasses, BackendConformance
     from kvpoll.testing.conformance import TransportConformance
-    from kvpoll.testing.fuzzing.api import fuzz, replay
 
 __all__ = [
     "BackendClasses",
@@ -42,7 +42,7 @@ _HOMES = {
     **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",
     **dict.fromkeys(("BackendClasses", "BackendConformance"), "testing.backend"),
-    **dict.fromkeys(("fuzz", "replay"), "testing.fuzzing.api"),
+    **dict.fromkeys(("fuzz", "replay"), "fuzzing.api"),
 }
 
 NotConforming = AssertionError

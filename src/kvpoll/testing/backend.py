@@ -20,7 +20,7 @@ import pytest
 from kvpoll.testing.backend_cluster import Cluster, Request, until
 
 if TYPE_CHECKING:
-    from kvpoll.testing.fuzzing.case import Topology
+    from kvpoll.fuzzing.case import Topology
 
 OTHER = {"prefill": "decode", "decode": "prefill"}
 ROOM = 4711

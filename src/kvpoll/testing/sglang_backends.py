@@ -101,7 +101,7 @@ class Mori(BackendConformance):
 
     def __init__(self) -> None:
         # which needs greenlet
-        Mori.libraries = import_module("kvpoll.testing.fuzzing.libraries.mori").LIBRARIES
+        Mori.libraries = import_module("kvpoll.fuzzing.libraries.mori").LIBRARIES
 
     def classes(self) -> BackendClasses:
         return _built_in("mori", "Mori")

@@ -8,12 +8,12 @@ import pytest
 
 from kvpoll.cli import main
 from kvpoll.engines import options
+from kvpoll.fuzzing.findings.known import load_known
+from kvpoll.fuzzing.guidance.corpus_file import load_corpus
 from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput, Source
-from kvpoll.testing.fuzzing.findings.known import load_known
-from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus
 
 DOTTED = ".".join("a" * 20_000)
 

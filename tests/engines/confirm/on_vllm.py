@@ -14,11 +14,11 @@ from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair, serve
 from vllm.version import __version__
 
 from confirm import CONTROL, COUNT, Deployment, outcome
+from kvpoll.fuzzing.vllm.catalogue import DECLARED
+from kvpoll.fuzzing.vllm.declaration import HOST, Call, Site
+from kvpoll.fuzzing.vllm.transfer_connectors import side_channels
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Launch, prompt
-from kvpoll.testing.fuzzing.vllm.catalogue import DECLARED
-from kvpoll.testing.fuzzing.vllm.declaration import HOST, Call, Site
-from kvpoll.testing.fuzzing.vllm.transfer_connectors import side_channels
 
 TITLE = f"vLLM {__version__}"
 FLAGS = ("--max-num-batched-tokens", "32", "--num-gpu-blocks-override", "200")

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from support.sim_stage import PROTOCOL, Played, Stage, scenario, shape
 
+from kvpoll.fuzzing import case
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.sim.explorer import faults as moves
 from kvpoll.sim.inputs import faults
 from kvpoll.sim.inputs.faults import FAULTS_PATH, Fault, drawable, kinds
@@ -22,8 +24,6 @@ from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace
 from kvpoll.spec.fault_traits import kinds_with, read_faults
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing import case
-from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 TRAFFIC = """
 [topology.prefill]

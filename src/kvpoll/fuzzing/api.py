@@ -1,0 +1,200 @@
+"""``fuzz`` and ``replay``, and what a user needs to declare their own code (docs/fuzz-own.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from kvpoll.fuzzing.case import Case as Case
+from kvpoll.fuzzing.case import Node as Node
+from kvpoll.fuzzing.case import Topology as Topology
+from kvpoll.fuzzing.checks.memory import Memory as Memory
+from kvpoll.fuzzing.findings.finding import Finding as Finding
+from kvpoll.fuzzing.findings.finding import checked_in as checked_in
+from kvpoll.fuzzing.findings.finding import finding_of, read_case
+from kvpoll.fuzzing.findings.known import load_known
+from kvpoll.fuzzing.given import Given
+from kvpoll.fuzzing.guidance.corpus_file import load_corpus, save_corpus
+from kvpoll.fuzzing.libraries.fabric import Port as Port
+from kvpoll.fuzzing.libraries.fabric import Transfer as Transfer
+from kvpoll.fuzzing.playing.cluster import Cluster
+from kvpoll.fuzzing.playing.cluster import Job as Job
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster as EngineCluster
+from kvpoll.fuzzing.playing.own_engine import OwnEngine as OwnEngine
+from kvpoll.fuzzing.playing.own_engine import Server as Server
+from kvpoll.fuzzing.playing.refusals import Explainer
+from kvpoll.fuzzing.playing.runner import Runner, prepare
+from kvpoll.fuzzing.searching.search import Report as Report
+from kvpoll.fuzzing.searching.search import Search
+from kvpoll.fuzzing.searching.updates import Follower, Update, updates_of
+from kvpoll.fuzzing.system.namespace import isolated
+from kvpoll.fuzzing.targets import configured as configured
+from kvpoll.fuzzing.targets import driver_of as driver_of
+from kvpoll.fuzzing.targets import is_connector
+from kvpoll.fuzzing.targets import schedulers_over as schedulers_over
+from kvpoll.fuzzing.targets import vllm_connector as vllm_connector
+from kvpoll.fuzzing.targets import without_schedulers as without_schedulers
+from kvpoll.fuzzing.vllm.declaration import Cache as Cache
+from kvpoll.fuzzing.vllm.declaration import Call as Call
+from kvpoll.fuzzing.vllm.declaration import Connector as Connector
+from kvpoll.fuzzing.vllm.declaration import Proxy as Proxy
+from kvpoll.fuzzing.vllm.declaration import Site as Site
+from kvpoll.spec.source import BadInput
+
+JOBS_MAX: Final = 256
+
+
+def _check_counts(jobs: int, cases: int | None) -> None:
+    if not 1 <= jobs <= JOBS_MAX:
+        raise BadInput(f"jobs must be from 1 to {JOBS_MAX}, not {jobs}")
+    if cases is not None and cases < 1:
+        raise BadInput(f"cases must be at least 1, not {cases}")
+
+
+def fuzz(
+    backend: Any,
+    *,
+    budget_s: float = 60.0,
+    seed: int = 0,
+    until: Callable[[Finding], bool] | None = None,
+    progress: Callable[[Report], None] | None = None,
+    log: Path | None = None,
+    cases: int | None = None,
+    jobs: int = 1,
+    known: Path | str | None = None,
+    corpus: Path | str | None = None,
+    coverage: bool = True,
+) -> Report:
+    """Search a backend for violations of the invariants, in a network namespace of its own.
+
+    * backend: for vLLM, a connector's name or its ``--kv-transfer-config``, as text or a
+      dictionary. For SGLang, "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of
+      ``BackendConformance``. Or a subclass of ``Connector``, or a driver such as ``configured``
+      returns.
+    * budget_s: no run starts after this many seconds.
+    * seed: selects the generated cases.
+    * until: stop at the first finding or variant for which this returns true.
+    * progress: called with the report after each case, and once a second during a long step.
+    * log: the file for the backend's output.
+    * cases: instead of the budget, generate so many cases, and shrink all that they find.
+    * jobs: the number of processes that run cases.
+    * known: a file of known findings, which are counted but not reported.
+    * corpus: also mutate the cases that reach new branches, and keep them in this file. It is
+      created if it is missing.
+    * coverage: false leaves the tested code without probes, and the report without branches and
+      functions.
+
+    Ctrl-C ends the search and returns its report, with the violations that were not shrunk yet.
+    Raises BadInput if the backend cannot be imported, if it transfers no KV, or if no case has run.
+    """
+    _check_counts(jobs, cases)
+    began = time.monotonic()
+    driver = driver_of(backend)
+    follower = Follower()
+    limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
+    causes = None if known is None else load_known(Path(known))
+    stored = load_corpus(Path(corpus)) if corpus else None
+
+    def search() -> Iterator[Update]:
+        prepare(driver)
+        kept = stored.cases_for(driver.title, Path(corpus)) if stored and corpus else None
+        return updates_of(
+            Search(driver, seed, began, *limits, jobs, causes, coverage, kept), driver
+        )
+
+    def tick() -> None:
+        if progress:
+            progress(replace(follower.report, elapsed_s=time.monotonic() - began))
+
+    try:
+        with contextlib.closing(isolated(search, log, tick)) as updates:
+            for update in updates:
+                new = follower.apply(update)
+                if progress:
+                    progress(follower.report)
+                if until and any(map(until, new)):
+                    break
+    except KeyboardInterrupt:
+        follower.interrupt()
+    report = follower.report
+    if corpus and report.corpus:
+        save_corpus(Path(corpus), report.tested, report.corpus)
+    return report
+
+
+def replay(
+    backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None
+) -> Finding:
+    """Run one case once. The result has no violations if all invariants hold.
+
+    * backend, log: as for ``fuzz``.
+    * case: a ``Case``, or the path of a saved finding. One that was found without schedulers runs
+      without them.
+    * real_time: use the real clock and the real transfer library.
+
+    Raises BadInput if the file is invalid or the backend cannot be imported.
+    """
+    (finding,) = replay_all(backend, [case], real_time=real_time, log=log)
+    return finding
+
+
+def replay_all(
+    backend: Any,
+    cases: list[Case | Path | str],
+    *,
+    real_time: bool = False,
+    log: Path | None = None,
+) -> Iterator[Finding]:
+    """``replay`` for several cases, with one import of the backend."""
+    read = [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
+    driver = _driver_for(backend, cases)
+    read = [
+        _configure(case, source, driver.given) for case, source in zip(read, cases, strict=True)
+    ]
+
+    def run() -> Iterator[Finding]:
+        prepare(driver, real_time)
+        runner = Runner(driver, real_time, cases=len(read))
+        for case in read:
+            try:
+                played = runner.play(case)
+            except BadInput as error:
+                raise BadInput(
+                    Explainer(driver, runner.refusal).explain(case, str(error))
+                ) from None
+            yield finding_of(driver, case, played)
+
+    return isolated(run, log)
+
+
+def _configure(case: Case, source: Case | Path | str, given: Given) -> Case:
+    """The caller's flags and fields replace the saved ones. A file alone must not make an engine
+    load code.
+    """
+    if given != Given():
+        return msgspec.structs.replace(case, given=given)
+    if not isinstance(source, Case) and (name := case.given.unsafe()):
+        again = shlex.join(case.given.arguments())
+        raise BadInput(
+            f"{source}: its {name} could name code or a file; if you trust it, add {again}"
+        )
+    return case
+
+
+def _driver_for(backend: Any, cases: list[Case | Path | str]) -> type[Cluster]:
+    """The driver with which the files were saved, if they agree. Only SGLang's schedulers have
+    collectives (S7).
+    """
+    checked = [[] if isinstance(each, Case) else checked_in(Path(each)) for each in cases]
+    modes = {"S7" in each if {"S3", "S7"} & {*each} else None for each in checked}
+    return driver_of(
+        backend, modes.pop() if len(modes) == 1 and not is_connector(backend) else None
+    )

@@ -1,0 +1,61 @@
+"""What a run records besides its events, to identify a violation's cause and to report it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from kvpoll.fuzzing.case import Fault
+from kvpoll.fuzzing.checks.sources import Raised
+
+
+class Sent(NamedTuple):
+    """A client's request. answer: how many tokens it asks for. is_local: it goes to decode without
+    the proxy.
+    """
+
+    room: int
+    prompt: list[int]
+    answer: int
+    fields: dict[str, Any]
+    is_local: bool
+
+
+class Missed(NamedTuple):
+    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between
+    them.
+
+    evicting: the rooms of other requests before the last. Without any, the prefix cache was flushed
+    instead.
+    """
+
+    rooms: tuple[int, ...]
+    side: str
+    wait_s: float
+    evicting: tuple[int, ...] = ()
+
+
+@dataclass
+class Evidence:
+    """The record of one run.
+
+    commands: by side, the command line that starts such an engine. raised: the exceptions that
+    nothing has handled.
+    left: by rank and table, the rooms of the entries that have leaked. blamed: by rank and broken
+    rule of the engine's contract, the connector's code that broke it. requests: all but the
+    retries. preempted: their rooms, in vLLM.
+    flushes_before_probes: decode's prefix cache was flushed before the probe requests.
+    hit_calls: the name of the library call that each fault has hit.
+    logged_errors: the exceptions that the tested code has caught and logged, one for each place.
+    """
+
+    commands: dict[str, list[str]] = field(default_factory=dict)
+    raised: list[Raised] = field(default_factory=list)
+    left: dict[tuple[str, str], frozenset[int]] = field(default_factory=dict)
+    blamed: dict[tuple[str, str], str] = field(default_factory=dict)
+    requests: list[Sent] = field(default_factory=list)
+    preempted: set[int] = field(default_factory=set)
+    flushes_before_probes: bool = False
+    missed: Missed | None = None
+    hit_calls: dict[Fault, str] = field(default_factory=dict)
+    logged_errors: list[Raised] = field(default_factory=list)

@@ -1,0 +1,65 @@
+"""Reads from a run's events what became of each request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+from kvpoll.fuzzing.case import ROOM_BASE
+from kvpoll.fuzzing.playing.player import PROBE_ROOMS
+from kvpoll.spec import trace
+
+
+@dataclass
+class Outcome:
+    """What the client of one request has got.
+
+    attempt: counts the requests and retries of its room from 0.
+    is_probe: the fuzzer has sent it after the case's steps.
+    after_s: the time from sending it to its answer.
+    cause: why it has failed.
+    excuse: what was done to this request before its answer that allows it to fail.
+    """
+
+    room: int
+    attempt: int
+    is_probe: bool
+    result: Literal["served", "failed", "unanswered"] = "unanswered"
+    after_s: float | None = None
+    cause: str | None = None
+    excuse: str | None = None
+
+    def __str__(self) -> str:
+        text = f"{'probe' if self.is_probe else 'request'} in room {self.room}"
+        if self.attempt:
+            text += f", attempt {self.attempt}"
+        text += f": {self.result}"
+        if self.after_s is not None:
+            text += f" after {self.after_s:g} s"
+        if self.cause:
+            text += f" ({self.cause})"
+        if self.excuse and self.result == "failed":
+            text += f"; excused: {self.excuse}"
+        return text
+
+
+def outcomes_in(events: Iterable[object]) -> list[Outcome]:
+    """Return the outcome of each request, in the order in which they were sent."""
+    outcomes: list[Outcome] = []
+    unanswered: dict[trace.Pair, tuple[Outcome, float]] = {}
+    for event in events:
+        if isinstance(event, trace.Admitted):
+            room, attempt = event.pair
+            outcome = Outcome(room=room, attempt=attempt, is_probe=room >= ROOM_BASE + PROBE_ROOMS)
+            outcomes.append(outcome)
+            unanswered[event.pair] = outcome, event.t
+        elif isinstance(event, trace.GivenUp) and event.pair in unanswered:
+            outcome, _ = unanswered[event.pair]
+            outcome.excuse = outcome.excuse or event.cause
+        elif isinstance(event, trace.Resulted) and event.pair in unanswered:
+            outcome, sent_t = unanswered.pop(event.pair)
+            outcome.result = "served" if event.ok else "failed"
+            outcome.after_s = round(event.t - sent_t, 2)
+            outcome.cause = event.cause
+    return outcomes

@@ -1,0 +1,227 @@
+"""The interface between the player and the code under test. A driver is a subclass
+of ``Cluster``.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar, NamedTuple
+
+from kvpoll.fuzzing.case import ANSWER_MAX, PROMPT_MAX, Case, Node, Request, Setup, Topology
+from kvpoll.fuzzing.checks.evidence import Evidence
+from kvpoll.fuzzing.checks.sources import Raised
+from kvpoll.fuzzing.checks.tables import Entries
+from kvpoll.fuzzing.given import Given
+from kvpoll.fuzzing.limits import Conflict
+from kvpoll.fuzzing.system.processes import Processes
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Event, LoopStopped, Pair, Surveyed
+from kvpoll.spec.vocabulary import Incarnation
+
+
+def cannot_run(name: str, lacks: str) -> BadInput:
+    """The error for a connector or backend that would only give false findings."""
+    return BadInput(f"the fuzzer cannot run {name}, because it lacks {lacks}; see docs/fuzz-own.md")
+
+
+class Job(NamedTuple):
+    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of
+    its room.
+
+    request: its step. second: the side on which the second engine has it. retries: the job of which
+    it repeats one leg.
+    """
+
+    number: int
+    room: int
+    attempt: int
+    prefill_dp: int
+    decode_dp: int
+    request: Request = Request()
+    second: str | None = None
+    retries: Job | None = None
+
+    @property
+    def rid(self) -> str:
+        """Its name in a trace."""
+        return f"r{self.number}"
+
+    @property
+    def pair(self) -> Pair:
+        """Its identity in a trace."""
+        return self.room, self.attempt
+
+    @property
+    def incarnation(self) -> Incarnation:
+        """Its identity in the events of a rank."""
+        return Incarnation(self.room, self.attempt, 0)
+
+    def dp(self, side: str) -> int:
+        """The DP rank that runs it on this side."""
+        return self.prefill_dp if side == "prefill" else self.decode_dp
+
+    def engine(self, side: str) -> int:
+        """The number of the engine that runs it on this side."""
+        return int(side == self.second)
+
+
+class Cluster(ABC):
+    """The schedulers of one case. The player starts, kills and pauses the processes, and is the
+    router.
+
+    A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``:
+    (side, job, the cause of its failure or None). invariants: those that its events decide.
+    pipelines: it supports PP.
+    is_only_polling: the schedulers have no timers of their own now, so time may pass in larger
+    steps.
+    title: names the tested code and its release, after ``prepare``. targets, faults, routes: what
+    steps may name.
+    options: what ``Setup.options`` may name, in groups of which a case has at most one each; "a+b"
+    is both. combinable: options that are in a group only to be drawn less often, and go with any.
+    libraries: stand-ins, by module name. fields: what ``Request.fields`` may name, as in an HTTP
+    request.
+    given: the user's flags and fields. implied: the option that each flag turns on.
+    cache_faults: the faults of its cache's transfers; empty if it has no cache. is_cache: it has
+    nothing but caches.
+    token_limit: an engine may refuse a request whose prompt and answer are longer.
+    lookup_s: the longest search for prefill. SGLang's decode asks 15 times, and each can take 6 s.
+    is_prefill_first: decode gets a request when prefill has answered it.
+    logged: the source lines at which the tested code has logged warnings. has_loaded: decode has
+    used transferred KV.
+    """
+
+    invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
+    pipelines: ClassVar[bool] = False
+    title: ClassVar[str] = ""
+    targets: ClassVar[tuple[str, ...]] = ("bootstrap", "prefill", "decode")
+    faults: ClassVar[tuple[str, ...]] = (
+        "crash",
+        "message_drop",
+        "late_start",
+        "pause",
+        "slow",
+        "message_delay",
+    )
+    routes: ClassVar[tuple[str, ...]] = ()
+    options: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    combinable: ClassVar[frozenset[str]] = frozenset()
+    libraries: ClassVar[Mapping[str, object]] = {}
+    fields: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
+    given: ClassVar[Given] = Given()
+    implied: ClassVar[Mapping[str, str]] = {}
+    cache_faults: ClassVar[tuple[str, ...]] = ()
+    is_cache: ClassVar[bool] = False
+    is_cache_shared: ClassVar[bool] = False
+    token_limit = PROMPT_MAX + ANSWER_MAX
+    lookup_s: ClassVar[float] = 90.0
+    # that its configuration names; each case finds them as before the search
+    paths: ClassVar[tuple[str, ...]] = ()
+    is_prefill_first = False
+    has_loaded = True
+
+    def __init__(self, case: Case, processes: Processes) -> None:
+        self.case, self.processes = case, processes
+        self.events: list[Any] = []
+        self.ended: list[tuple[str, Job, str | None]] = []
+        self.is_broken = False
+        self.evidence = Evidence()
+        self.stops: list[float] = []  # times that the clock must not skip
+        self.is_only_polling = False
+        # the aborts and library faults that have reached it, as ``ingredients``
+        self.fired: set[str] = set()
+        self.logged: dict[str, str] = {}  # with the first message of each
+
+    @classmethod  # noqa: B027
+    def prepare(cls) -> None:
+        """Import the code under test. This is called once, in the namespace, and all processes are
+        forked after it.
+        """
+
+    @classmethod
+    def accepts(cls, topology: Topology) -> bool:
+        """Whether it can run this topology. The search leaves the others out."""
+        return cls.pipelines or topology.prefill.pp == topology.decode.pp == 1
+
+    @classmethod
+    def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
+        """Whether it can run these options together, in a topology that it accepts."""
+        return setup == Setup() and topology.second is None
+
+    @classmethod
+    def conflicts(cls, topology: Topology, setup: Setup) -> dict[str, Conflict]:
+        """Return the declared conflicts of a deployment, as ``limits.conflicts_in`` does."""
+        return {}
+
+    @classmethod
+    def check(cls, given: Given) -> None:
+        """Raise BadInput unless it can run with these flags and request fields."""
+        raise BadInput(
+            "this driver takes no engine flags or request fields; leave them out, "
+            "or add --schedulers"
+        )
+
+    @classmethod
+    def parts(cls, setup: Setup) -> tuple[str, ...]:
+        """What a request transfers besides its KV, as ``Fault.part`` names it."""
+        return ()
+
+    @classmethod
+    def evicting_pages(cls, case: Case) -> int:
+        """How many pages of other prompts push a prefix into the engine's own host cache. 0 if it
+        has none.
+        """
+        return 0
+
+    @abstractmethod
+    def make(self, node: Node) -> Any:
+        """Create the object that ``processes.call`` calls. This runs in the node's new process, and
+        may block.
+        """
+
+    @abstractmethod
+    def submit(self, side: str, job: Job) -> None:
+        """A request reaches an engine that is up."""
+
+    @abstractmethod
+    def abort(self, side: str, job: Job) -> None:
+        """An engine is told to abort a request that it was given and has not ended."""
+
+    @abstractmethod
+    def turn(self) -> None:
+        """Let every scheduler that is not blocked take one step. Must not wait for one that is."""
+
+    @abstractmethod
+    def forget(self, side: str) -> None:
+        """An engine has been killed. The player fails its requests."""
+
+    def leg_timeout_s(self, side: str) -> float:
+        """Return how long this side's connector waits for the other leg of a request."""
+        return self.case.timeout_s
+
+    def survey(self) -> None:  # noqa: B027
+        """All requests have ended: emit ``Surveyed`` for each rank."""
+
+    def emit(self, event: Callable[..., Event], node: str, *fields: Any) -> None:
+        """Record an event of this class at the present time."""
+        self.events.append(event(self.processes.clock.now, node, *fields))
+
+    def surveyed(self, node: str, tables: Mapping[str, int]) -> None:
+        """Record how many entries each table of an idle rank has."""
+        self.emit(
+            Surveyed,
+            node,
+            tuple((name, int(count)) for name, count in sorted(tables.items()) if count),
+            (),
+            0,
+        )
+        self.evidence.left |= {
+            (node, name): each.rooms for name, each in tables.items() if isinstance(each, Entries)
+        }
+
+    def crashed(self, node: str, loop: str, cause: str) -> None:
+        """A thread or a process has ended by an exception. The case stops here."""
+        self.emit(LoopStopped, node, loop, str(cause))
+        if isinstance(cause, Raised):
+            self.evidence.raised.append(cause)
+        self.is_broken = True

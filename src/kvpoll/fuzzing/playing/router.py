@@ -1,0 +1,177 @@
+"""The router and the clients of a case: it sends each request's legs to the engines, and answers
+when they end.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from kvpoll.fuzzing.case import PAGE_TOKENS, ROOM_BASE, SIDES, Abort, Request, Retry
+from kvpoll.fuzzing.playing.cluster import Cluster, Job
+from kvpoll.spec import trace
+
+NAME: Final = "R"
+SKIPPED: Final = {"prefill_lost": "prefill", "decode_lost": "decode", "local": "prefill"}
+"""The routes that leave out a side."""
+
+HANDSHAKE_S: Final = 1.0
+"""A late leg needs this much of the other side's timeout to get in touch."""
+
+
+@dataclass
+class Routed:
+    """A request in the router. legs: the sides that have not ended it. reached: those that have
+    received it.
+    """
+
+    job: Job
+    admitted_t: float
+    legs: list[str]
+    reached: set[str] = field(default_factory=set)
+    cause: str | None = None
+    is_answered: bool = False
+
+
+class Router:
+    """requests: all so far, by their number. later: calls a function after a delay."""
+
+    def __init__(
+        self, cluster: Cluster, later: Callable[[float, Callable[[], None]], None]
+    ) -> None:
+        self._cluster, self._later, self._emit = cluster, later, cluster.emit
+        self.requests: list[Routed] = []
+
+    def admit(self, request: Request) -> None:
+        """Send a new request."""
+        topology, number, room = (
+            self._cluster.case.topology,
+            len(self.requests),
+            ROOM_BASE + request.room,
+        )
+        chosen = room if topology.balance == "follow_bootstrap_room" else number
+        prefill_dp = (chosen + request.dp_shift) % topology.prefill.dp
+        second = topology.second if request.second else None
+        job = Job(
+            number, room, self._uses(room), prefill_dp, number % topology.decode.dp, request, second
+        )
+        if prefill_dp != chosen % topology.prefill.dp:
+            self._emit(trace.FaultBegan, NAME, job.rid, "dp_override", ())
+            self._emit(trace.FaultEnded, NAME, job.rid, "dp_override")
+        routed = self._open(
+            job, [side for side in SIDES[topology.alone :] if side != SKIPPED.get(request.route)]
+        )
+        if request.route not in ("both", "local"):
+            self._emit(trace.GivenUp, NAME, job.pair, request.route)
+        elif request.tokens + request.answer > self._cluster.token_limit:
+            self._emit(trace.GivenUp, NAME, job.pair, "near a limit")
+        for side in routed.legs[: 1 if self._cluster.is_prefill_first else None]:
+            self._dispatch(side, routed)
+
+    def retry(self, step: Retry) -> None:
+        """Send a leg again, if it has been sent before."""
+        if (first := self._earlier(step.back)) and step.side in first.reached:
+            job = first.job
+            again = job._replace(
+                number=len(self.requests), attempt=self._uses(job.room), retries=job.retries or job
+            )
+            routed = self._open(again, [step.side])
+            for each in (job, again):
+                self._emit(trace.GivenUp, NAME, each.pair, "retried")
+            self._deliver(step.side, routed)
+
+    def abort(self, step: Abort) -> None:
+        """Abort a leg, unless it has ended."""
+        if (routed := self._earlier(step.back)) and step.side in routed.legs:
+            self._emit(trace.GivenUp, NAME, routed.job.pair, "aborted")
+            self._abort(step.side, routed)
+
+    def collect(self) -> None:
+        """Handle the legs that the engines have ended."""
+        while self._cluster.ended:
+            side, job, cause = self._cluster.ended.pop(0)
+            self._end_leg(side, self.requests[job.number], cause)
+
+    def engine_crashed(self, side: str) -> None:
+        """Fail the legs that the first engine of a side had."""
+        for routed in self.requests:
+            if side in routed.reached and not routed.job.engine(side):
+                self._end_leg(side, routed, "engine_crashed")
+
+    def is_up(self, side: str, engine: int = 0) -> bool:
+        """Whether all ranks of an engine have started."""
+        processes, ranks = (
+            self._cluster.processes,
+            self._cluster.case.topology.ranks(side, engine=engine),
+        )
+        return all(node.name in processes and processes[node.name].is_ready for node in ranks)
+
+    def _uses(self, room: int) -> int:
+        return sum(routed.job.room == room for routed in self.requests)
+
+    def _earlier(self, back: int) -> Routed | None:
+        return self.requests[-1 - back] if back < len(self.requests) else None
+
+    def _open(self, job: Job, legs: list[str]) -> Routed:
+        topology, setup = self._cluster.case.topology, self._cluster.case.setup
+        self.requests.append(Routed(job, self._cluster.processes.clock.now, legs))
+        ranks = [
+            tuple(node.name for node in topology.ranks(side, job.dp(side), job.engine(side)))
+            for side in SIDES
+        ]
+        pages = math.ceil((job.request.tokens + job.request.answer) / PAGE_TOKENS) + 1
+        share = max(pages / min(map(setup.pages, SIDES)), 1 / setup.slots)
+        self._emit(trace.Admitted, NAME, job.rid, job.pair, *ranks, (), share)
+        return self.requests[-1]
+
+    def _dispatch(self, side: str, routed: Routed) -> None:
+        if side == routed.job.request.late:
+            self._excuse_at_timeout(side, routed)
+            self._later(routed.job.request.late_s, partial(self._deliver, side, routed))
+        else:
+            self._deliver(side, routed)
+
+    def _excuse_at_timeout(self, late_side: str, routed: Routed) -> None:
+        """Allow a request to fail once the other side has waited as long as its connector does."""
+        if late_side == "prefill" and self._cluster.is_prefill_first:
+            return  # Decode does not have the request yet, so nobody waits.
+        waiting_side = "decode" if late_side == "prefill" else "prefill"
+        wait_s = max(0.0, self._cluster.leg_timeout_s(waiting_side) - HANDSHAKE_S)
+        if routed.job.request.late_s >= wait_s:
+            self._later(wait_s, partial(self._emit, trace.GivenUp, NAME, routed.job.pair, "late"))
+
+    def _deliver(self, side: str, routed: Routed) -> None:
+        if side in routed.legs and self.is_up(side, routed.job.engine(side)):
+            routed.reached.add(side)
+            self._cluster.submit(side, routed.job)
+        else:
+            self._end_leg(side, routed, "connection_refused")
+
+    def _abort(self, side: str, routed: Routed) -> None:
+        if side in routed.reached:
+            self._cluster.fired.add(f"{side} abort")
+            self._cluster.abort(side, routed.job)
+        else:
+            self._end_leg(side, routed, "aborted")
+
+    def _end_leg(self, side: str, routed: Routed, cause: str | None) -> None:
+        if side not in routed.legs:
+            return
+        routed.legs.remove(side)
+        routed.cause, is_next = (
+            routed.cause or cause,
+            self._cluster.is_prefill_first and side == "prefill",
+        )
+        is_cancelled = cause is not None and (is_next or self._cluster.case.topology.router_cancels)
+        if not routed.is_answered and (is_cancelled or not routed.legs):
+            routed.is_answered, job = True, routed.job
+            self._emit(
+                trace.Resulted, NAME, job.rid, job.pair, routed.cause is None, routed.cause, None
+            )
+            for other in list(routed.legs):
+                self._abort(other, routed)
+        elif is_next:
+            self._dispatch("decode", routed)

@@ -1,0 +1,232 @@
+"""Runs cases of one driver, each in new processes.
+
+An engine's cluster is started once for each deployment, in a template process. Each case runs in a
+fork of that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import math
+import resource
+import signal
+import traceback
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from kvpoll.fuzzing.case import (
+    Case,
+    Request,
+    deployment,
+)
+from kvpoll.fuzzing.libraries import modules
+from kvpoll.fuzzing.playing import router
+from kvpoll.fuzzing.playing.cluster import Cluster
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.playing.player import Player, Run, bounds_of
+from kvpoll.fuzzing.playing.refusals import late_refusal, may_be_refused, obstacle
+from kvpoll.fuzzing.system import clock
+from kvpoll.fuzzing.system.disk import Disk
+from kvpoll.fuzzing.system.forks import Child
+from kvpoll.fuzzing.system.processes import Processes, prepare_to_fork
+from kvpoll.fuzzing.virtual import patches, watchdog
+from kvpoll.fuzzing.virtual.kernel import Kernel
+from kvpoll.spec import invariants, trace
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
+from kvpoll.staging.harness.worker import WorkerEnded
+
+TEMPLATES_MAX: Final = 8
+HANDSHAKE_END_T: Final = 10.0
+"""By this time, the first request of a case has met its peer."""
+
+_copy_process: Final = ctypes.PyDLL(None).fork
+"""Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and
+forget threads.
+"""
+
+
+def prepare(driver: type[Cluster], real_time: bool = False) -> None:
+    """Import the tested code. Raises BadInput."""
+    gc.disable()  # collections would take a quarter of an engine's import
+    try:
+        if issubclass(driver, EngineCluster):
+            modules.install(real_time)
+            modules.provide(driver.libraries)
+        driver.prepare()
+    except BadInput:
+        raise
+    except Exception as error:
+        raise BadInput(
+            f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}"
+        ) from None
+    finally:
+        gc.freeze()
+        gc.enable()
+    load()
+
+
+def _hint(error: Exception) -> str:
+    """What to do about an error in the backend's import, or else where it was raised."""
+    if isinstance(error, ModuleNotFoundError) and error.name in ("sglang", "vllm", "torch"):
+        return "; run this in the engine's environment"
+    frames = [
+        each
+        for each in traceback.extract_tb(error.__traceback__)
+        if not each.filename.startswith("<")
+    ]
+    return f" ({frames[-1].filename}:{frames[-1].lineno})"
+
+
+def cpu_s() -> float:
+    """The CPU time of this process, and of its children that have ended."""
+    return sum(
+        sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
+    )
+
+
+class Runner:
+    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code
+    does not start.
+
+    cases: about how many it will run.
+    warmed: the driver's warm-up cases, with their runs.
+    """
+
+    def __init__(
+        self, driver: type[Cluster], real_time: bool = False, cases: float = math.inf
+    ) -> None:
+        self._driver, self._real_time = driver, real_time
+        # with their CPU time; the latest used is last
+        self._templates: dict[Case, tuple[Child, float]] = {}
+        self._late_refusals: dict[Case, str | None] = {}
+        self._disk = Disk(driver.paths)
+        self.warmed: list[tuple[Case, Run]] = []
+        if issubclass(driver, EngineCluster):
+            patches.install()
+            supported = [each for each in driver.warm_up if not obstacle(driver, each)]
+            for number, case in enumerate(() if real_time else supported):
+                may_lack_a_feature = contextlib.suppress(*[BadInput] * bool(number))
+                with self._disk.scratch(), watchdog.watching(), may_lack_a_feature:
+                    self.warmed.append((case, self._started(case).play(case, is_traced=False)))
+        elif not real_time:
+            clock.install()
+        prepare_to_fork(cases)
+
+    @property
+    def cpu_s(self) -> float:
+        """The CPU time of this process and of all that it has started."""
+        return cpu_s() + sum(used_s for _, used_s in self._templates.values())
+
+    def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
+        """As ``Player.play``. Raises BadInput if the driver cannot run the case, or its cluster
+        does not start.
+        """
+        is_engine = issubclass(self._driver, EngineCluster)
+        if problem := obstacle(self._driver, case):
+            remedy = "change the case" if is_engine else "add --schedulers, or change the case"
+            raise BadInput(f"this backend cannot be run with {problem}; {remedy}")
+        if not is_engine:
+            with self._disk.scratch():
+                return self._in_processes(case)
+        run = self._on_engines(case, is_traced, end_t)
+        if may_be_refused(run) and (error := self._late_refusal(case)):
+            raise BadInput(error)
+        return run
+
+    def refusal(self, case: Case) -> str | None:
+        """Return the error with which the engines refuse the deployment of a case, if they do."""
+        try:
+            return obstacle(self._driver, case) or self._late_refusal(case)
+        except BadInput as error:
+            return str(error)
+
+    def _late_refusal(self, case: Case) -> str | None:
+        plain = replace(deployment(case), steps=(Request(tokens=40),))
+        if plain not in self._late_refusals:
+            run = self._on_engines(plain, is_traced=True, end_t=HANDSHAKE_END_T)
+            error = late_refusal(self._driver, plain, run)
+            self._late_refusals[plain] = error and f"the first transfer is refused: {error}"
+        return self._late_refusals[plain]
+
+    def _on_engines(self, case: Case, is_traced: bool, end_t: float) -> Run:
+        if self._real_time:  # a fork would lose the threads of the real libraries
+            return self._in_copy(None, case, is_traced, end_t)
+        key = deployment(case)
+        if key not in self._templates and len(self._templates) == TEMPLATES_MAX:
+            self._templates.pop(next(iter(self._templates)))[0].close()
+        is_started = key in self._templates
+        template = (
+            self._templates.pop(key)[0]
+            if is_started
+            else Child(partial(self._serve, key), _copy_process)
+        )
+        try:
+            template.send((case, is_traced, end_t))
+            run, used_s = template.receive()
+        except WorkerEnded:
+            if is_started:  # it only forks, so the tested code has not ended it
+                raise
+            raise BadInput(f"the engines do not start: {_death(template.close())}") from None
+        except BadInput:
+            template.close()
+            raise
+        self._templates[key] = template, used_s
+        return Run(*run)
+
+    def _in_processes(self, case: Case) -> Run:
+        processes = Processes(clock.Clock() if self._real_time else clock.VirtualClock())
+        try:
+            player = Player(self._driver(case, processes))
+            player.start()
+            return player.play(case)
+        finally:
+            processes.kill(*processes)
+
+    def _started(self, case: Case) -> Player:
+        kernel: Any = Kernel(is_virtual=not self._real_time)
+        player = Player(self._driver(deployment(case), kernel))
+        player.start()
+        return player
+
+    def _serve(
+        self, key: Case, requests: Iterable[tuple[Case, bool, float]]
+    ) -> Iterator[tuple[Run, float]]:
+        # a case is short, and a collection would make it depend on the cases before it
+        gc.disable()
+        self._disk.branch()
+        with watchdog.watching():
+            player = self._started(key)
+        for request in requests:
+            yield self._in_copy(player, *request), cpu_s()
+
+    def _in_copy(self, player: Player | None, case: Case, is_traced: bool, end_t: float) -> Run:
+        def play(_: Any) -> Iterator[Run]:
+            self._disk.branch()
+            with watchdog.watching():
+                yield (player or self._started(case)).play(case, is_traced, end_t)
+
+        child = Child(play, _copy_process)
+        try:
+            return Run(*child.receive())
+        except WorkerEnded:
+            pass
+        finally:
+            status = child.close()
+        return stopped(case, _death(status))
+
+
+def stopped(case: Case, cause: str) -> Run:
+    """The run of a case whose engines have ended without leaving events."""
+    events = [trace.LoopStopped(0.0, router.NAME, "process", cause)]
+    return Run(events, invariants.judge(events, bounds_of(case), ["S10"]).violations, {}, False)
+
+
+def _death(status: int) -> str:
+    how = signal.Signals(-status).name if status < 0 else f"status {status}"
+    return f"native code has ended the process with {how}; see --log"

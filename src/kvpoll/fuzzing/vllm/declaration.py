@@ -1,0 +1,209 @@
+"""How a user, and the fuzzer itself, declare a vLLM connector. This module can be imported without
+vLLM.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+from kvpoll.fuzzing.case import Topology
+
+Config = dict[str, Any]
+Options = Mapping[str, Mapping[str, Config]]
+
+NAME, MODULE, EXTRA = "kv_connector", "kv_connector_module_path", "kv_connector_extra_config"
+_TIMEOUT_KEY: Final = re.compile("timeout|(^|_)(lease|ttl)")
+HOST: Final = "127.0.0.1"
+
+
+@dataclass(frozen=True)
+class Site:
+    """Where one engine of a case runs.
+
+    * side: "prefill" or "decode". An engine that runs alone is "decode".
+    * engine_id: as in vLLM, a restart changes it unless the configuration has one.
+    * host, port: the engine has a hundred ports from this one. ``kv_port`` is 40 or more above it.
+    * tp, pp: its parallel sizes. options: those of the case.
+    * timeout_s: the longest timeout that does not look like a hang.
+    * pages, page_bytes: its pool, in pages of 16 tokens; the KV of one, on all its ranks together.
+    * folder: shared by all engines. No case sees the files of another.
+    * dp_rank: its DP rank. As in vLLM, all DP ranks are configured with the same ports.
+    """
+
+    side: str
+    engine_id: str
+    host: str
+    port: int
+    tp: int
+    pp: int
+    options: frozenset[str]
+    timeout_s: int
+    pages: int
+    page_bytes: int
+    folder: str
+    dp_rank: int = 0
+
+
+@dataclass(frozen=True)
+class Call:
+    """A client's call in the proxy, with the engines that it has chosen.
+
+    id: unique. An entry of a connector's table that contains it counts as a leak once the call has
+        ended.
+    prompt: the token ids. salt: its ``cache_salt``. t: when it arrived, in seconds.
+    """
+
+    id: str
+    prompt: list[int]
+    prefill: Site
+    decode: Site
+    salt: str | None = None
+    t: float = 0.0
+
+
+class Proxy:
+    """Chooses the ``kv_transfer_params`` of both legs. This one passes prefill's answer on to
+    decode.
+
+    Each case has its own instance. is_concurrent: both legs are sent at once.
+    """
+
+    is_concurrent: ClassVar[bool] = False
+
+    def request_id(self, call: Call) -> str:
+        """The ``X-Request-Id`` of both legs, which must contain ``call.id``."""
+        return call.id
+
+    def prefill(self, call: Call) -> Config | None:
+        """The parameters of the prefill leg."""
+        unknown = dict.fromkeys(
+            ("remote_engine_id", "remote_block_ids", "remote_host", "remote_port")
+        )
+        return {"do_remote_decode": True, "do_remote_prefill": False, **unknown}
+
+    def decode(self, call: Call, answer: Config | None) -> Config | None:
+        """The parameters of the decode leg. answer: those in prefill's response; None if
+        ``is_concurrent``.
+        """
+        return answer
+
+    def finished(self, call: Call, output: list[int], answer: Config | None) -> None:
+        """Decode has served a call. output: the generated token ids. answer: the parameters in its
+        response.
+        """
+
+
+class Connector:
+    """Declares how a vLLM connector is deployed. Give a subclass to ``fuzz``, or name it as
+    ``FILE.py:CLASS``.
+
+    * config: its ``--kv-transfer-config``.
+    * proxy: a subclass of ``Proxy``.
+    * libraries: by module name, a stand-in: a module, or a dictionary of its members. See ``Port``.
+    * options: groups, of which a case has at most one option each, with what the option adds to
+      ``kv_connector_extra_config``. An option whose keys the configuration has is not varied.
+    * required: options of the engine that are always on, such as "prefix_cache".
+    * fields: by name, request fields that some generated requests get.
+    * pipelines: prefill, or an engine that runs alone, may have several stages.
+    * decode_pipelines, data_parallel, context_parallel: it may also run with these.
+    * lags: the device may run behind the host. Set it if the connector reads and writes KV only
+      through a stand-in, because torch's own operations happen at once.
+    * needs_cuda: ``torch.cuda.is_available`` is true for its packages. The KV cache stays on the
+      CPU.
+    * paths: absolute folders that it writes to and that its configuration does not name. Each case
+      gets its own.
+    * private_packages: those besides the connector's own of whose state each process needs a copy.
+    * shared_modules: modules in these packages that all processes share, such as a stand-in for a
+      server.
+    * lacks: why the fuzzer cannot run it. A search then ends with this reason.
+
+    An instance is made for each side. given: its configuration as the user gave it. extra: the
+    extra part of that.
+    """
+
+    config: ClassVar[Config] = {}
+    proxy: type[Proxy] = Proxy
+    libraries: ClassVar[Mapping[str, object]] = {}
+    options: Options = {}
+    required: tuple[str, ...] = ()
+    fields: Mapping[str, Config] = {}
+    paths: ClassVar[tuple[str, ...]] = ()
+    private_packages: ClassVar[tuple[str, ...]] = ()
+    shared_modules: ClassVar[tuple[str, ...]] = ()
+    pipelines = False
+    decode_pipelines = False
+    data_parallel = False
+    context_parallel = False
+    lags = False
+    needs_cuda = False
+    lacks = ""
+
+    def __init__(self, given: Config) -> None:
+        self.given = given
+        self.extra: Config = given[EXTRA]
+
+    def prepare(self) -> None:
+        """Import or patch what the connector needs. This is called after its import, before any
+        engine starts.
+        """
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        """Whether it supports a deployment. The search leaves the others out."""
+        return True
+
+    def configure(self, config: Config, site: Site) -> None:
+        """Change one engine's copy of the configuration: its ports, paths, sizes and timeouts."""
+
+    def environment(self, site: Site) -> Mapping[str, str]:
+        """The environment variables of one engine."""
+        return {}
+
+    def leg_timeout_s(self, config: Config, site: Site) -> float:
+        """Return how long an engine waits for a late leg. A failure before that is a finding.
+
+        config: the engine's, after ``configure``. The default is the shortest timeout, lease or
+        time to live in its extra part, and at most ``site.timeout_s``.
+        """
+        return min([site.timeout_s, *_timeouts_in(config[EXTRA])])
+
+
+def _timeouts_in(config: Config) -> Iterator[float]:
+    for key, value in config.items():
+        if isinstance(value, dict):
+            yield from _timeouts_in(value)
+        elif type(value) in (int, float) and value > 0 and _TIMEOUT_KEY.search(key):
+            yield value / 1000 if key.endswith("_ms") else value
+
+
+class PlainProxy(Proxy):
+    """Sends a request to prefill and then to decode, without parameters. They meet only in a shared
+    cache.
+    """
+
+    def prefill(self, call: Call) -> Config | None:
+        return None
+
+
+class Cache(Connector):
+    """Declares a connector that stores KV and loads it for later requests. Cases repeat, evict and
+    reset their texts.
+
+    Without a transfer connector beside it, it runs in one engine. is_shared: engines can load what
+    others have stored, so it also runs in two. can_fail: its transfers go through a stand-in that
+    can fail, and not only be slow.
+    """
+
+    proxy: type[Proxy] = PlainProxy
+    is_shared = False
+    can_fail = False
+
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        """How many tokens an idle cache must load of a new prompt that has just been served.
+
+        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. The
+        default, 0, demands no hit, because a correct cache may store lazily or only load.
+        """
+        return 0
