@@ -83,10 +83,13 @@ class Attempts:
 
     def interrupt_failover(self, number: int, attempt: int) -> None:
         """Record that a request is about to open a room whose aborts are held."""
-        if number in self.rank.numbers:
-            self.step("RequestInterrupted", number)
-        else:
+        if number not in self.rank.numbers:
             self._note_number(number, attempt)
+            return
+        self.step("RequestInterrupted", number)
+        if number not in self.failovers.waiting:
+            # Nobody has cancelled the request that waited, so its failover may still come.
+            self.decodes.interrupters[number] = attempt
 
     def _note_number(self, number: int, attempt: int) -> None:
         _, actions = self.rank.host.machines.attempt.decide(
@@ -195,6 +198,7 @@ class Attempts:
         self.noted_s.pop(number, None)
         self.rejected.pop(number, None)
         self.decodes.ambiguous.pop(number, None)
+        self.decodes.interrupters.pop(number, None)
 
     # -- actions
 

@@ -30,6 +30,8 @@ class DecodeRanks:
     askers: the decode ranks that have aborted it.
     waiters: those that had no pages yet when they sent a keep-alive (``spec/endings.toml``).
     ambiguous: by room number, the replica and incarnation of each use that needs a digest.
+    interrupters: by room number, the last attempt that has ended another's wait for a failover.
+        Its use needs a digest too.
     bit: the index by which they count this rank.
     """
 
@@ -40,6 +42,7 @@ class DecodeRanks:
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
         self.waiters: dict[tuple[int, ...], dict[str, Incarnation]] = {}
         self.ambiguous: dict[int, tuple[tuple[str, Incarnation], ...]] = {}
+        self.interrupters: dict[int, int] = {}
         self.dropped: Dropped | None = None
 
     def of(self, own: Incarnation) -> Collection[Destination]:
@@ -105,10 +108,15 @@ class DecodeRanks:
         cause = None
         if outcome != "Success":
             cause = rank.host.why(own.pair, rank.cause_of(own) or self._unknown(own))
-        elif own.room in self.ambiguous and (replica_of(node), theirs) in self.ambiguous[own.room]:
+        elif self._needs_digest(node, theirs, own):
             cause = AMBIGUOUS
         status = Status(addressed=theirs, bit=self.bit, outcome=outcome, cause=cause)
         rank.host.send(rank.node, node, status)
+
+    def _needs_digest(self, node: str, theirs: Incarnation, own: Incarnation) -> bool:
+        if self.interrupters.get(own.room) == own.attempt:
+            return True
+        return own.room in self.ambiguous and (replica_of(node), theirs) in self.ambiguous[own.room]
 
     def _unknown(self, own: Incarnation) -> str:
         """Return the failure cause for an incarnation of which this rank has no room."""

@@ -8,6 +8,7 @@ The router may instead give the request up, and use the room again. If it sends 
 and gives no attempt numbers, the next decode leg looks the same in both cases. It *contests* the
 rejected leg: it belongs to the next request if that arrives within ``reuse_wait_s``, and otherwise
 takes the leg over. Either can be wrong, so decode accepts the KV only if it compares a digest.
+The same holds if the next request arrives first, unless the router has cancelled the earlier one.
 """
 
 from __future__ import annotations

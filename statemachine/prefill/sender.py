@@ -69,9 +69,14 @@ class Sender(Rank):
         self._stops_writes = decisions.stops_writes(host.profile)
 
     def kept(self) -> dict[str, int]:
+        numbers = {
+            *self.attempts.states,
+            *self.attempts.uses,
+            *self.decodes.ambiguous,
+            *self.decodes.interrupters,
+        }
         return super().kept() | {
-            "room_numbers": self.numbers.size
-            + len(self.attempts.states.keys() | self.attempts.uses | self.decodes.ambiguous.keys()),
+            "room_numbers": self.numbers.size + len(numbers),
             "endings": len(self.endings.states),
             "destinations": len(self.decodes.destinations),
             "askers": len(self.decodes.askers),

@@ -27,6 +27,7 @@ ALWAYS_PLAYED = [
     "prefill drain timeout failover",
     "prefill drain decode2 prefill2",
     "prefill drain prefill2 decode2",
+    "prefill drain prefill2 failover decode2",
     "prefill drain cancel prefill2 pause decode2",
 ]
 
@@ -47,10 +48,12 @@ def merit(outcome):
     return (-outcome.count("w"), outcome[2:] == "ss", outcome[1] == "s", -outcome.count("h"))
 
 
-def is_conflict(history, outcome):
+def is_conflict(history, outcome, best):
     """Return whether a row of "Rooms after a drain" in docs/compatibility.md allows an outcome."""
     if "drain" not in history:
         return False
+    if outcome.count("w") > best.count("w"):
+        return is_in_order(history, "cancel", "prefill2", "failover") and outcome[3] != "w"
     if overlaps(history):
         return True
     ticks = schedule(history)
@@ -59,9 +62,7 @@ def is_conflict(history, outcome):
         is_in_order(history, "failover", "cancel")
         and ticks["cancel"] - max(ticks["failover"], ticks["prefill"]) < FAILOVER_STEPS
     )
-    return "w" not in outcome and (
-        "a" in outcome or prefill_lag_s > REUSE_WAIT_S or cancels_failover
-    )
+    return "a" in outcome or prefill_lag_s > REUSE_WAIT_S or cancels_failover
 
 
 @each_deployment
@@ -85,7 +86,7 @@ def test_no_pinned_outcome_is_worse_than_that_of_a_release(deployment):
     worse = {}
     for history, outcome in read(HERE / "pinned.csv", deployment).items():
         best = max((release[history] for release in releases), key=merit)
-        is_excused = deployment.identity != "numbers" and is_conflict(history, outcome)
+        is_excused = deployment.identity != "numbers" and is_conflict(history, outcome, best)
         if merit(outcome) < merit(best) and not is_excused and not deployment.has_race(history):
             worse[" ".join(history)] = f"{outcome}, was {best}"
     assert not worse
@@ -99,3 +100,4 @@ def test_a_number_or_a_digest_prevents_wrong_kv_and_lets_a_failover_succeed(depl
     is_certain = has_identity or deployment.routing == "prefill-first"
     assert pinned["prefill", "drain", "failover"] == ("ss--" if is_certain else "sa--")
     assert pinned["prefill", "drain", "timeout", "failover"] == "dd--"
+    assert pinned["prefill", "drain", "cancel", "prefill2", "decode2"].endswith("ss")
