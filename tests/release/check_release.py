@@ -1,10 +1,8 @@
-"""Runs every suite that CI leaves out, one part after the other, and records each result in
-reports/release.md.
+"""Runs what a release needs beyond CI, and records each result in reports/release.md.
 
-A part that has passed on the same code is skipped, so the command resumes after a failure or an
-interruption.
-The exit status is 0 if every selected part has passed or lacks its hardware, 1 if one has failed,
-and 2 for bad input.
+That is the required parts, any part whose last run has failed, and the oldest of the others.
+A part that has passed on the same code is skipped, so the command resumes after an interruption.
+The exit status is 1 if a selected part has failed, and 2 for bad input.
 """
 
 import argparse
@@ -31,6 +29,7 @@ INTRODUCTION = """\
 
 `make check-release` runs [these parts](../tests/release/parts.toml), which hold every suite that CI leaves out, and
 writes this table. Each row is the last run of its part. The minutes include any installation that the part needed.
+[A release needs](../tests/README.md#checking-a-release) the parts in bold, and no failure in any other.
 
 | Part | Result | Commit | Minutes |
 |---|---|---|--:|
@@ -42,11 +41,21 @@ class BadInput(Exception):
 
 
 class Part(NamedTuple):
-    """One call of make. needs: a program that only a machine with the right hardware has, or ""."""
+    """One call of make.
+
+    needs: a program that only a machine with the right hardware has, or "".
+    files: the files and folders whose change makes it stale. If empty, all code does.
+    """
 
     name: str
     make: list[str]
     needs: str
+    is_required: bool
+    files: list[str]
+
+    @property
+    def can_run(self):
+        return not self.needs or bool(shutil.which(self.needs))
 
 
 class Row(NamedTuple):
@@ -67,6 +76,9 @@ def read_parts(root):
     if not listed.get("parts"):
         raise BadInput(f"{PARTS} lists no part; {remedy}")
     needs = listed.get("needs", {})
+    required = listed.get("required", [])
+    files = {name: rule["files"] for rule in listed.get("narrow", ()) for name in rule["parts"]}
+    require_known(listed["parts"], [*required, *files, *needs])
     parts = {}
     for name, line in listed["parts"].items():
         if not isinstance(line, str):
@@ -75,7 +87,13 @@ def read_parts(root):
             arguments = shlex.split(line)
         except ValueError:
             raise BadInput(f"{PARTS}: the part {name} has an unclosed quote; close it") from None
-        parts[name] = Part(name=name, make=arguments, needs=needs.get(name, ""))
+        parts[name] = Part(
+            name=name,
+            make=arguments,
+            needs=needs.get(name, ""),
+            is_required=name in required,
+            files=files.get(name, []),
+        )
     return parts
 
 
@@ -85,8 +103,8 @@ def read_rows(root):
         return {}
     rows = {}
     for number, line in enumerate((root / TABLE).read_text(encoding="utf-8").splitlines(), 1):
-        if line.startswith("| `"):
-            name, *cells = (cell.strip(" `") for cell in line.strip().strip("|").split("|"))
+        if line.startswith(("| `", "| **`")):
+            name, *cells = (cell.strip(" `*") for cell in line.strip().strip("|").split("|"))
             if len(cells) != len(Row._fields):
                 raise BadInput(
                     f"{TABLE}:{number}: this row is damaged; restore the file from git, or delete the row"
@@ -97,7 +115,10 @@ def read_rows(root):
 
 def table(parts, rows):
     """Return the text of the table, with a row for every part."""
-    lines = [f"| `{name}` | {' | '.join(rows.get(name, Row()))} |\n" for name in parts]
+    lines = []
+    for name, part in parts.items():
+        label = f"**`{name}`**" if part.is_required else f"`{name}`"
+        lines.append(f"| {label} | {' | '.join(rows.get(name, Row()))} |\n")
     return INTRODUCTION + "".join(lines)
 
 
@@ -108,23 +129,21 @@ def git(root, *words):
 
 
 def is_code(path):
-    """Whether a change of this file calls for a new run. The parts themselves write pages and
-    reports.
-    """
+    """Whether a change of this file calls for a new run. Tests, documents and results do not."""
     is_report = path.startswith("reports/") and not path.endswith(
         (".py", ".toml", ".html", ".css", ".js")
     )
-    return not (is_report or path.endswith(".md"))
+    return not (is_report or path.endswith(".md") or path.startswith(("tests/", "docs/")))
 
 
-def code_changed_since(root, commit):
+def code_changed_since(root, commit, files=()):
     """Return the files of code that differ from a commit, or None if the checkout does not have
     that commit.
     """
-    changed = git(root, "diff", "--name-only", "-z", f"{commit}^{{commit}}", "--")
+    changed = git(root, "diff", "--name-only", "-z", f"{commit}^{{commit}}", "--", *files)
     if changed is None:
         return None
-    untracked = git(root, "ls-files", "--others", "--exclude-standard", "-z")
+    untracked = git(root, "ls-files", "--others", "--exclude-standard", "-z", "--", *files)
     return [path for path in (changed + untracked).split("\0") if path and is_code(path)]
 
 
@@ -143,9 +162,9 @@ def current_commit(root):
     return commit.strip()
 
 
-def is_done(root, row):
+def is_done(root, part, row):
     """Whether a part has passed on the code that the checkout holds now."""
-    return row.result == PASSED and code_changed_since(root, row.commit) == []
+    return row.result == PASSED and code_changed_since(root, row.commit, part.files) == []
 
 
 def run(root, part):
@@ -168,32 +187,68 @@ def run(root, part):
     )
 
 
-def select(parts, names):
-    """Return the named parts, or all of them. Raises BadInput for an unknown name."""
+def require_known(parts, names):
+    """Raise BadInput for a name that is no part."""
     for name in names:
         if name not in parts:
             nearest = difflib.get_close_matches(name, parts, n=1, cutoff=0)[0]
             raise BadInput(
                 f"there is no part {name!r}; the nearest is {nearest!r}, and {PARTS} lists them all"
             )
-    return [part for part in parts.values() if not names or part.name in names]
 
 
-def check(root, names, again):
+def blockers(root, parts, rows):
+    """Return the names of the parts that must pass before this code is released."""
+    names = []
+    for name, part in parts.items():
+        row = rows.get(name, Row())
+        if row.result == FAILED or (part.is_required and not is_done(root, part, row)):
+            names.append(name)
+    return names
+
+
+def rotating(root, parts, rows, count):
+    """Return the names of so many parts that are not required, by the age of their last run.
+
+    Those that have run on this code come first, so that a resumed call adds no others.
+    """
+
+    def turn(name):
+        commit = rows.get(name, Row()).commit
+        changed = code_changed_since(root, commit)
+        commits_before = 0 if changed is None else int(git(root, "rev-list", "--count", commit))
+        return changed != [], commits_before
+
+    names = [name for name, part in parts.items() if part.can_run and not part.is_required]
+    return sorted(names, key=turn)[:count]
+
+
+def select(root, parts, rows, options):
+    """Return the parts that the command line asks for, in their order."""
+    require_known(parts, options.parts)
+    if options.parts or options.all:
+        names = options.parts or list(parts)
+    else:
+        names = [name for name, part in parts.items() if part.is_required]
+        names += blockers(root, parts, rows) + rotating(root, parts, rows, options.rotate)
+    return [part for part in parts.values() if part.name in names]
+
+
+def check(root, options):
     """Run the selected parts that are not done, and print a summary. Returns the names of those
     that have failed.
     """
     parts = read_parts(root)
-    selected = select(parts, names)
     rows = read_rows(root)
     current_commit(root)
+    selected = select(root, parts, rows, options)
     failed = []
     for number, part in enumerate(selected, 1):
         heading = f"[{number}/{len(selected)}] {part.name}"
         row = rows.get(part.name, Row())
-        if not again and is_done(root, row):
+        if not options.again and is_done(root, part, row):
             print(f"{heading}: has passed on this code, at {row.commit}", flush=True)
-        elif part.needs and not shutil.which(part.needs):
+        elif not part.can_run:
             print(f"{heading}: not run, because this machine has no {part.needs}", flush=True)
         else:
             print(f"{heading}: make {shlex.join(part.make)}", flush=True)
@@ -202,12 +257,12 @@ def check(root, names, again):
             rows = read_rows(root) | {part.name: row}
             (root / TABLE).write_text(table(parts, rows), encoding="utf-8")
             print(f"\n{heading}: {row.result} in {row.minutes} minutes", flush=True)
-            if row.result == FAILED:
-                failed.append(part.name)
-    left = [name for name in parts if not is_done(root, rows.get(name, Row()))]
-    print(
-        f"{len(parts) - len(left)} of {len(parts)} parts have passed on this code. {TABLE} has the results."
-    )
+        if row.result == FAILED:
+            failed.append(part.name)
+    if left := blockers(root, parts, rows):
+        print(f"A release still needs: {' '.join(left)}. {TABLE} has the results.")
+    else:
+        print(f"A release of this code needs only CI. {TABLE} has the results.")
     for name in failed:
         print(f"{name} has failed; see {LOGS / name}.log")
     return failed
@@ -222,12 +277,22 @@ def main(root, arguments):
     parser.add_argument(
         "--table", action="store_true", help="run nothing; only fit the table to the list of parts"
     )
+    parser.add_argument("--all", action="store_true", help="run every part")
+    parser.add_argument(
+        "--rotate",
+        type=int,
+        default=1,
+        metavar="N",
+        help="how many of the oldest other parts to run (default: 1)",
+    )
     given = parser.parse_args(arguments)
+    if given.rotate < 0:
+        parser.error("--rotate must be 0 or more")
     try:
         if given.table:
             (root / TABLE).write_text(table(read_parts(root), read_rows(root)), encoding="utf-8")
             return 0
-        return 1 if check(root, given.parts, given.again) else 0
+        return 1 if check(root, given) else 0
     except BadInput as error:
         print(f"check-release: {error}", file=sys.stderr)
         return 2

@@ -22,6 +22,8 @@ slow:
 """
 
 PARTS = """\
+required = ["first", "second", "gpu", "slow"]
+
 [parts]
 first = "first ARGS='two words'"
 second = "second"
@@ -69,6 +71,11 @@ class Checkout:
     def ran(self):
         return (self.root / "ran").read_text().splitlines()
 
+    def edit(self, file):
+        with (self.root / file).open("a") as text:
+            text.write("# a change\n")
+        self.commit()
+
     def results(self):
         return {name: row.result for name, row in check_release.read_rows(self.root).items()}
 
@@ -102,6 +109,7 @@ def test_a_failure_is_recorded_does_not_stop_the_other_parts_and_is_all_that_run
 def test_a_new_commit_repeats_the_parts_only_if_it_changes_code(checkout):
     checkout.check()
     (checkout.root / "README.md").write_text("A page.")
+    (checkout.root / "tests" / "test_new.py").write_text("assert True")
     checkout.commit()
     assert checkout.check() == []
 
@@ -110,6 +118,33 @@ def test_a_new_commit_repeats_the_parts_only_if_it_changes_code(checkout):
     assert checkout.check("first") == ["first two words"]
     rows = check_release.read_rows(checkout.root)
     assert rows["first"].commit == commit != rows["second"].commit
+
+
+def test_the_other_parts_take_turns_and_a_failed_one_blocks_until_it_passes(checkout, capfd):
+    (checkout.root / check_release.PARTS).write_text(PARTS.replace(', "second", "gpu", "slow"', ""))
+    for oldest in ("second", "slow", "second"):
+        checkout.edit("code.py")
+        assert checkout.check() == ["first two words", oldest]
+        assert checkout.check() == []
+    assert capfd.readouterr().out.count("needs only CI") == 6
+
+    (checkout.root / "broken").touch()
+    checkout.check("second", "--again", status=1)
+    checkout.edit("code.py")
+    assert checkout.check("--rotate=0", status=1) == ["first two words", "second"]
+    assert capfd.readouterr().out.count("A release still needs: second.") == 2
+    (checkout.root / "broken").unlink()
+    assert checkout.check("--all") == ["second", "slow"]
+
+
+def test_a_narrow_part_runs_again_only_when_its_files_change(checkout):
+    rule = '[[narrow]]\nparts = ["slow"]\nfiles = ["tables.toml"]\n'
+    (checkout.root / check_release.PARTS).write_text(PARTS + rule)
+    checkout.check()
+    checkout.edit("code.py")
+    assert "slow" not in checkout.check()
+    checkout.edit("tables.toml")
+    assert "slow" in checkout.check()
 
 
 def test_a_result_of_a_commit_that_the_clone_lacks_does_not_count(checkout):
@@ -142,6 +177,7 @@ def test_ctrl_c_keeps_the_finished_parts_and_records_no_failure(checkout):
     ("arguments", "file", "text", "problem"),
     [
         (["frist"], "ran", "", "there is no part 'frist'; the nearest is 'first'"),
+        ([], "tests/release/parts.toml", PARTS.replace('["first', '["frist'), "no part 'frist'"),
         ([], "new.py", "", "uncommitted changes (new.py); commit them"),
         (
             [],

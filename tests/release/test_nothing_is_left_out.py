@@ -28,6 +28,9 @@ NOT_SUITES = {
 }
 """The targets of `make help` that need not run for a release."""
 
+MEASUREMENTS = "backends mutants sameness-simulations fuzz-lmcache fuzz-pegaflow confirm-findings"
+"""Measurements that may call pytest. They are no parts, and their tests need not be in one."""
+
 RUN_BY_A_TEST = {
     "tests/gpu": "tests/gpu/test_on_emulator.py",
     "tests/engines/on_gpu_sglang.py": "tests/engines/test_sglang_gpu.py",
@@ -67,14 +70,15 @@ class Command(NamedTuple):
 
 
 def all_steps():
-    """The arguments of each call of make, in .ci/run and in the parts."""
+    """The arguments of each call of make, in .ci/run, the parts and the measurements."""
     lines = (ROOT / ".ci" / "run").read_text(encoding="utf-8").splitlines()
     calls = [
         shlex.split(line.removesuffix("&"), comments=True)
         for line in lines
         if line.lstrip().startswith("run ")
     ]
-    return [words[1:] for words in calls] + [part.make for part in PARTS.values()]
+    parts = [part.make for part in PARTS.values()]
+    return [words[1:] for words in calls] + parts + [MEASUREMENTS.split()]
 
 
 @functools.cache
@@ -217,6 +221,12 @@ def test_the_parts_divide_all_of_the_rdma_tests():
         printed_by_make(*part.make) for part in PARTS.values() if "test-rdma" in part.make
     )
     assert sorted(re.findall(r"--part=(\S+)", printed)) == sorted(expected)
+
+
+def test_the_files_of_a_narrow_part_exist():
+    files = {file for part in PARTS.values() for file in part.files}
+    assert files
+    assert not [file for file in files if not (ROOT / file).exists()]
 
 
 def test_the_committed_table_has_a_row_for_each_part():
