@@ -2,7 +2,7 @@
 come.
 
 ``python -m kvpoll.reports.drawing.workload_fit TRACE`` reads a trace in the Mooncake format, writes
-the model, draws the figure and prints the tables that docs/workload.md repeats. The same trace
+the model, draws the figure and prints the tables that reports/workload.md repeats. The same trace
 gives the same model, byte for byte.
 """
 
@@ -207,7 +207,7 @@ def to_toml(model: dict[str, Any], requests: int) -> str:
         f"# Fitted to {requests:,} requests in {arrivals['ramp_s']:.0f} s by",
         "#     python -m kvpoll.reports.drawing.workload_fit TRACE",
         "# Quantiles are stored, not requests. "
-        "docs/workload.md names the trace and shows the match.",
+        "reports/workload.md names the trace and shows the match.",
         "",
         "[arrivals]",
         f"start_rate_per_s = {arrivals['start_rate_per_s']}  # the mean goes in a straight line "

@@ -28,7 +28,7 @@ from kvpoll.spec.blame import blame_of
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
-    "demo": "Reproduce the known races, then simulate ten minutes with every kind of fault.",
+    "demo": "Reproduce the known races, then simulate ten minutes of traffic with faults.",
     "reproduce": "Run known races and report what goes wrong under each profile.",
     "run": "Run a scenario with one or many seeds; report violations, failures and latency.",
     "explore": (

@@ -71,7 +71,11 @@ def test_every_link_to_a_section_resolves() -> None:
 
 @pytest.mark.parametrize(
     ("index", "folder"),
-    [("docs/README.md", "docs"), ("docs/decisions/README.md", "docs/decisions")],
+    [
+        ("docs/README.md", "docs"),
+        ("docs/README.md", "reports"),
+        ("docs/decisions/README.md", "docs/decisions"),
+    ],
 )
 def test_every_page_is_listed_in_its_index(index: str, folder: str) -> None:
     listed = {file for file, _ in links(ROOT / index)}
