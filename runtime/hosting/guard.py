@@ -18,9 +18,8 @@ from kvpoll.runtime.control.messages import ASKS
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system.threads import Thread
 from kvpoll.runtime.transports.capabilities import capabilities_of
-from kvpoll.runtime.transports.interface import Transport, TransportError
+from kvpoll.runtime.transports.interface import Transport, TransportError, one_line
 from kvpoll.runtime.transports.reading.paths import OFFERS
-from kvpoll.runtime.transports.writing.posting import one_line
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.fence import Generations, Protection, protection, write_guard

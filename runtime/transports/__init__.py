@@ -27,7 +27,7 @@ _CLASSES: Final = {
 }
 """The class of each transport, in the module of its name."""
 
-NAMES: Final = tuple(name for name in _CLASSES if name != "memory")  # that one is a test double
+NAMES: Final = tuple(name for name in _CLASSES if name != "memory")
 """The names of the built-in transports, without the test double."""
 
 ENTRY_POINT_GROUP: Final = "kvpoll.transports"
@@ -65,14 +65,15 @@ def make(
 
 def checked(kind: str | type, options: Iterable[str]) -> Any:
     """Return the class of a transport. Raises BadInput for an unknown name or option."""
-    made = _class(kind)
-    known = _options(made)
+    transport_class = _class(kind)
+    known = _options(transport_class)
     for option in options:
-        if option not in known and option not in RETIRED_OPTIONS.get(made.name, ()):
-            raise BadInput(
-                f"the transport {made.name} has no option {option!r}{nearest(option, known)}"
-            )
-    return made
+        if option in known:
+            continue
+        name = transport_class.name
+        if option not in RETIRED_OPTIONS.get(name, ()):
+            raise BadInput(f"the transport {name} has no option {option!r}{nearest(option, known)}")
+    return transport_class
 
 
 def allocate(kind: str | type, nbytes: int) -> Region | None:
@@ -82,8 +83,8 @@ def allocate(kind: str | type, nbytes: int) -> Region | None:
     kind: as for ``make``. Raises BadInput for an unknown name, and TransportError if the memory is
     not available.
     """
-    made = getattr(_class(kind), "allocate", None)
-    region: Region | None = made(nbytes) if made is not None else None
+    allocator = getattr(_class(kind), "allocate", None)
+    region: Region | None = allocator(nbytes) if allocator is not None else None
     return region
 
 
@@ -93,13 +94,10 @@ def option_names(kind: str | type) -> list[str]:
 
 
 def listens(kind: str | type, host: str, advertise: str | None) -> dict[str, str | None]:
-    """The options ``host`` and ``advertise``, as far as this transport has them."""
+    """Return the options ``host`` and ``advertise``, as far as this transport has them."""
     known = _options(_class(kind))
-    return {
-        option: value
-        for option, value in (("host", host), ("advertise", advertise))
-        if option in known
-    }
+    given = {"host": host, "advertise": advertise}
+    return {option: value for option, value in given.items() if option in known}
 
 
 def _class(kind: str | type) -> Any:
@@ -133,7 +131,7 @@ def _load_entry_point(name: str) -> Any:
     return loaded
 
 
-def _options(made: type) -> list[str]:
-    """Names of the options that a transport's class takes, after the four that all have."""
-    code = inspect.unwrap(made.__init__).__code__  # type: ignore[misc]
+def _options(transport_class: type) -> list[str]:
+    """Return the constructor's parameters that follow self, node, epoch, wake and on_death."""
+    code = inspect.unwrap(transport_class.__init__).__code__  # type: ignore[misc]
     return list(code.co_varnames[5 : code.co_argcount + code.co_kwonlyargcount])

@@ -15,9 +15,12 @@ from kvpoll.runtime.transports.interface import Transport
 from kvpoll.spec.vocabulary import Incarnation
 
 Way = Literal["writes", "reads", "rdma_reads", "tcp", "refused"]
-"""The library's writes or reads on the link that it chooses; then the fallbacks: its reads through
-a NIC because it must not map the memory, kvpoll's tcp, or none because the option ``tcp_fallback``
-forbids that.
+"""How KV travels from a prefill rank. The last three are fallbacks.
+
+* writes, reads: by the library, on the link that it chooses.
+* rdma_reads: by the library's reads through a NIC, because it must not map the memory.
+* tcp: in kvpoll's own frames.
+* refused: not at all, because the option ``tcp_fallback`` forbids tcp.
 """
 
 WAYS: Final[tuple[Way, ...]] = get_args(Way)
@@ -32,9 +35,7 @@ class PathTaken(TypedDict):
 
 
 class Fence(Protocol):
-    """Decode can end all writes through one *generation* of its transport
-    (``agents/generations.py``).
-    """
+    """Decode can end all writes through one *generation* (``agents/generations.py``)."""
 
     def invite(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
         """``Transport.invite`` for a generation that is open."""
@@ -49,8 +50,8 @@ class Fence(Protocol):
 class Agents(Protocol):
     """The transport replaces its library's agent when that has broken off writes, or lacks a link.
 
-    is_written_to: cleared before ``register`` on prefill. on_link_restored: called when the agent
-    should be replaced.
+    is_written_to: cleared before ``register`` on prefill.
+    on_link_restored: called when the agent should be replaced.
     """
 
     is_written_to: bool
@@ -60,21 +61,17 @@ class Agents(Protocol):
         """Prefill may replace its agent once a write has been broken for ``delay_s``."""
 
     def generations_closed(self, node: str, epoch: int, below: int) -> None:
-        """A decode rank has closed its generations below this one, so the writes through them have
-        drained.
-        """
+        """Settle the writes through a decode rank's generations under ``below``."""
 
     def is_dropped(self, handle: int) -> bool:
-        """Whether a failed write no longer reads its source, although its bytes may
-        still arrive.
-        """
+        """Return whether a failed write no longer reads its source. Its bytes may still arrive."""
 
 
 class ReadPath(Protocol):
     """Prefill can offer its pages, and decode can read them (``reading/paths.py``).
 
-    always_reads: the user has asked for that. on_leftovers: called with a generation that keeps
-    state of a lost peer.
+    always_reads: the user has asked for reads from every prefill.
+    on_leftovers: called with a generation that keeps state of a lost peer.
     """
 
     always_reads: bool
@@ -99,9 +96,7 @@ class ReadPath(Protocol):
         """The descriptor with which ``node`` offers its pages to a room."""
 
     def stop_reads(self, incarnation: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room. ``then`` is called, in any thread, once all
-        have drained.
-        """
+        """Start no more reads for a room. Any thread calls ``then`` once all have settled."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,17 +135,16 @@ class Capabilities:
 
 
 def capabilities_of(transport: Transport) -> Capabilities:
-    """What a transport's class declares. A wrapper that forwards attributes does not inherit the
-    declaration.
+    """Return what a transport's class declares.
 
-    Up to 0.3.0, a transport showed some capabilities by having an attribute. That still works
-    without a declaration.
+    A wrapper that forwards attributes does not inherit the declaration.
     """
     given: Any = transport
-    if callable(getattr(type(transport), "capabilities", None)) and isinstance(
-        own := given.capabilities(), Capabilities
-    ):
-        return own
+    if callable(getattr(type(transport), "capabilities", None)):
+        declared = given.capabilities()
+        if isinstance(declared, Capabilities):
+            return declared
+    # Up to 0.3.0, a transport showed a capability by having an attribute.
     return Capabilities(
         needs_shared_memory=hasattr(given, "allocate"),
         disconnect=getattr(given, "disconnect", None),

@@ -1,5 +1,7 @@
-"""CUDA IPC between two processes on one host: tcp's frames, without the bytes behind them. The
-owner maps the writer's memory on the GPU and copies out of it.
+"""CUDA IPC between two processes on one host.
+
+The writer sends tcp's frames without the bytes behind them. The owner maps the writer's GPU memory
+and copies out of it.
 
 Because the owner's own process places the bytes, it can refuse, as over tcp: they enter only pages
 that were published for their incarnation, and a revocation waits for the end of the copy that is
@@ -22,16 +24,17 @@ import msgspec
 from kvpoll.runtime.transports.gpu.bounce import gpu_parts
 from kvpoll.runtime.transports.gpu.cuda_device import GATHERED_BYTES, CudaDevice, Mapped, index_of
 from kvpoll.runtime.transports.gpu.strided import StridedCopies
-from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wake
+from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wake, one_line
 from kvpoll.runtime.transports.plans.compact import Grid, Placed, place
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, Space, plan_of
 from kvpoll.runtime.transports.plans.whole import pack_grid
 from kvpoll.runtime.transports.properties import Properties
 from kvpoll.runtime.transports.retired import accepts_retired_options
-from kvpoll.runtime.transports.tcp.owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
+from kvpoll.runtime.transports.tcp.owner import REVOKED, Lane, Receiver
 from kvpoll.runtime.transports.tcp.payload import Payload
 from kvpoll.runtime.transports.tcp.transport import TcpPeer, TcpTransport
-from kvpoll.runtime.transports.writing.posting import Hello, one_line
+from kvpoll.runtime.transports.tcp.wire import Descriptor, Frame, pack
+from kvpoll.runtime.transports.writing.descriptors import Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 RANGES_MAX: Final = 1 << 15
@@ -50,13 +53,13 @@ class CopyingLane(Lane):
         connection: socket.socket,
     ) -> None:
         super().__init__(receiver, connection)
-        self._device, self._own = device, own
-        self._space = Space([each.nbytes for each in own], [each.address for each in own])
+        self._device = device
+        self._own = own
+        self._space = Space.of(own)
+        # ``_gather`` shares this list, so it must be filled in place.
         self._theirs: list[Mapped] = []
-        self._scatter, self._gather = (
-            StridedCopies(device, own),
-            StridedCopies(device, self._theirs),
-        )
+        self._scatter = StridedCopies(device, own)
+        self._gather = StridedCopies(device, self._theirs)
 
     def _place(
         self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None
@@ -67,11 +70,12 @@ class CopyingLane(Lane):
             if not self._theirs:
                 exports = msgspec.msgpack.decode(self.memory, type=list[bytes])
                 self._theirs += [self._device.open(export) for export in exports]
-            theirs = Space(
-                [each.nbytes for each in self._theirs], [each.address for each in self._theirs]
-            )
-            spaces = theirs, self._space
-            plan = place(ranges, *spaces) if isinstance(ranges, Grid) else plan_of(ranges, *spaces)
+            theirs = Space.of(self._theirs)
+            plan: Plan | Placed
+            if isinstance(ranges, Grid):
+                plan = place(ranges, source=theirs, target=self._space)
+            else:
+                plan = plan_of(ranges, source=theirs, target=self._space)
             with self._gate:
                 if not self._may_place(room):
                     return REVOKED
@@ -80,7 +84,7 @@ class CopyingLane(Lane):
                 else:
                     self._device.copy(plan, self._theirs, self._own)
         except Exception as error:
-            # of torch, of the driver, or of a writer that does not know its memory
+            # It may come from torch, from the driver, or from a writer's wrong offsets.
             return f"it cannot be copied: {one_line(error)}"
         return None
 
@@ -98,22 +102,30 @@ class CudaIpcPeer(TcpPeer):
     """An owner that is sent the offsets of the bytes, and copies them itself."""
 
     def frames(self, plan: Planned) -> Iterator[Plan | Placed]:
-        return gpu_parts(plan, self._source.sizes > 0, self._on_device, RANGES_MAX, FRAME_BYTES)
+        all_regions = self._source.sizes > 0
+        return gpu_parts(plan, all_regions, self._on_device, RANGES_MAX, FRAME_BYTES)
 
     def frame(self, part: Plan | Placed, room: Incarnation, number: int) -> list[Payload]:
         space: Space = self._source
         if isinstance(part, Placed):
-            return Payload.framed(
-                pack(Frame(number, room, b"", b"", grid=pack_grid(part.as_offsets(space))))
+            grid = pack_grid(part.as_offsets(space))
+            frame = Frame(number, room, target=b"", nbytes=b"", grid=grid)
+        else:
+            source = space.offsets_of(part.source, part.source_region)
+            frame = Frame(
+                number,
+                room,
+                target=part.target.tobytes(),
+                nbytes=part.nbytes.tobytes(),
+                source=source.tobytes(),
             )
-        source = space.offsets_of(part.source, part.source_region)
-        ranges = (part.target.tobytes(), part.nbytes.tobytes(), source.tobytes())
-        return Payload.framed(pack(Frame(number, room, *ranges)))
+        return Payload.framed(pack(frame))
 
 
 class CudaIpcTransport(TcpTransport):
-    """The CUDA IPC transport. device: the GPU's index or a ``CudaDevice``; by default the GPU of
-    the memory.
+    """The CUDA IPC transport.
+
+    device: the GPU's index or a ``CudaDevice``; by default the GPU of the memory.
     """
 
     name = "cuda_ipc"
@@ -138,6 +150,8 @@ class CudaIpcTransport(TcpTransport):
         self._memory = msgspec.msgpack.encode(exports)
         return self._listen(regions, partial(CopyingLane, self.device, own))
 
-    def _reach(self, body: Descriptor) -> CudaIpcPeer:
-        hello = Hello(self.node, self.epoch, body.cookie, memory=self._memory, writer=self._writer)
+    def _make_peer(self, body: Descriptor) -> CudaIpcPeer:
+        hello = Hello(
+            self.node, self.epoch, body.cookie, memory=self._memory, writer=self._writer_id
+        )
         return CudaIpcPeer(body, hello, self.space, self.writes)

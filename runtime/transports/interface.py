@@ -3,8 +3,8 @@
 A *writer* (prefill) posts copies from its own memory into the memory that an *owner* (decode) has
 registered. A write that has failed, timed out or been cancelled may still be placing bytes: with
 real transfer libraries, thousands of pages of a released request were overwritten after the writer
-had seen the failure. So ``Progress`` has two separate facts, ``state`` and ``drained``, and
-``drained`` needs proof.
+had seen the failure. So ``Progress`` has two separate facts: the write's ``state``, and whether it
+has *settled*, which means that it provably moves no more bytes. That field is named ``drained``.
 
 Memory is addressed by byte offset. The regions that a process registers form one offset space, end
 to end in the order given, and a copy never crosses from one region into the next.
@@ -60,8 +60,8 @@ class Region(NamedTuple):
 class Copies(NamedTuple):
     """Byte ranges to copy: three int64 arrays of one length n, in no particular order.
 
-    source, target: offsets in the writer's and the owner's offset space. nbytes: length of each
-    range, above 0.
+    * source, target: offsets in the writer's and the owner's offset space.
+    * nbytes: the length of each range, above 0.
     """
 
     source: Offsets
@@ -72,7 +72,7 @@ class Copies(NamedTuple):
     def total(self) -> int:
         """Bytes of all ranges together."""
         nbytes = self.nbytes
-        # numpy takes long to begin
+        # For a few numbers, the fixed cost of a numpy call exceeds the sum in Python.
         return sum(nbytes.tolist()) if len(nbytes) < 100 else int(nbytes.sum())
 
 
@@ -89,9 +89,10 @@ class Progress(NamedTuple):
     """The state of a posted write.
 
     * state: "pending", "done" (all bytes are placed, and no more will be) or "failed".
-    * drained: the writer provably reads and sends no more bytes. This may come long after "failed",
-      or never. Bytes already sent may still arrive, so an owner that places them itself
-      (``Caps.one_sided`` is False) revokes the incarnation before it reuses the pages.
+    * drained: the write has settled: the writer provably reads and sends no more bytes. This may
+      come long after "failed", or never. Bytes already sent may still arrive, so an owner that
+      places them itself (``Caps.one_sided`` is False) revokes the incarnation before it reuses the
+      pages.
     * reason: why it failed, or None.
     """
 
@@ -100,8 +101,8 @@ class Progress(NamedTuple):
     reason: str | None = None
 
 
-PENDING: Final = Progress("pending", False)
-DONE: Final = Progress("done", True)
+PENDING: Final = Progress("pending", drained=False)
+DONE: Final = Progress("done", drained=True)
 
 
 class _Caps(NamedTuple):
@@ -120,8 +121,8 @@ class Caps(_Caps):
       ``close``.
     * memory: the kinds of region that it accepts.
 
-    The first release's form ``Caps(one_sided, cancel, proves_death, copies_max,
-    memory)`` still works; ``cancel`` and ``copies_max`` are ignored.
+    The first release's form ``Caps(one_sided, cancel, proves_death, copies_max, memory)`` still
+    works; ``cancel`` and ``copies_max`` are ignored.
     """
 
     __slots__ = ()
@@ -135,9 +136,10 @@ class Caps(_Caps):
         cancel: str = "",
         copies_max: int | None = None,
     ) -> Caps:
-        fields: tuple[Any, ...] = (
-            (one_sided, memory, released[1]) if released else (one_sided, proves_death, memory)
-        )
+        fields: tuple[Any, ...] = (one_sided, proves_death, memory)
+        if released:
+            # In the first release's form, proves_death is the third argument and memory the fifth.
+            fields = (one_sided, memory, released[1])
         return super().__new__(cls, *fields)
 
 
@@ -159,12 +161,11 @@ owner is not reported.
 
 
 class Transport(Protocol):
-    """One process's end of the data path, as writer, owner or both. Call it from one thread at a
-    time.
+    """One process's end of the data path, as writer, owner or both. Use one thread at a time.
 
-    ``transports.make`` creates it as ``cls(node, epoch, wake, on_death,
-    **options)``. ``kvpoll.testing`` has a conformance suite for custom transports. Optional parts
-    are declared in ``capabilities.py``.
+    ``transports.make`` creates it as ``cls(node, epoch, wake, on_death, **options)``.
+    ``kvpoll.testing`` has a conformance suite for custom transports. Optional parts are declared in
+    ``capabilities.py``.
     """
 
     name: str
@@ -197,7 +198,7 @@ class Transport(Protocol):
         into an owner that has just died.
 
         Never raises for a dead peer or a bad range. A range that is empty, outside the registered
-        regions of either side or across two of them fails the write, drained and with nothing
+        regions of either side or across two of them fails the write, settled and with nothing
         placed.
         """
 
@@ -205,11 +206,11 @@ class Transport(Protocol):
         """Return the state of a write. Never blocks, and never raises for a known handle."""
 
     def abort(self, handle: int) -> None:
-        """Ask a write to stop. This proves nothing: ``poll`` reports when it has drained."""
+        """Ask a write to stop. This proves nothing: ``poll`` reports when it has settled."""
 
     def forget(self, handle: int) -> None:
         """Declare that a handle will not be polled again. Its state is freed once the write has
-        drained.
+        settled.
         """
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:

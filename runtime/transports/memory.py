@@ -20,8 +20,9 @@ from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Death, Region, Tag, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.ranges import Plan, Space, plan_of
-from kvpoll.runtime.transports.writing.posting import Body, Sizes, Write
-from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
+from kvpoll.runtime.transports.writing.descriptors import Body, Sizes
+from kvpoll.runtime.transports.writing.posting import Write
+from kvpoll.runtime.transports.writing.posting_transport import PostingTransport
 from kvpoll.spec.vocabulary import Incarnation
 
 Kind = Literal[
@@ -40,8 +41,8 @@ class Fault(NamedTuple):
     """A fault that hits one write after ``ranges`` of its ranges are placed. Its kind is one of:
 
     * delay: nothing moves for ``steps`` steps.
-    * partial: the write fails, and has drained.
-    * late: it fails without draining. The rest lands at ``Fabric.land``, whoever owns the pages
+    * partial: the write fails, and has settled.
+    * late: it fails without settling. The rest lands at ``Fabric.land``, whoever owns the pages
       then.
     * drop_completion: everything is placed, but the writer is never notified.
     * duplicate_completion: the writer is notified, and again ``steps`` steps later.
@@ -81,12 +82,14 @@ class Move:
     def __init__(
         self, writer: MemoryTransport, peer: Peer, write: Write, plan: Plan, faults: list[Fault]
     ) -> None:
-        self.writer, self.peer, self.write = writer, peer, write
+        self.writer = writer
+        self.peer = peer
+        self.write = write
         self.faults = faults
         self.placed = 0
         self.wait = 0
-        self.held = False  # a late write, which waits for ``Fabric.land``
-        self.repeat_in = 0  # steps until a completion is reported again
+        self.held = False  # A late write, which waits for ``Fabric.land``.
+        self.repeat_in = 0  # Steps until a completion is reported again.
         self._rows = _rows(plan, peer.space)
         self._next = next(self._rows, None)
 
@@ -96,9 +99,7 @@ class Move:
         return self._next is None
 
     def place(self, owner: MemoryTransport) -> None:
-        """Copy one range into the owner's memory, unless the owner itself places and has revoked
-        it.
-        """
+        """Copy one range, unless the owner places the bytes itself and has revoked the pages."""
         assert self._next is not None
         source, region, begin, nbytes = self._next
         incarnation = self.write.tag.incarnation
@@ -115,7 +116,7 @@ class Fabric:
         self.faults: list[Fault] = []
         self.steps = 0
         self._choose = choose or (lambda count: 0)
-        self._lives: dict[str, MemoryTransport] = {}
+        self._running: dict[str, MemoryTransport] = {}
         self._moves: list[Move] = []
         self._posts: dict[str, int] = {}
 
@@ -149,50 +150,49 @@ class Fabric:
         raise RuntimeError(f"the fabric still moves after {steps_max} steps")
 
     def land(self, *, tell: bool = True) -> int:
-        """Late writes place the rest of their bytes now; with ``tell`` their writers learn that
-        they have drained.
+        """Place the rest of all late writes now, and return their number.
+
+        tell: their writers learn that they have settled.
         """
         late = [move for move in self._moves if move.held]
         for move in late:
-            owner = self._lives.get(move.peer.node)
+            owner = self._running.get(move.peer.node)
             while owner is not None and owner.epoch == move.peer.epoch and not move.is_placed:
                 move.place(owner)
             if tell:
-                self._end(move, None, drained=True)
+                self._end(move, "failed")
         return len(late)
 
     def kill(self, node: str) -> None:
-        """The process ends: its writes stop between two ranges, and the owners that it wrote to
-        learn of it.
-        """
-        dead = self._lives.pop(node, None)
+        """End a process: its writes stop between two ranges, and their owners are notified."""
+        dead = self._running.pop(node, None)
         if dead is None:
             return
         owners = {move.peer.node for move in self._moves if move.writer is dead} | dead.connected
         self._moves = [move for move in self._moves if move.writer is not dead]
         for move in [move for move in self._moves if move.peer[:2] == (node, dead.epoch)]:
-            self._end(move, f"{move.peer} has ended", drained=True)
+            self._end(move, f"{move.peer} has ended")
         for name in sorted(owners):
-            if (owner := self._lives.get(name)) is not None:
+            if (owner := self._running.get(name)) is not None:
                 owner.on_death(node, dead.epoch)
 
-    # --- called by endpoints ----------------------------------------------------------------------
+    # -- called by endpoints
 
     def join(self, transport: MemoryTransport) -> None:
         """Add an instance of a node, which replaces its predecessor."""
-        former = self._lives.get(transport.node)
+        former = self._running.get(transport.node)
         if former is not None and former is not transport:
             self.kill(transport.node)
-        self._lives[transport.node] = transport
+        self._running[transport.node] = transport
 
     def leave(self, transport: MemoryTransport) -> None:
         """An endpoint closes: like its death, as far as its bytes go."""
-        if self._lives.get(transport.node) is transport:
+        if self._running.get(transport.node) is transport:
             self.kill(transport.node)
 
-    def lives_at(self, peer: Peer) -> bool:
+    def is_running(self, peer: Peer) -> bool:
         """Whether this instance of the node is running."""
-        instance = self._lives.get(peer.node)
+        instance = self._running.get(peer.node)
         return instance is not None and instance.epoch == peer.epoch
 
     def add(self, writer: MemoryTransport, peer: Peer, write: Write, plan: Plan) -> None:
@@ -202,15 +202,15 @@ class Fabric:
         fitting = [f for f in self.faults if f.node in (None, writer.node) and f.nth in (None, nth)]
         for fault in fitting:
             self.faults.remove(fault)
-        self._moves.append(
-            Move(writer, peer, write, plan, sorted(fitting, key=lambda fault: fault.ranges))
-        )
+        fitting.sort(key=lambda fault: fault.ranges)
+        self._moves.append(Move(writer, peer, write, plan, faults=fitting))
 
-    # --- one step ---------------------------------------------------------------------------------
+    # -- one step
 
     def _advance(self, move: Move) -> None:
-        writes, write = move.writer.writes, move.write
-        owner = self._lives.get(move.peer.node)
+        writes = move.writer.writes
+        write = move.write
+        owner = self._running.get(move.peer.node)
         if not write.holds:
             writes.begin(write)
         if move.wait:
@@ -218,32 +218,32 @@ class Fabric:
         elif move.repeat_in:
             move.repeat_in -= 1
             if not move.repeat_in:
-                move.writer.wake()  # the same completion, once more
+                move.writer.wake()  # The same completion, once more.
                 self._moves.remove(move)
         elif owner is None or owner.epoch != move.peer.epoch:
-            self._end(move, f"{move.peer} has ended", drained=True)
+            self._end(move, f"{move.peer} has ended")
         elif write.aborted:
-            self._end(move, "aborted by its user", drained=True)
+            self._end(move, "aborted by its user")
         elif write.tag.incarnation in owner.revoked:
-            self._end(move, "revoked by its owner", drained=True)
+            self._end(move, "revoked by its owner")
         elif move.faults and move.faults[0].ranges <= move.placed:
-            self._strike(move, move.faults.pop(0))
+            self._apply_fault(move, move.faults.pop(0))
         elif not move.is_placed:
             move.place(owner)
         else:
             writes.release(write)
             self._moves.remove(move)
 
-    def _strike(self, move: Move, fault: Fault) -> None:
+    def _apply_fault(self, move: Move, fault: Fault) -> None:
         match fault.kind:
             case "delay":
                 move.wait = fault.steps
             case "partial":
-                self._end(move, f"failed after {move.placed} ranges", drained=True)
+                self._end(move, f"failed after {move.placed} ranges")
             case "late":
                 move.held = True
                 move.writer.writes.fail(
-                    move.write, f"failed after {move.placed} ranges", drained=False
+                    move.write, f"failed after {move.placed} ranges", settled=False
                 )
             case "drop_completion" | "duplicate_completion":
                 self._complete(move, fault)
@@ -253,7 +253,7 @@ class Fabric:
                 self.kill(move.writer.node)
 
     def _complete(self, move: Move, fault: Fault) -> None:
-        owner = self._lives[move.peer.node]
+        owner = self._running[move.peer.node]
         while not move.is_placed:
             move.place(owner)
         if fault.kind == "drop_completion":
@@ -262,14 +262,15 @@ class Fabric:
             move.writer.writes.release(move.write)
             move.repeat_in = max(1, fault.steps)
 
-    def _end(self, move: Move, reason: str | None, *, drained: bool) -> None:
-        move.writer.writes.fail(move.write, reason or "failed", drained=drained)
+    def _end(self, move: Move, reason: str) -> None:
+        move.writer.writes.fail(move.write, reason, settled=True)
         self._moves.remove(move)
 
 
 class MemoryTransport(PostingTransport[Any]):
-    """One endpoint of a fabric. one_sided: False makes the owner place the bytes, so that
-    ``revoke`` fences.
+    """One endpoint of a fabric.
+
+    one_sided: False makes the owner place the bytes, so that ``revoke`` fences.
     """
 
     name = "memory"
@@ -286,8 +287,9 @@ class MemoryTransport(PostingTransport[Any]):
         one_sided: bool = True,
     ) -> None:
         super().__init__(node, epoch, wake)
-        self.wake, self.on_death = wake, on_death
-        self.caps = Caps(one_sided, True, frozenset({"host"}))
+        self.wake = wake
+        self.on_death = on_death
+        self.caps = Caps(one_sided=one_sided, proves_death=True, memory=frozenset({"host"}))
         self.fabric = fabric
         self.revoked: set[Incarnation] = set()
         self._allows: dict[Incarnation, Allows] = {}
@@ -301,7 +303,7 @@ class MemoryTransport(PostingTransport[Any]):
     def _export(self, regions: Sequence[Region]) -> Descriptor:
         return Descriptor(self.node, self.epoch, [region.nbytes for region in regions])
 
-    def _reach(self, body: Descriptor) -> Peer:
+    def _make_peer(self, body: Descriptor) -> Peer:
         """Create the peer. Writes to an instance that has ended fail when their turn comes."""
         self.connected.add(body.node)
         return Peer(body.node, body.epoch, Space(body.sizes))
@@ -314,21 +316,16 @@ class MemoryTransport(PostingTransport[Any]):
         """No-op: there is no thread to end."""
 
     def _plan(self, copies: Copies | CompactCopies, peer: Peer) -> Plan:
-        """Ranges stay as they were posted: a test decides between which two of them something
-        happens.
-        """
-        return plan_of(
-            copies.expanded() if isinstance(copies, CompactCopies) else copies,
-            self.space,
-            peer.space,
-            merged=False,
-        )
+        """Check the ranges without merging them, so that a test can act between any two."""
+        if isinstance(copies, CompactCopies):
+            copies = copies.expanded()
+        return plan_of(copies, self.space, peer.space, merged=False)
 
     def _start(self, peer: Peer, tag: Tag, plan: Any) -> int:
         """Queue the write; it moves with the fabric's steps."""
-        if not self.fabric.lives_at(peer):
+        if not self.fabric.is_running(peer):
             return self.writes.add_ended(tag, f"{peer} has ended")
-        if not self.fabric._lives[peer.node]._takes(self.node, tag.incarnation, plan):
+        if not self.fabric._running[peer.node]._takes(self.node, tag.incarnation, plan):
             return self.writes.add_ended(
                 tag, f"{peer} has not published these pages to {self.node}"
             )
@@ -344,19 +341,16 @@ class MemoryTransport(PostingTransport[Any]):
         return self.descriptor
 
     def _takes(self, node: str, incarnation: Incarnation, plan: Plan) -> bool:
-        """What was never limited by ``invite`` or ``accept`` is open to all."""
-        allows, is_invited = (
-            self._allows.get(incarnation),
-            node in self._invited.get(incarnation, {node}),
-        )
-        return self.caps.one_sided or (
-            is_invited and (allows is None or allows(plan.target, plan.nbytes))
-        )
+        """Return whether this owner takes a write. Without ``invite`` and ``accept``, it does."""
+        if self.caps.one_sided:
+            return True
+        if incarnation in self._invited and node not in self._invited[incarnation]:
+            return False
+        allows = self._allows.get(incarnation)
+        return allows is None or allows(plan.target, plan.nbytes)
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Give up an incarnation's pages. True, and a fence, only when the owner places the bytes
-        itself.
-        """
+        """Withdraw an incarnation's pages. That fences only if the owner places the bytes."""
         self.revoked.add(incarnation)
         return not self.caps.one_sided
 
@@ -368,7 +362,7 @@ class MemoryTransport(PostingTransport[Any]):
 
     def _close(self) -> None:
         self.fabric.leave(self)
-        self.writes.fail_all("the transport is closed", drained=True)
+        self.writes.fail_all("the transport is closed", settled=True)
 
 
 def _rows(plan: Plan, owner: Space) -> Iterator[tuple[int, int, int, int]]:

@@ -27,7 +27,7 @@ from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import PENDING, Copies, Region, Tag
 from kvpoll.runtime.transports.shm import ShmTransport
-from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.spec.vocabulary import Incarnation
 
 PAGES = range(32)
@@ -57,7 +57,7 @@ def held_by_proxy(owner, write, nbytes, resets):
     assert held.count(0xEE) >= nbytes
     here.sendall(held)
     here.shutdown(socket.SHUT_WR)
-    assert list(tcp_owner.answers(bytearray(here.makefile("rb").read()))), (
+    assert list(tcp_wire.answers(bytearray(here.makefile("rb").read()))), (
         "the owner took no frame from the proxy"
     )
 

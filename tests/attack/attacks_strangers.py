@@ -31,8 +31,8 @@ from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.control import messages
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.runtime.system.port_limits import BOOTSTRAP
-from kvpoll.runtime.transports.tcp import owner as tcp_owner
-from kvpoll.runtime.transports.writing import posting
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
+from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
 
@@ -170,10 +170,10 @@ def d28_open_bootstrap_undoes_secret():
     assert callers.poll(WAIT_S * 1000), "decode did not call the stranger"
     assert not ear.poll(1000), "the stranger reads what decode says"
     room = Incarnation(1, 0, decode.epoch)
-    told = posting.decode(
+    told = descriptors.decode(
         "tcp",
         decode.transport.invite(prefill.node, room),
-        tcp_owner.Descriptor,
+        tcp_wire.Descriptor,
         decode.node,
         decode.epoch,
     )
@@ -181,11 +181,13 @@ def d28_open_bootstrap_undoes_secret():
     # and had he read the cookie, page 9 is not his
     for named in (room, Incarnation(99, 0, decode.epoch)):
         lane = connect(told.port)
-        lane.sendall(tcp_owner.pack(posting.Hello(prefill.node, false.process_epoch, told.cookie)))
-        assert lane.recv(1 << 12) == tcp_owner.pack(tcp_owner.Answer(None)), (
+        lane.sendall(
+            tcp_wire.pack(descriptors.Hello(prefill.node, false.process_epoch, told.cookie))
+        )
+        assert lane.recv(1 << 12) == tcp_wire.pack(tcp_wire.Answer(None)), (
             "the cookie does not let him in"
         )
-        lane.sendall(tcp_owner.pack(tcp_owner.Frame(1, named, *place)) + b"Z" * SMALL.page_bytes)
+        lane.sendall(tcp_wire.pack(tcp_wire.Frame(1, named, *place)) + b"Z" * SMALL.page_bytes)
         with contextlib.suppress(ConnectionError):
             lane.recv(1 << 12)  # decode has dealt with it
     assert stage.holding(decode, range(64), 0) == 64, "a page of another request was overwritten"

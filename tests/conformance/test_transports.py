@@ -116,7 +116,7 @@ class DrainedTooSoon(MemoryTransport):
     def abort(self, handle: int) -> None:
         write = self.writes._writes[handle]
         self.writes.abort(handle)
-        self.writes.fail(write, "aborted", drained=True)
+        self.writes.fail(write, "aborted", settled=True)
         write.aborted = False
 
 
@@ -181,7 +181,7 @@ class TimelessPeer(MemoryTransport):
     """Addresses a peer by its name alone: a write for an older life lands in the newer one."""
 
     def post(self, peer: Peer, copies: Copies, tag: Tag) -> int:
-        life = self.fabric._lives.get(peer.node)
+        life = self.fabric._running.get(peer.node)
         return super().post(peer if life is None else peer._replace(epoch=life.epoch), copies, tag)
 
 
@@ -190,7 +190,9 @@ class Forgiving(MemoryTransport):
 
     def poll(self, handle: int) -> Progress:
         progress = super().poll(handle)
-        return DONE if progress.state == "failed" and handle < self.writes._last else progress
+        return (
+            DONE if progress.state == "failed" and handle < self.writes._last_handle else progress
+        )
 
 
 class NeverDrains(MemoryTransport):

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.engines
 TWO_HELLOS = """
 import sys, threading
 import msgspec
-from kvpoll.runtime.transports.writing.posting import Hello, heard
+from kvpoll.runtime.transports.writing.posting import Hello, try_decode
 
 data, calls = msgspec.msgpack.encode(Hello("P0", 1, b"")), []
 
@@ -22,7 +22,7 @@ def switch(frame, event, _):
         calls.append(frame.f_code.co_name)
 
 sys.setprofile(switch)
-node = heard(data, Hello).node
+node = try_decode(data, Hello).node
 sys.setprofile(None)
 print(node)
 """

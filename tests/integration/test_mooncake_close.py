@@ -5,7 +5,11 @@ import socket
 import pytest
 
 from kvpoll.runtime.system.open_files import hang_up
-from kvpoll.runtime.transports.mooncake import MooncakeAgent, open_interfaces, transport
+from kvpoll.runtime.transports.mooncake import (
+    MooncakeAgent,
+    open_interfaces,
+)
+from kvpoll.runtime.transports.mooncake import agent as mooncake_agent
 
 
 @pytest.mark.engines
@@ -33,7 +37,7 @@ def test_a_handshake_with_a_paused_peer_does_not_hold_up_the_destructor(
     """Only the RDMA workers begin one by themselves (tests/rdma), so here a plain socket stands in
     for theirs.
     """
-    monkeypatch.setattr(transport, "HANDSHAKE_LIMIT_S", 0.1)
+    monkeypatch.setattr(mooncake_agent, "HANDSHAKE_LIMIT_S", 0.1)
     assert not open_interfaces(), "make engines runs this in a network namespace"
     agent, received = MooncakeAgent("127.0.0.1", "tcp", ""), []
     with (

@@ -12,7 +12,7 @@ from support import host_engine
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
 from kvpoll.runtime.transports.mooncake import MooncakeAgent
-from kvpoll.runtime.transports.mooncake.transport import _columns
+from kvpoll.runtime.transports.mooncake.agent import _columns
 from kvpoll.runtime.transports.writing.writer_thread import Broken
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.harness.worker import Place, Report, Worker, WorkerEnded, enter_namespace

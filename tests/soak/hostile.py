@@ -18,8 +18,8 @@ import numpy as np
 
 from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.control import messages
-from kvpoll.runtime.transports.tcp import owner as tcp
-from kvpoll.runtime.transports.writing.posting import SECRET_BYTES, Hello
+from kvpoll.runtime.transports.tcp import wire as tcp
+from kvpoll.runtime.transports.writing.descriptors import SECRET_BYTES, Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 CONNECTIONS: Final = 4

@@ -19,7 +19,7 @@ from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.system.open_files import listeners, open_files
 from kvpoll.runtime.transports.agents import agent_peer
-from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.runtime.transports.writing.posting import Write
 from kvpoll.runtime.transports.writing.writer_thread import Peer
 from kvpoll.staging.harness import engine
@@ -44,7 +44,7 @@ LIMITS = {
     "LIMIT_S": silences,
     "REMEMBERED_S": outages,
     "LOST_AFTER_S": agent_peer,
-    "STALL_S": tcp_owner,
+    "STALL_S": tcp_wire,
 }
 
 

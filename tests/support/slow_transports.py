@@ -11,12 +11,13 @@ from typing import Any
 from kvpoll.runtime.transports.interface import Copies, Death, Tag, Wake
 from kvpoll.runtime.transports.plans.ranges import Plan, cut
 from kvpoll.runtime.transports.shm import transport as shm
+from kvpoll.runtime.transports.shm.writer import PIECE_RANGES, ShmPeer
 from kvpoll.runtime.transports.tcp import transport as tcp
-from kvpoll.runtime.transports.writing.posting import Hello
+from kvpoll.runtime.transports.writing.descriptors import Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 
-class SlowShmPeer(shm.ShmPeer):
+class SlowShmPeer(ShmPeer):
     bytes_per_s = 0.0
 
     def place_at_once(self, copies: Copies) -> bool:
@@ -34,13 +35,13 @@ class SlowShm(shm.ShmTransport):
         super().__init__(node, epoch, wake, on_death)
         self._bytes_per_s = bytes_per_s
 
-    def _reach(self, body: shm.Descriptor) -> SlowShmPeer:
+    def _make_peer(self, body: shm.Descriptor) -> SlowShmPeer:
         peer, piece_bytes = (
             SlowShmPeer(body, self.space, self.writes, self.node, self.epoch),
             max(1, int(self._bytes_per_s / 20)),
         )
         peer.bytes_per_s = self._bytes_per_s
-        peer._cut = lambda plan: cut(plan, shm.PIECE_RANGES, piece_bytes)
+        peer._cut = lambda plan: cut(plan, PIECE_RANGES, piece_bytes)
         return peer
 
 
@@ -65,7 +66,7 @@ class SlowTcp(tcp.TcpTransport):
         super().__init__(node, epoch, wake, on_death)
         self._bytes_per_s = bytes_per_s
 
-    def _reach(self, body: Any) -> SlowTcpPeer:
+    def _make_peer(self, body: Any) -> SlowTcpPeer:
         peer = SlowTcpPeer(
             body, Hello(self.node, self.epoch, body.cookie), self._source, self.writes
         )

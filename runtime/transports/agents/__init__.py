@@ -1,3 +1,1 @@
-"""What NIXL and Mooncake share: agents, their replacement as a fence, and moving bytes
-through one.
-"""
+"""What NIXL and Mooncake share: agents, moving bytes through one, and replacing it as a fence."""

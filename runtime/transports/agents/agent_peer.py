@@ -1,5 +1,7 @@
-"""Moves the bytes between this process and one agent of a peer, by writes or by reads of NIXL or
-Mooncake.
+"""Moves the bytes between this process and one agent of a peer, by writes or by reads.
+
+A part takes several waits: for a staging buffer, for a GPU kernel, and for the library. So each
+part is a generator (``_move``) that yields where it would wait, and each poll resumes it.
 
 A connection that has been idle or broken is tested with one small transfer before pages move. So a
 dead connection is replaced without failing a request, and an unreachable peer holds no pages. No
@@ -11,103 +13,95 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvpoll.runtime.system import clock
-from kvpoll.runtime.transports.agents.engine import EnginePeer
-from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce
-from kvpoll.runtime.transports.interface import Region, Tag
+from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
+from kvpoll.runtime.transports.agents.engine import LibraryPeer
+from kvpoll.runtime.transports.agents.renewal import Renewal
+from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce, Bounces
+from kvpoll.runtime.transports.interface import Region, Tag, one_line
 from kvpoll.runtime.transports.plans.compact import Staging
 from kvpoll.runtime.transports.plans.page_parts import Memory, page_parts
 from kvpoll.runtime.transports.plans.parts import Cutter, Part
-from kvpoll.runtime.transports.plans.ranges import Planned
+from kvpoll.runtime.transports.plans.ranges import Planned, Space
 from kvpoll.runtime.transports.plans.whole import WholePlan
-from kvpoll.runtime.transports.writing.posting import Body, PostedWrites, Write, one_line
+from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
 from kvpoll.statemachine.ranks.host import engine_of
 
 SCRATCH_BYTES: Final = 128
+"""Bytes that a connection test reads. Over mlx5, UCX cannot read 64 or fewer from a GPU."""
+
 TEST_WRITE_BYTES: Final = 64
-"""A test reads more than the 64 bytes that UCX cannot read from a GPU over mlx5. It writes what
-0.3.0 has room for.
-"""
+"""Bytes that a connection test writes. A peer of kvpoll 0.3.0 has no room for more."""
 
 IDLE_S: Final = 0.5
+"""Time without an answer after which a connection is tested before its next use."""
+
 TEST_LIMIT_S: Final = 30.0
+"""Time after which a connection test starts no further attempt."""
+
 TEST_ATTEMPTS: Final = 3
-"""A test is given up after this many errors, or after the limit."""
+"""Number of errors after which a connection test fails."""
 
 FRESH_AFTER_S: Final = 5.0
-"""A test without an answer starts again on a new connection, since the pauses of TCP's retries grow
-to minutes. The first one after an answer gets twice as long.
+"""Time after which an unanswered test moves to a new connection; twice as long at first.
+
+On the old connection, the pauses between TCP's retries would grow to minutes.
 """
 
 LOST_AFTER_S: Final = 60.0
-"""A part counts as broken off when the owner has been silent this long. NIXL itself would wait
-without a limit.
-"""
+"""Silence after which a part counts as broken. NIXL itself would wait without a limit."""
 
 PART_S: Final = 0.05
-"""On a fast link, parts grow until one takes this long. Each costs the GIL, but an abort waits for
-the running one.
-"""
+"""Target duration of a part. Short parts cost more GIL time, and long ones delay an abort."""
 
 BUFFER_WAIT_S: Final = STUCK_S + 0.1
-"""If no staging buffer has become free for this long, sick peers hold them all, and parts go
-without one.
-"""
+"""Time without a free staging buffer after which parts go unstaged, as sick peers hold them all."""
 
 
 class Unanswered(Refused):
     """A test of a connection has ended with neither an answer nor an error."""
 
 
-class Agent(Protocol):
-    """One instance of an engine. ``body`` is a peer's descriptor. Safe to use from
-    several threads.
-    """
+class AgentSource(Protocol):
+    """What a peer uses of its transport. ``generations.AgentTransport`` explains the members."""
 
-    def register(self, regions: Sequence[Region]) -> None:
-        """Register more memory. Raises TransportError."""
+    name: str
+    space: Space
+    on_device: NDArray[np.bool_]
+    depth: int
+    part_ranges: int
+    part_bytes: int
+    growth_max: int
+    mixes_memory: bool
+    keeps_connections: bool
+    read_advice: str
+    scratch: Region
+    read_scratch: Region
+    bounces: Bounces | None
+    renewal: Renewal[Agent] | None
 
-    def describe(self, regions: Sequence[Region], **common: Any) -> Body:
-        """The descriptor, with these fields of every descriptor."""
-
-    def start(self, body: Any, part: Part, is_read: bool, is_test: bool = False) -> Any:
-        """Start to write or read a part. A test of the connection must not block. Raises Refused or
-        Broken.
-        """
-
-    def progress(self) -> None:
-        """Serve the peers' reads, where the engine has no thread for that."""
-
-    def landed(self, ticket: Any) -> bool:
-        """Are all its bytes placed? Raises Broken."""
-
-    def keep_mapped(self, body: Any) -> None:
-        """Keep a peer's GPU memory mapped until ``disconnect``, where each transfer would otherwise
-        map it again.
-
-        Call it after a transfer has completed. Raises TransportError, once for a connection.
-        """
-
-    def disconnect(self, body: Any) -> None:
-        """Drop the connection to an owner; the next write makes a new one."""
-
-    def close(self) -> None:
-        """Destroy it. When this returns, nothing can be written through it."""
+    @property
+    def agent(self) -> Agent: ...
+    def take_agent(self) -> Agent: ...
+    def give_back(self, agent: Agent) -> None: ...
 
 
 @dataclass(eq=False)
-class _Ticket:
-    """A part in flight: its agent and connection, its write (a test has none), and its staging
-    buffer.
+class Ticket:
+    """A part in flight.
 
-    steps: moves the part, and yields whenever it would have to wait.
+    * connection: the number of the connection on which it began.
+    * write: None for a connection test or a read of samples.
+    * steps: moves the part, and yields whenever it would have to wait.
+    * bounce: its staging buffer, if it has one.
     """
 
     agent: Agent
@@ -118,140 +112,165 @@ class _Ticket:
     begun_s: float = field(default_factory=clock.wall_s)
 
 
-class AgentPeer(EnginePeer):
-    """One agent of a peer. ``transport`` is an ``AgentTransport``.
+class AgentPeer(LibraryPeer[Part, Ticket]):
+    """Writes to one agent of a peer, or reads from it.
 
-    reader: the agent that reads from the peer; without one, the transport's current agent writes to
-    it. on_progress: is called for each part that has landed.
+    reader: the agent that reads from the peer. Without one, the transport's current agent writes.
+    on_progress: called for each part that has landed.
     """
 
+    transport: AgentSource
     test_limit_s = math.inf
 
     def __init__(
-        self, transport: Any, body: Any, writes: PostedWrites, reader: Agent | None = None
+        self,
+        transport: AgentSource,
+        body: AgentDescriptor,
+        writes: PostedWrites,
+        reader: Agent | None = None,
     ) -> None:
         super().__init__(transport, body, writes)
-        self.generation, self._reader = body.generation, reader
+        self.generation = body.generation
+        self._reader = reader
         self.on_progress: Callable[[], None] = lambda: None
+        # Which of the peer's regions are on a GPU. Mooncake does not need to know, so its
+        # descriptor lacks these fields.
         self._on_device = np.full(len(body.regions), getattr(body, "kind", "host") == "cuda")
         self._on_device &= ~np.isin(np.arange(len(body.regions)), getattr(body, "on_host", ()))
-        self._connection, self._engine = 0, (engine_of(body.node), body.epoch)
-        self._answered_s = -IDLE_S
-        self._tickets: set[_Ticket] = set()
-        self._agent: Agent | None = None
-        self._is_silent = False
+        self._own_memory = Memory(transport.space, transport.on_device)
+        self._peer_memory = Memory(self.space, self._on_device)
         self._cut = self._parts_of
-        self._memories = (
-            Memory(transport.space, transport.on_device),
-            Memory(self.space, self._on_device),
-        )
-        self._growth = 1
+        self._growth = 1  # The factor by which parts may exceed the transport's limits.
+        self._peer_engine = (engine_of(body.node), body.epoch)
+        self._tickets: set[Ticket] = set()
+        self._last_agent: Agent | None = None
+        self._connection_number = 0
+        self._answered_s = -IDLE_S
+        self._is_silent = False  # The last test has ended without an answer.
 
     def connect(self) -> None:
-        """Test the connection if that is due."""
-        is_new = self._agent is not (self._reader or self.transport.agent)
-        is_due = (is_new or clock.wall_s() > self._answered_s + IDLE_S) and (
-            self._reader or self.body.scratch
-        )
-        if is_due and not any(flight.write.is_pending for flight in self._flying):
-            self._test()
+        """Test the connection if it is new or has been idle."""
+        has_new_agent = self._last_agent is not (self._reader or self.transport.agent)
+        is_due = has_new_agent or clock.wall_s() > self._answered_s + IDLE_S
+        can_test = self._reader is not None or self.body.scratch != 0
+        if is_due and can_test:
+            is_in_use = any(flight.write.is_pending for flight in self._in_flight)
+            if not is_in_use:
+                self._test_connection()
 
-    def begin(self, part: Part, tag: Tag) -> _Ticket:
+    def begin(self, part: Part, tag: Tag) -> Ticket:
         """Start a part."""
         return self._start(part, self._current)
 
-    def landed(self, ticket: _Ticket) -> bool:
+    def landed(self, ticket: Ticket) -> bool:
         """Advance a part, and return whether it is complete. Raises Refused or Broken."""
+        # The generator yields None while it waits, so True means that it is exhausted.
         return bool(next(ticket.steps, True))
 
     def close(self) -> None:
-        """Release the connection and the buffers. What the agent cannot release comes back when it
-        is replaced.
-        """
+        """Release the connection and the buffers."""
         is_abandoned = bool(self._tickets) or self._is_silent
         for ticket in list(self._tickets):
             self._give_back(ticket)
-        with contextlib.suppress(Exception):  # the transport may have closed
-            (self._reader or self.transport.agent).disconnect(self.body)
-        used, self._agent, renewal = self._agent, None, self.transport.renewal
-        if (
-            used is not None
-            and renewal is not None
-            and (is_abandoned or self.transport.keeps_connections)
-        ):
-            renewal.has_leftovers(used)
-
-    def _parts_of(self, plan: Planned) -> Iterator[Part]:
-        own = self.transport
-        limits = own.part_ranges * self._growth, own.part_bytes * self._growth
-        parts = page_parts(plan, *self._memories, *limits) if isinstance(plan, WholePlan) else None
-        if parts is None:
-            how = self._reader is not None, own.bounces is not None
-            return Cutter(own.on_device, self._on_device, *how, *limits).parts(plan)
-        if (
-            own.mixes_memory
-            and len(parts) > 1
-            and len(parts[-1].nbytes) == len(parts[-1].own.rows) == 1
-        ):
-            parts[-2:] = [parts[-2]._replace(rider=parts[-1])]
-        return iter(parts)
-
-    def _adapt(self, part: Part, took_s: float) -> None:
-        """Fit the size of further parts to the speed of this one. A short part that is quick says
-        little.
-        """
-        own, planes = self.transport, len(part.own.rows)
-        if took_s > 2 * PART_S or self._growth < own.growth_max:
-            size = planes * max(
-                len(part.nbytes) / own.part_ranges, sum(part.nbytes.tolist()) / own.part_bytes
-            )
-            fitting = int(min(own.growth_max, size * PART_S / max(took_s, 1e-6)))
-            self._growth = max(fitting, 1 if took_s > 2 * PART_S else self._growth)
+        with contextlib.suppress(Exception):  # The transport may have closed.
+            agent = self._reader or self.transport.agent
+            agent.disconnect(self.body)
+        last_agent = self._last_agent
+        self._last_agent = None
+        renewal = self.transport.renewal
+        # What the agent cannot release comes back only when the agent is replaced.
+        has_leftovers = is_abandoned or self.transport.keeps_connections
+        if has_leftovers and last_agent is not None and renewal is not None:
+            renewal.note_leftovers(last_agent)
 
     def _step(self) -> None:
-        """Start as much of a write as may be in flight before any of it is polled, since a poll
-        releases the GIL.
+        """Start as many parts of a write as may be in flight, and only then poll.
+
+        Each poll releases the GIL, and getting it back from a busy engine takes milliseconds.
         """
-        while self._gone is None and self._begin_next():
+        while self._end_reason is None and self._advance_queue():
             if self._current is None:
-                self._look()
+                self._poll_parts()
                 return
         super()._step()
 
+    # -- the size of parts
+
+    def _parts_of(self, plan: Planned) -> Iterator[Part]:
+        transport = self.transport
+        ranges_max = transport.part_ranges * self._growth
+        bytes_max = transport.part_bytes * self._growth
+        parts = None
+        if isinstance(plan, WholePlan):
+            parts = page_parts(plan, self._own_memory, self._peer_memory, ranges_max, bytes_max)
+        if parts is None:
+            cutter = Cutter(
+                own=transport.on_device,
+                theirs=self._on_device,
+                is_read=self._reader is not None,
+                can_stage=transport.bounces is not None,
+                ranges_max=ranges_max,
+                bytes_max=bytes_max,
+            )
+            return cutter.parts(plan)
+        if transport.mixes_memory and len(parts) > 1:
+            last = parts[-1]
+            is_single_range = len(last.nbytes) == len(last.own.rows) == 1
+            if is_single_range:
+                # This is usually the aux row, which would otherwise cost a round trip of its own.
+                del parts[-1]
+                parts[-1] = parts[-1]._replace(rider=last)
+        return iter(parts)
+
+    def _adapt_part_size(self, part: Part, took_s: float) -> None:
+        """Fit the parts of later writes to the speed of this part."""
+        transport = self.transport
+        was_slow = took_s > 2 * PART_S
+        if not was_slow and self._growth >= transport.growth_max:
+            return
+        share_of_ranges = len(part.nbytes) / transport.part_ranges
+        share_of_bytes = sum(part.nbytes.tolist()) / transport.part_bytes
+        relative_size = len(part.own.rows) * max(share_of_ranges, share_of_bytes)
+        fitting = int(min(transport.growth_max, relative_size * PART_S / max(took_s, 1e-6)))
+        # Latency makes every short part look inefficient, so only a slow part may lower the size.
+        self._growth = max(fitting, 1 if was_slow else self._growth)
+
     # -- one part
 
-    def _start(self, part: Part, write: Write | None) -> _Ticket:
-        agent = self._agent = self._reader or self.transport.take_agent()
-        ticket = _Ticket(agent, self._connection, write)
+    def _start(self, part: Part, write: Write | None) -> Ticket:
+        agent = self._reader or self.transport.take_agent()
+        self._last_agent = agent
+        ticket = Ticket(agent=agent, connection=self._connection_number, write=write)
         ticket.steps = self._move(part, ticket)
         self._tickets.add(ticket)
-        self.landed(ticket)
+        self.landed(ticket)  # This runs the steps up to their first wait.
         return ticket
 
-    def _move(self, part: Part, ticket: _Ticket) -> Iterator[None]:
-        """A broken write's buffer is reused at once: what is still read from it goes to a request
-        that has failed.
-
-        A broken read may still fill its buffer, and keeps it until ``close``.
-        """
+    def _move(self, part: Part, ticket: Ticket) -> Iterator[None]:
+        """Move a part, and then release its buffer and its agent."""
         try:
-            yield from (
-                self._transfer(part, ticket) if part.staging is None else self._staged(part, ticket)
-            )
+            if part.staging is None:
+                yield from self._transfer(part, ticket)
+            else:
+                yield from self._transfer_staged(part, ticket)
         except Exception as error:
-            if self._reader is None or ticket.bounce is None or isinstance(error, Refused):
+            # A broken read may still fill its buffer, so it keeps it until ``close``. A broken
+            # write's buffer can be reused: what is still sent from it goes to a failed request.
+            reads_into_buffer = self._reader is not None and ticket.bounce is not None
+            if not reads_into_buffer or isinstance(error, Refused):
                 self._give_back(ticket)
             raise
         self._give_back(ticket)
 
-    def _staged(self, part: Part, ticket: _Ticket) -> Iterator[None]:
-        assert part.staging is not None and part.unstaged is not None
+    def _transfer_staged(self, part: Part, ticket: Ticket) -> Iterator[None]:
+        """Gather into a buffer and write that, or read into a buffer and scatter that."""
         bounces = self.transport.bounces
-        with _refusing():
-            while (
-                bounce := bounces.take(self._engine)
-            ) is None and clock.wall_s() < bounces.taken_s + BUFFER_WAIT_S:
+        assert part.staging is not None and part.unstaged is not None and bounces is not None
+        with _errors_as_refusals():
+            bounce = bounces.take(self._peer_engine)
+            while bounce is None and clock.wall_s() < bounces.taken_s + BUFFER_WAIT_S:
                 yield
+                bounce = bounces.take(self._peer_engine)
             ticket.bounce = bounce
             if bounce is not None and ticket.agent not in bounce.known_to:
                 ticket.agent.register([bounce.region])
@@ -262,56 +281,53 @@ class AgentPeer(EnginePeer):
             return
         if self._reader is None:
             yield from _copy(bounce, part.staging, scatters=False)
-        own = part.own._replace(rows=part.own.rows + bounce.region.address)
-        yield from self._transfer(Part(own, part.theirs, part.nbytes), ticket)
+        in_buffer = part.own._replace(rows=part.own.rows + bounce.region.address)
+        yield from self._transfer(Part(in_buffer, part.theirs, part.nbytes), ticket)
         if self._reader is not None:
             yield from _copy(bounce, part.staging, scatters=True)
 
-    def _transfer(self, part: Part, ticket: _Ticket) -> Iterator[None]:
-        """After an error the connection is replaced: a failed UCX endpoint stays failed."""
-        agent, write = ticket.agent, ticket.write
+    def _transfer(self, part: Part, ticket: Ticket) -> Iterator[None]:
+        """Hand a part to the library, and yield until it has landed. Raises Refused or Broken."""
+        agent = ticket.agent
+        write = ticket.write
         if write is not None and not write.is_pending:
             raise Refused("it has been aborted")
+        is_read = self._reader is not None
+        is_test = write is None and len(part.nbytes) == 1
         try:
-            inner = agent.start(
-                self.body, part, self._reader is not None, write is None and len(part.nbytes) == 1
-            )
-            while not agent.landed(inner):
-                silent_s, renewal = (
-                    clock.wall_s() - max(ticket.begun_s, self._heard_s),
-                    self.transport.renewal,
-                )
+            library_ticket = agent.start(self.body, part, is_read, is_test)
+            while not agent.landed(library_ticket):
+                silent_s = clock.wall_s() - max(ticket.begun_s, self._heard_s)
                 if silent_s > LOST_AFTER_S:
                     raise Broken(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
-                if (
-                    write is not None
-                    and not write.is_pending
-                    and renewal
-                    and renewal.is_held_up(agent, silent_s)
-                ):
+                renewal = self.transport.renewal
+                has_failed = write is not None and not write.is_pending
+                if has_failed and renewal and renewal.is_held_up(agent, silent_s):
                     raise Broken(
                         f"{self._owner} has not answered, "
                         "and other writes wait for the end of this agent"
                     )
                 yield
         except Exception as error:
-            if (
-                self.transport.renewal is not None
-                and write is not None
-                and not isinstance(error, Refused)
-            ):
-                self.transport.renewal.broke(agent, self, write)
+            renewal = self.transport.renewal
+            may_still_move = not isinstance(error, Refused)
+            if may_still_move and renewal is not None and write is not None:
+                renewal.note_broken(agent, self, write)
+            # A failed UCX endpoint stays failed, and would fail every later part too.
             self._disconnect(ticket)
             raise
-        self._answered_s, self._is_silent = clock.wall_s(), False
+        self._answered_s = clock.wall_s()
+        self._is_silent = False
         if write is not None:
             self._heard_s = self._answered_s
-            self._adapt(part, self._answered_s - ticket.begun_s)
+            self._adapt_part_size(part, self._answered_s - ticket.begun_s)
             self.on_progress()
 
-    def _disconnect(self, ticket: _Ticket) -> None:
-        if ticket.connection == self._connection:
-            self._connection, self._answered_s = self._connection + 1, -IDLE_S
+    def _disconnect(self, ticket: Ticket) -> None:
+        """Drop a part's connection, unless the failure of another part has already replaced it."""
+        if ticket.connection == self._connection_number:
+            self._connection_number += 1
+            self._answered_s = -IDLE_S
             self._growth = 1
             self._disconnected()
             ticket.agent.disconnect(self.body)
@@ -319,7 +335,7 @@ class AgentPeer(EnginePeer):
     def _disconnected(self) -> None:
         """For subclasses: the next part will go through a new connection."""
 
-    def _give_back(self, ticket: _Ticket) -> None:
+    def _give_back(self, ticket: Ticket) -> None:
         """Release a part's buffer and agent, once."""
         if ticket in self._tickets:
             self._tickets.remove(ticket)
@@ -329,52 +345,60 @@ class AgentPeer(EnginePeer):
 
     # -- the test of a connection
 
-    def _test_part(self) -> Part:
-        """A write to the peer's scratch memory, or a read of its first bytes, which needs no host
-        memory.
-        """
-        if self._reader is None:
-            return Part.single(
-                (self.transport.scratch.address, False),
-                (self.body.scratch, False),
-                TEST_WRITE_BYTES,
-            )
-        own, (address, nbytes) = self.transport.read_scratch, self.body.regions[0]
-        theirs = address, bool(self._on_device[0])
-        return Part.single((own.address, own.kind == "cuda"), theirs, min(nbytes, SCRATCH_BYTES))
-
-    def _test(self) -> None:
-        """Move a few bytes, and wait. Raises Refused: no byte of a page has moved."""
+    def _test_connection(self) -> None:
+        """Move a few bytes, and wait for them. Raises Refused, since no page has been touched."""
         limit_s = min(TEST_LIMIT_S, self.test_limit_s)
-        part, until_s, errors = self._test_part(), clock.wall_s() + limit_s, 0
+        part = self._test_part()
+        until_s = clock.wall_s() + limit_s
+        errors = 0
         why = f"no answer within {limit_s:g} s"
         while errors < TEST_ATTEMPTS and clock.wall_s() < until_s:
             if not self._is_wanted():
                 return
             try:
-                if self._is_answered(self._start(part, None)):
+                if self._await_answer(self._start(part, None)):
                     return
             except (Broken, Refused) as error:
-                why, errors = one_line(error), errors + 1
+                why = one_line(error)
+                errors += 1
         if self._reader is not None:
             kind = Refused if errors else Unanswered
             raise kind(f"{self._owner} cannot be read ({why}){self.transport.read_advice}")
         raise Refused(f"{self._owner} cannot be reached: {why}")
 
-    def _is_answered(self, ticket: _Ticket) -> bool:
-        """Wait for a test. A connection is kept while parts of failed writes may still land through
-        it.
+    def _test_part(self) -> Part:
+        """Return a write to the peer's scratch memory, or a read of its first bytes.
+
+        The read uses no host memory beside a GPU, because NVLink would not reach that.
         """
+        if self._reader is None:
+            return Part.single(
+                own=(self.transport.scratch.address, False),
+                theirs=(self.body.scratch, False),
+                nbytes=TEST_WRITE_BYTES,
+            )
+        scratch = self.transport.read_scratch
+        address, region_bytes = self.body.regions[0]
+        return Part.single(
+            own=(scratch.address, scratch.kind == "cuda"),
+            theirs=(address, bool(self._on_device[0])),
+            nbytes=min(region_bytes, SCRATCH_BYTES),
+        )
+
+    def _await_answer(self, ticket: Ticket) -> bool:
+        """Wait for a test, and return whether it has landed. Raises Refused or Broken."""
         until_s = ticket.begun_s + FRESH_AFTER_S * (1 if self._is_silent else 2)
         try:
             while not self.landed(ticket):
-                is_holding = self._current is not None and not self._current.is_pending
-                if clock.wall_s() > until_s or self._gone is not None or is_holding:
+                # The thread's hold would keep that write's pages for as long as the test waits.
+                holds_failed_write = self._current is not None and not self._current.is_pending
+                if clock.wall_s() > until_s or self._end_reason is not None or holds_failed_write:
                     self._is_silent = True
-                    if not self._flying:
+                    # Parts of failed writes can settle only while their connection exists.
+                    if not self._in_flight:
                         self._disconnect(ticket)
                     return False
-                self._look()
+                self._poll_parts()
                 time.sleep(pause_s(ticket.begun_s))
             return True
         finally:
@@ -382,19 +406,20 @@ class AgentPeer(EnginePeer):
 
     def _is_wanted(self) -> bool:
         waiting = [self._current] if self._current is not None else self._queue.copy()
-        return self._gone is None and any(write.is_pending for write in waiting)
+        return self._end_reason is None and any(write.is_pending for write in waiting)
 
 
 def _copy(bounce: Bounce, staging: Staging, scatters: bool) -> Iterator[None]:
-    with _refusing():
+    """Gather slices into a staging buffer or scatter them from it, and yield until that ends."""
+    with _errors_as_refusals():
         has_ended = bounce.start_staging(staging, scatters)
         while not has_ended():
             yield
 
 
 @contextlib.contextmanager
-def _refusing() -> Iterator[None]:
-    """After an error of the device, or of registering a buffer, nothing moves."""
+def _errors_as_refusals() -> Iterator[None]:
+    """Turn an error of the GPU or of a buffer's registration into Refused: nothing moves then."""
     try:
         yield
     except Exception as error:

@@ -1,15 +1,13 @@
-"""The base of the transports that use a transfer library (Mooncake, NIXL), called the *engine*
-here.
+"""The base of the transports that use a transfer library (NIXL, or Mooncake's transfer engine).
 
-A subclass registers memory (``_export``), writes to one owner (``peer``) and shuts the engine down
-(``_shut``). Each peer has a thread that gives the engine its writes in parts, so a stuck peer
-delays no other.
+A subclass registers memory (``_export``), writes to one owner (``peer``) and shuts the library down
+(``_shut_down``). Each peer has its own thread, so a stuck peer delays no other.
 
-The engine's own status is not enough: ``rc != 0``, an exception, a timeout and a cancel all mean
-"failed, and bytes may still land". So each unfinished part holds its write, and a part that the
-engine broke off holds it until the owner has fenced it (``generations.py``). The protocol decides
-how long a write may take, since engines have floors (5 s), defaults (30 s) or no limit at all. An
-abort therefore fails the write at once, even while the engine blocks the thread.
+The library's own status is not enough: ``rc != 0``, an exception, a timeout and a cancel all mean
+"failed, and bytes may still land". So each unfinished part holds its write, and a broken part
+holds it until the owner has fenced it (``generations.py``). The protocol decides how long a write
+may take, since libraries have floors (5 s), defaults (30 s) or no limit at all. An abort therefore
+fails the write at once, even while the library blocks the thread.
 """
 
 from __future__ import annotations
@@ -21,14 +19,16 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, Final
 
+from kvpoll.runtime.transports.agents.agent import AgentDescriptor
 from kvpoll.runtime.transports.agents.libraries import library_of
 from kvpoll.runtime.transports.interface import Death, Wake
-from kvpoll.runtime.transports.plans.ranges import Planned, Space, cut
+from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.writing.posting import PostedWrites
-from kvpoll.runtime.transports.writing.writer_thread import Peer, PostingTransport
+from kvpoll.runtime.transports.writing.posting_transport import PostingTransport
+from kvpoll.runtime.transports.writing.writer_thread import PartT, Peer, TicketT
 from kvpoll.spec.source import BadInput
 
-MENDS: Final = {
+REMEDIES: Final = {
     "libibverbs.so.1": "apt-get install libibverbs1",
     "libmlx5.so.1": "apt-get install ibverbs-providers",
     "librdmacm.so.1": "apt-get install librdmacm1",
@@ -43,25 +43,23 @@ MENDS: Final = {
         "or install a build without CUDA"
     ),
 }
-"""How to get the shared libraries that the engines' wheels leave to the system."""
+"""How to get the shared libraries that the wheels leave to the system."""
 
 _SONAME = re.compile(r"\b(lib[\w.+-]+\.so[\w.]*): cannot open shared object")
 
 
 def load_engine(module: str, extra: str) -> ModuleType:
-    """Import the library of the transport ``extra``. Raises BadInput: one line with cause and
-    remedy.
-    """
+    """Import the library of the transport ``extra``. Raises BadInput with cause and remedy."""
     try:
         return importlib.import_module(module)
-    except Exception as error:  # a wheel for another machine fails in many ways
+    except Exception as error:  # A wheel for another machine fails in many ways.
         raise BadInput(
-            f"the transport {extra} cannot be used: {cause_and_mend(error, module, extra)}"
+            f"the transport {extra} cannot be used: {cause_and_remedy(error, module, extra)}"
         ) from None
 
 
-def cause_and_mend(error: Exception, module: str, extra: str) -> str:
-    """Why an import failed and what to do about it, in one line."""
+def cause_and_remedy(error: Exception, module: str, extra: str) -> str:
+    """Return why an import failed and what to do about it, in one line."""
     top = module.partition(".")[0]
     if isinstance(error, ModuleNotFoundError) and error.name in (top, module):
         return f"{top} is not installed; {library_of(extra).install}"
@@ -69,71 +67,78 @@ def cause_and_mend(error: Exception, module: str, extra: str) -> str:
     found = _SONAME.search(text)
     if found is None:
         return f"{module} cannot be imported: {text}; reinstall the package that it comes with"
-    fix = MENDS.get(found[1], f"install the system package that provides {found[1]}")
+    fix = REMEDIES.get(found[1], f"install the system package that provides {found[1]}")
     return f"the shared library {found[1]} is missing; {fix}"
 
 
 CLOSING_S: Final = 1.0
-"""How long ``close`` waits for threads that an engine may be holding; they are daemons, and stay
-behind if need be.
-"""
+"""How long ``close`` waits for threads that are blocked in the library. They are daemons."""
 
-_LEFT_BEHIND: list[Any] = []
-"""Transports that were closed while their engine was still at work: they and their memory are never
-freed.
+_LEFT_BEHIND: list[object] = []
+"""Transports that were closed while their library was still at work, and must never be freed.
 
-A part without proof may still be read from our memory, and an engine that is destroyed under a
-running call takes the process with it. The process's end frees both.
+An unsettled part may still read our memory, and destroying a library under a running call crashes
+the process.
 """
 
 
-class EnginePeer(Peer):
-    """An owner that is reached through the engine of ``transport``; body: its descriptor."""
+class LibraryPeer(Peer[PartT, TicketT]):
+    """An owner that is reached through a ``LibraryTransport``.
 
-    def __init__(self, transport: Any, body: Any, writes: PostedWrites) -> None:
-        space = Space([size for _, size in body.regions], [at for at, _ in body.regions])
-        named = (f"{transport.name}-to-{body.node}", f"{body.node} epoch {body.epoch}")
-        super().__init__(*named, writes, space, transport._cut, transport.depth)
-        self.transport, self.body = transport, body
+    body: the owner's descriptor.
+    """
+
+    def __init__(self, transport: Any, body: AgentDescriptor, writes: PostedWrites) -> None:
+        space = Space(
+            sizes=[nbytes for _, nbytes in body.regions],
+            addresses=[address for address, _ in body.regions],
+        )
+        super().__init__(
+            name=f"{transport.name}-to-{body.node}",
+            owner=f"{body.node} epoch {body.epoch}",
+            writes=writes,
+            space=space,
+            parts=transport._cut,
+            depth=transport.depth,
+        )
+        self.transport = transport
+        self.body = body
 
 
-class EngineTransport(PostingTransport[EnginePeer]):
-    """A transport over an engine that moves the bytes.
+class LibraryTransport(PostingTransport[LibraryPeer[Any, Any]]):
+    """A transport whose bytes a library moves.
 
     * part_ranges, part_bytes: the limits of one part. An abort takes effect between parts.
-    * depth: how many parts the engine may hold at once for one peer.
+    * depth: how many parts the library may hold at once for one peer.
     * peer: the class that writes to one owner.
     """
 
-    peer: type[EnginePeer]
+    peer: type[LibraryPeer[Any, Any]]
 
     part_ranges: int = 1024
     part_bytes: int = 64 << 20
     depth: int = 1
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
-        del on_death  # no engine proves the end of a process
+        del on_death  # Neither library proves the end of a process.
         super().__init__(node, epoch, wake)
 
     # -- for subclasses
 
-    def _shut(self) -> None:
-        """Shut the engine down. It has no part in flight any more."""
+    def _shut_down(self) -> None:
+        """Shut the library down. It has no part in flight any more."""
 
-    def _cut(self, ranges: Planned) -> Iterator[Any]:
+    def _cut(self, ranges: Planned) -> Iterator[Plan]:
         return cut(ranges, self.part_ranges, self.part_bytes)
 
     # -- the hooks of PostingTransport
 
-    def _reach(self, body: Any) -> EnginePeer:
+    def _make_peer(self, body: AgentDescriptor) -> LibraryPeer[Any, Any]:
         return self.peer(self, body, self.writes)
 
     def _close(self) -> None:
-        """What the engine still works on stays allocated until the process ends: see
-        ``_LEFT_BEHIND``.
-        """
-        if not self._end_peers(0, CLOSING_S):
+        if not self._end_peers(linger_s=0, limit_s=CLOSING_S):
             _LEFT_BEHIND.append(self)
             return
-        with contextlib.suppress(Exception):  # nothing depends on a clean shutdown
-            self._shut()
+        with contextlib.suppress(Exception):  # Nothing depends on a clean shutdown.
+            self._shut_down()

@@ -18,62 +18,78 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvpoll.runtime.system.open_files import listeners, open_files
 from kvpoll.runtime.transports.agents import nics
-from kvpoll.runtime.transports.agents.agent_peer import Agent, AgentPeer
-from kvpoll.runtime.transports.agents.engine import CLOSING_S, EngineTransport
+from kvpoll.runtime.transports.agents.agent import Agent
+from kvpoll.runtime.transports.agents.agent_peer import AgentPeer
+from kvpoll.runtime.transports.agents.engine import CLOSING_S, LibraryTransport
 from kvpoll.runtime.transports.agents.renewal import Renewal
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.bounce import Bounce, Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans import parts
-from kvpoll.runtime.transports.writing.posting import Body, encode
+from kvpoll.runtime.transports.writing.descriptors import Body, encode
 from kvpoll.spec.vocabulary import Incarnation
 
 PORTS_REMEMBERED: Final = 256
+"""Most ports of former agents that a new agent avoids."""
+
 OPEN_ATTEMPTS: Final = 50
+"""Most agents to start in search of one with unused ports."""
 
 SAMPLES_BYTES: Final = 1 << 20
-"""The scratch memory into which decode reads tests and samples."""
+"""Size of the scratch memory for connection tests and samples."""
 
 
-class AgentTransport(EngineTransport):
-    """A transport over agents. ``can_fence``: a decode rank may replace its agent.
+class AgentTransport(LibraryTransport):
+    """A transport that moves bytes through agents, and can replace them.
 
-    renewal: replaces the agent of a process that only writes. on_link_restored: called from any
-    thread, repeatedly, while a link works that the newest agent has seen down. is_written_to:
-    cleared before ``register`` on prefill.
-    keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts
-    as long as they do.
-    reaches_host: they can move host memory; otherwise none is registered. needs_progress: they have
-    no thread that serves a peer's reads. scratch, read_scratch: the targets of the tests of
-    connections. read_advice: what to check if a read fails. growth_max: by how much a fast link may
-    raise the limits of a part. mixes_memory: one call can move host and GPU memory.
+    * agents: the agent of each open generation.
+    * renewal: replaces the agent on prefill, which has no generations.
+    * on_link_restored: called repeatedly, from the link watch's thread, while a link works that
+      the newest agent has seen down.
+    * scratch: host memory from and to which connection tests write.
+    * read_scratch: where decode reads tests and samples to. It is on the GPU if the pages are.
+    * bounces: the staging buffers, which are on the GPU if the pages are.
+    * pinned: the host buffers, for bytes that go in tcp's frames.
     """
 
     peer = AgentPeer
+
+    on_device: NDArray[np.bool_]
+    """Whether each registered region is on a GPU."""
     can_fence = False
+    """Decode may replace its agent."""
     is_written_to = True
+    """This rank is decode. Prefill clears it before ``register``."""
     keeps_connections = False
+    """An agent cannot close a connection, even to an owner that is gone."""
     reaches_host = True
+    """The library can move host memory. Otherwise none is registered with it."""
     needs_progress = False
+    """The library has no thread that serves a peer's reads."""
     read_advice = ""
+    """What to check if a read fails, as the end of the error message."""
     growth_max = 1
+    """The largest factor by which a fast link may raise the limits of a part."""
     mixes_memory = False
+    """One call can move both host and GPU memory."""
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake, on_death)
         memory = np.zeros(SAMPLES_BYTES, np.uint8)
-        self.scratch = self.read_scratch = Region(memory.ctypes.data, SAMPLES_BYTES, "host", memory)
+        self.scratch = Region(memory.ctypes.data, SAMPLES_BYTES, kind="host", keep=memory)
+        self.read_scratch = self.scratch
         self.renewal: Renewal[Agent] | None = None
         self.on_link_restored: Callable[[], None] = lambda: None
         self._newest: Agent
-        self._nics: set[str] | None = None  # those that the first agent has opened
+        self._nics: set[str] | None = None  # The RDMA devices that the first agent has opened.
         self._watch: nics.LinkWatch | None = None
-        self.bounces: Bounces | None = None  # for staging
-        self.pinned: Bounces | None = None  # for bytes that go in tcp's frames
+        self.bounces: Bounces | None = None
+        self.pinned: Bounces | None = None
         self.agents: dict[int, Agent] = {}
         self.descriptor_of: WeakKeyDictionary[Agent, bytes] = WeakKeyDictionary()
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
@@ -95,25 +111,25 @@ class AgentTransport(EngineTransport):
         return self._newest if self.renewal is None else self.renewal.current
 
     def take_agent(self) -> Agent:
-        """``agent``, which is not destroyed before ``give_back``."""
+        """Return ``agent``, and keep it from being destroyed until ``give_back``."""
         return self._newest if self.renewal is None else self.renewal.take()
 
     def give_back(self, agent: Agent) -> None:
-        """The part for which an agent was taken is over."""
+        """Undo ``take_agent``."""
         if self.renewal is not None:
             self.renewal.give_back(agent)
 
     def obstacle(self) -> str | None:
-        """Without RDMA no new agent is accepted, and the old one reaches nobody."""
+        """Report that all RDMA links are down, in which case no agent reaches anybody."""
         if self._nics and self._watch is not None and not self._watch.working:
             return f"no link of {', '.join(sorted(self._nics))} is up"
         return None
 
-    # -- what an adapter provides
+    # -- for subclasses
 
     @abstractmethod
     def _make_agent(self) -> Agent:
-        """A new agent without memory. Raises TransportError."""
+        """Return a new agent without memory. Raises TransportError."""
 
     # -- agents
 
@@ -122,10 +138,14 @@ class AgentTransport(EngineTransport):
         self._newest = self._new_agent()
 
     def _new_agent(self, make: Callable[[], Agent] | None = None) -> Agent:
-        """An agent on ports that no recent one had, since their writers may still dial them."""
+        """Start an agent on ports that no recent one had.
+
+        Fenced writers may still connect to the old ports, and would reach the memory again.
+        """
+        make = make or self._agent_with_nics
         for _ in range(OPEN_ATTEMPTS):
             before = listeners()
-            agent = (make or self._agent_with_nics)()
+            agent = make()
             ports = listeners().keys() - before.keys()
             if ports.isdisjoint(self._ports):
                 self._ports.extend(ports)
@@ -137,8 +157,9 @@ class AgentTransport(EngineTransport):
         )
 
     def _agent_with_nics(self) -> Agent:
-        """An agent that has RDMA if the first one had. Without a link, Mooncake would start on TCP
-        and stay there.
+        """Start an agent that has RDMA if the first one had. Raises TransportError.
+
+        Without a link, Mooncake would start on TCP and stay there.
         """
         down = (
             f"{self.name}: no link of {', '.join(sorted(self._nics or ()))} is up; "
@@ -148,12 +169,14 @@ class AgentTransport(EngineTransport):
             raise TransportError(down)
         before = open_files()
         agent = self._make_agent()
-        working = nics.active(nics.behind(name for _, name in open_files() - before))
+        # Neither library reports its NICs, but the device files that it has opened show them.
+        opened = [name for _, name in open_files() - before]
+        working = nics.active(nics.behind(opened))
         if self._nics is None:
             self._nics = working
-            self._watch = (
-                nics.LinkWatch(working, lambda: self.on_link_restored()) if working else None
-            )
+            if working:
+                # The callback is assigned later, so it has to be looked up at each call.
+                self._watch = nics.LinkWatch(working, lambda: self.on_link_restored())
         elif self._watch is not None:
             if not working:
                 agent.close()
@@ -164,27 +187,30 @@ class AgentTransport(EngineTransport):
     # -- the owner
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
-        if not generation:
-            self.on_device = np.array([region.kind == "cuda" for region in regions])
-            # staging on a GPU needs the tensors
-            if not self.on_device.any() or index_of(regions) is not None:
-                self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
-                self.pinned = Bounces(regions)
-                if self.bounces.device is not None and self.is_written_to:
-                    self.read_scratch = Bounce(self.bounces, SAMPLES_BYTES).region
+        """Register the memory with the newest agent. Generation 0 is the call of ``register``."""
+        if generation == 0:
+            self._make_buffers(regions)
         body = self._register_with(self.agent, regions, generation)
         self.agents[generation] = self.agent
         return body
 
+    def _make_buffers(self, regions: Sequence[Region]) -> None:
+        self.on_device = np.array([region.kind == "cuda" for region in regions])
+        if self.on_device.any() and index_of(regions) is None:
+            # The regions are bare GPU addresses, and torch can copy only between tensors.
+            return
+        self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
+        self.pinned = Bounces(regions)
+        if self.bounces.device is not None and self.is_written_to:
+            self.read_scratch = Bounce(self.bounces, SAMPLES_BYTES).region
+
     def _register_with(self, agent: Agent, regions: Sequence[Region], generation: int = 0) -> Body:
-        own = (
-            [self.scratch]
-            if self.read_scratch is self.scratch
-            else [self.scratch, self.read_scratch]
-        )
-        agent.register(
-            [each for each in (*regions, *own) if self.reaches_host or each.kind != "host"]
-        )
+        memory = [*regions, self.scratch]
+        if self.read_scratch is not self.scratch:
+            memory.append(self.read_scratch)
+        if not self.reaches_host:
+            memory = [region for region in memory if region.kind != "host"]
+        agent.register(memory)
         scratch = self.scratch.address if self.reaches_host else 0
         body = agent.describe(
             regions, node=self.node, epoch=self.epoch, generation=generation, scratch=scratch
@@ -193,7 +219,7 @@ class AgentTransport(EngineTransport):
         return body
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
-        """The descriptor of a generation that is open."""
+        """Return the descriptor of a generation that is open."""
         return self.descriptor_of[self.agents[generation]]
 
     def open_generation(self, generation: int) -> None:
@@ -209,9 +235,7 @@ class AgentTransport(EngineTransport):
             raise
 
     def close_generation(self, generation: int) -> None:
-        """Destroy the agent of a generation. Blocks until nothing can be written through it any
-        more.
-        """
+        """Destroy a generation's agent. Blocks until nothing can be written through it."""
         if generation in self.agents:
             self.agents[generation].close()
             del self.agents[generation]
@@ -219,9 +243,7 @@ class AgentTransport(EngineTransport):
     # -- the writer
 
     def write_only(self, delay_s: float) -> None:
-        """Declare that this process only writes, so it may replace its agent once a write is broken
-        for ``delay_s``.
-        """
+        """Let prefill replace its agent once a write has been broken for ``delay_s``."""
         self.renewal = Renewal(self.node, self.agents.pop(0), self._next_writer, delay_s)
         self.on_link_restored = self.renewal.replace_now
 
@@ -236,9 +258,7 @@ class AgentTransport(EngineTransport):
         return agent
 
     def generations_closed(self, node: str, epoch: int, below: int) -> None:
-        """An owner has closed its generations below this one. All writes through them
-        have drained.
-        """
+        """Settle all writes through an owner's generations under ``below``, which it has closed."""
         known = self._instances.get((node, epoch), {})
         for descriptor in [each for each, peer in known.items() if peer.generation < below]:
             self._ended.append(known.pop(descriptor))
@@ -251,9 +271,10 @@ class AgentTransport(EngineTransport):
         if self._watch is not None:
             self._watch.close()
         if self.renewal is not None and self.renewal.close(CLOSING_S):
+            # ``_shut_down`` closes what is in this table.
             self.agents = dict(enumerate([*self.renewal.former, self.renewal.current]))
         super()._close()
 
-    def _shut(self) -> None:
+    def _shut_down(self) -> None:
         for agent in self.agents.values():
             agent.close()

@@ -1,8 +1,6 @@
-"""The releases of each transfer library that kvpoll supports, for startup, ``kvpoll doctor`` and
-the manual.
+"""The supported releases of each transfer library, for startup, ``kvpoll doctor`` and the manual.
 
-Only a use that is known to give wrong bytes is refused. An untested release runs, and so does one
-that is unknown.
+Only a use that is known to give wrong bytes is refused. An untested or unknown release runs.
 """
 
 from __future__ import annotations
@@ -32,8 +30,9 @@ def library_of(transport: str) -> Library:
 
 
 class Release(NamedTuple):
-    """An imported library. version: "" if no distribution has installed it, as after a build from
-    source.
+    """An imported library.
+
+    version: "" if no distribution has installed it, as after a build from source.
     """
 
     library: Library
@@ -41,7 +40,7 @@ class Release(NamedTuple):
 
     @property
     def is_flawed(self) -> bool:
-        """Is it known to have the library's flaw?"""
+        """Whether it is known to have the library's flaw."""
         return bool(self.version) and is_before(self.version, self.library.sound_from)
 
     def __str__(self) -> str:
@@ -50,26 +49,29 @@ class Release(NamedTuple):
             return f"{title} {self.version} {flaw}, so {response}. Install {sound_from} or later"
         if not self.version:
             return f"{title} of an unknown release; make sure that it is {sound_from} or later"
-        return f"{title} {self.version}" + f" (tested: {', '.join(tested)})" * (
-            self.version not in tested
-        )
+        if self.version in tested:
+            return f"{title} {self.version}"
+        return f"{title} {self.version} (tested: {', '.join(tested)})"
 
 
 def release_of(transport: str, module: ModuleType) -> Release:
-    """The release that a module directly inside the library's package comes from.
+    """Return the release of a module that lies directly inside the library's package.
 
     Builds overwrite each other's files and leave their metadata, so the one that lists this file's
     size is preferred.
     """
-    library, file = library_of(transport), Path(getattr(module, "__file__", None) or "/")
-    found = []
-    for each in map(
-        metadata.PathDistribution, file.parent.parent.glob(f"{library.package}*.dist-info")
-    ):
-        own = re.escape(f"{file.parent.name}/{file.name}")
-        if listed := re.search(rf"^{own},.*,(\d*)$", each.read_text("RECORD") or "", re.MULTILINE):
-            found.append((listed[1] == str(file.stat().st_size), each.version or ""))
-    return Release(library, max(found, default=(False, ""))[1])
+    library = library_of(transport)
+    file = Path(getattr(module, "__file__", None) or "/")
+    relative_path = re.escape(f"{file.parent.name}/{file.name}")
+    candidates = []
+    for folder in file.parent.parent.glob(f"{library.package}*.dist-info"):
+        distribution = metadata.PathDistribution(folder)
+        record = distribution.read_text("RECORD") or ""  # Each line is "path,hash,size".
+        if listed := re.search(rf"^{relative_path},.*,(\d*)$", record, re.MULTILINE):
+            has_same_size = listed[1] == str(file.stat().st_size)
+            candidates.append((has_same_size, distribution.version or ""))
+    _, version = max(candidates, default=(False, ""))
+    return Release(library, version)
 
 
 def markdown() -> str:

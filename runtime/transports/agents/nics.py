@@ -1,6 +1,4 @@
-"""The RDMA devices of this machine, as the kernel lists them. NIXL and Mooncake do not report which
-ones they use.
-"""
+"""This machine's RDMA devices, from sysfs. NIXL and Mooncake do not report which ones they use."""
 
 from __future__ import annotations
 
@@ -31,13 +29,13 @@ def present() -> list[str]:
 
 
 def active(names: Iterable[str]) -> set[str]:
-    """Those of these devices that have a port with a working link."""
-    ports = (
-        (name, port)
-        for name in names
-        for port in (CLASSES / "infiniband" / name).glob("ports/*/state")
-    )
-    return {name for name, port in ports if _read(port).endswith(": ACTIVE")}
+    """Return those of these devices that have a port with a working link."""
+    working = set()
+    for name in names:
+        states = (CLASSES / "infiniband" / name).glob("ports/*/state")
+        if any(_read(state).endswith(": ACTIVE") for state in states):
+            working.add(name)
+    return working
 
 
 def behind(files: Iterable[str]) -> set[str]:
@@ -52,7 +50,7 @@ def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
     given: names with commas between them, or a table of such by GPU number, also as JSON or the
     path of a .json file.
     """
-    found: Any = given.strip() if isinstance(given, str) else given
+    found: object = given.strip() if isinstance(given, str) else given
     if isinstance(found, str) and (found.startswith("{") or found.endswith(".json")):
         try:
             text = found if found.startswith("{") else file_limits.SETTINGS.read(Path(found))
@@ -69,8 +67,9 @@ def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
 
 
 def chosen(given: str | Mapping[Any, str], gpu: int, overridden_by: str | None) -> list[str]:
-    """``of_gpu``, checked: for a NIC that does not exist, a library may fall back to TCP. Raises
-    TransportError.
+    """Return the NICs that ``of_gpu`` names. Raises TransportError unless they all exist.
+
+    With a NIC that does not exist, a library may fall back to TCP without a word.
 
     overridden_by: a setting that takes precedence, so that none is chosen.
     """
@@ -88,44 +87,47 @@ def chosen(given: str | Mapping[Any, str], gpu: int, overridden_by: str | None) 
 
 def traffic(is_sent: bool) -> dict[str, int]:
     """The bytes that each network interface and RDMA device has sent or received so far."""
-    lines = (line.rpartition(":") for line in _read(Path("/proc/net/dev")).splitlines()[2:])
-    found = {name.strip(): int(counts.split()[8 if is_sent else 0]) for name, _, counts in lines}
+    nbytes = {}
+    column = 8 if is_sent else 0
+    for line in _read(Path("/proc/net/dev")).splitlines()[2:]:
+        name, _, counts = line.rpartition(":")
+        nbytes[name.strip()] = int(counts.split()[column])
+    counter = "port_xmit_data" if is_sent else "port_rcv_data"
     for name in present():
-        ports = (CLASSES / "infiniband" / name).glob(
-            f"ports/*/counters/port_{'xmit' if is_sent else 'rcv'}_data"
-        )
-        found[f"{name} (RDMA)"] = 4 * sum(
-            int(words) for words in map(_read, ports) if words.isdecimal()
-        )
-    return found
+        files = (CLASSES / "infiniband" / name).glob(f"ports/*/counters/{counter}")
+        words = sum(int(count) for count in map(_read, files) if count.isdecimal())
+        nbytes[f"{name} (RDMA)"] = 4 * words  # These counters are in units of four bytes.
+    return nbytes
 
 
 def _read(path: Path) -> str:
-    with contextlib.suppress(OSError):  # the device may have been removed
+    with contextlib.suppress(OSError):  # The device may have been removed.
         return path.read_text(encoding="ascii", errors="replace").strip()
     return ""
 
 
 class LinkWatch:
-    """Notices a link that comes back after the newest agent has seen it down. Mooncake would leave
-    it unused for 30 s.
+    """Notices a link that comes back after the newest agent has seen it down.
 
-    on_restored: called from the watch's thread, again and again until ``agent_started``. working:
-    the devices that had a link at the last look.
+    Mooncake would leave that link unused for 30 s, so the agent is replaced.
+
+    on_restored: called from the watch's thread, again and again until ``agent_started``.
+    working: the devices that had a link at the last check.
     """
 
     def __init__(self, names: set[str], on_restored: Callable[[], None]) -> None:
-        self._names, self._on_restored = names, on_restored
+        self._names = names
+        self._on_restored = on_restored
         self.working = names
         self._was_down: set[str] = set()
         self._closed = threading.Event()
         self._thread = threads.Thread(
-            "kvpoll-link-watch", lambda: threads.repeat(self._look, self._pause)
+            "kvpoll-link-watch", lambda: threads.repeat(self._check_links, self._pause)
         )
         self._thread.start()
 
     def agent_started(self, working: set[str]) -> None:
-        """There is a new agent, for which these devices work."""
+        """Record that there is a new agent, for which these devices work."""
         self._was_down = self._names - working
 
     def close(self) -> None:
@@ -136,7 +138,7 @@ class LinkWatch:
     def _pause(self) -> bool:
         return not self._closed.wait(WATCH_PAUSE_S)
 
-    def _look(self) -> None:
+    def _check_links(self) -> None:
         working = self.working = active(self._names)
         self._was_down |= self._names - working
         if self._was_down & working:

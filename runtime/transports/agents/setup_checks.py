@@ -42,27 +42,27 @@ def advice(call: Literal["start", "register", "register_gpu"], error: str = "") 
     if (named := cause_in(error)) is not None and not named.is_general:
         return named.remedy
     usual = [cause for cause in known_causes().values() if call in cause.breaks]
-    seen = [
-        f"{found}: {cause.remedy}" for cause in usual if (found := CHECKS.get(cause.name, str)())
-    ]
+    seen = []
+    for cause in usual:
+        if cause.name in CHECKS and (found := CHECKS[cause.name]()):
+            seen.append(f"{found}: {cause.remedy}")
+    if seen:
+        return "; ".join(seen)
     remedies = "; ".join(f"({number}) {cause.remedy}" for number, cause in enumerate(usual, 1))
-    return "; ".join(seen) or f"{SEE_LOG}; the usual remedies: {remedies}"
+    return f"{SEE_LOG}; the usual remedies: {remedies}"
 
 
 def _variable(is_wrong: Callable[[str], object], *names: str) -> str:
-    """The first of these variables that is set to a wrong value, as NAME=VALUE."""
-    return next(
-        (
-            f"{name}={value}"
-            for name in names
-            if (value := os.environ.get(name)) and is_wrong(value)
-        ),
-        "",
-    )
+    """Return the first of these variables that has a wrong value, as NAME=VALUE; or ""."""
+    for name in names:
+        value = os.environ.get(name)
+        if value and is_wrong(value):
+            return f"{name}={value}"
+    return ""
 
 
 def _read(path: Path) -> str:
-    with contextlib.suppress(OSError):  # the kernel refuses to read an unused entry
+    with contextlib.suppress(OSError):  # The kernel refuses to read an unused entry.
         return path.read_text(errors="replace", encoding="utf-8").strip()
     return ""
 
@@ -78,18 +78,15 @@ def _foreign_address() -> str:
 
 
 def _http_proxy() -> str:
-    """The value may hold a password, so it is not shown."""
-    is_used = _variable(bool, "http_proxy", "HTTP_PROXY") and not _variable(
-        bool, "no_proxy", "NO_PROXY"
-    )
-    return "http_proxy is set, and no_proxy is not" if is_used else ""
+    has_proxy = _variable(bool, "http_proxy", "HTTP_PROXY")
+    has_exceptions = _variable(bool, "no_proxy", "NO_PROXY")
+    # The value may hold a password, so it is not shown.
+    return "http_proxy is set, and no_proxy is not" if has_proxy and not has_exceptions else ""
 
 
 def _no_device() -> str:
-    known, wanted = (
-        {"all", *nics.present(), *nics.traffic(is_sent=True)},
-        os.environ.get("UCX_NET_DEVICES", ""),
-    )
+    known = {"all", *nics.present(), *nics.traffic(is_sent=True)}
+    wanted = os.environ.get("UCX_NET_DEVICES", "")
     names = [] if wanted.startswith("^") else wanted.replace(",", " ").split()
     if missing := [name for name in names if name.partition(":")[0] not in known]:
         return f"UCX_NET_DEVICES names {', '.join(missing)}, which this host lacks"
@@ -104,12 +101,11 @@ def _link_down() -> str:
 
 def _wrong_gid() -> str:
     def is_empty(index: str) -> bool:
-        entries = (
-            nics.CLASSES.glob(f"infiniband/*/ports/*/gids/{index}") if index.isdecimal() else None
-        )
-        return entries is not None and not any(
-            _read(each).removeprefix("fe80").strip("0:") for each in entries
-        )
+        if not index.isdecimal():
+            return False
+        entries = nics.CLASSES.glob(f"infiniband/*/ports/*/gids/{index}")
+        # An unused entry is all zeros, with or without the link-local prefix.
+        return not any(_read(entry).removeprefix("fe80").strip("0:") for entry in entries)
 
     found = _variable(is_empty, "MC_GID_INDEX", "UCX_IB_GID_INDEX") if nics.present() else ""
     return found and f"{found} is an empty entry on every device"
@@ -149,7 +145,8 @@ def _no_plugin() -> str:
 def _no_cuda_support() -> str:
     def lacks_cuda(value: str) -> bool:
         is_named = not {"all", "cuda", "cuda_copy"}.isdisjoint(value.removeprefix("^").split(","))
-        return is_named == value.startswith("^")
+        is_exclusion = value.startswith("^")
+        return is_named if is_exclusion else not is_named
 
     if not _has_gpu():
         return ""
@@ -162,12 +159,13 @@ def _no_cuda_support() -> str:
 def _locked_memory() -> str:
     limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     capabilities = _read(ROOT / "proc/self/status").partition("CapEff:")[2].split() or ["0"]
-    is_low = 0 <= limit < LOCKED_BYTES_MIN and not int(capabilities[0], 16) >> CAP_IPC_LOCK & 1
+    is_exempt = int(capabilities[0], 16) & (1 << CAP_IPC_LOCK)
+    is_low = 0 <= limit < LOCKED_BYTES_MIN and not is_exempt
     return f"memlock is {limit >> 10:,} KiB" if is_low and nics.present() else ""
 
 
 def _open_files() -> str:
-    """The engines raise the soft limit themselves."""
+    # Only the hard limit matters, since the engines raise the soft one themselves.
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return f"the hard limit of open files is {limit:,}" if 0 <= limit < OPEN_FILES_MIN else ""
 

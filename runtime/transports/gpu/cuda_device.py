@@ -1,5 +1,7 @@
-"""The GPU operations of transports, through torch: sharing memory, and copies on the transport's
-own stream.
+"""The GPU of a transport, through torch: selecting it, sharing its memory, and queueing copies.
+
+All copies run on the transport's own stream, so they neither wait for the model nor delay it.
+torch is optional, and is imported only when a region is on a GPU.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -19,6 +21,11 @@ from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, split
 from kvpoll.spec.source import BadInput
+
+if TYPE_CHECKING:
+    from torch import Tensor, UntypedStorage
+    from torch import device as Device  # noqa: N812
+    from torch.cuda import Event
 
 Wait = Callable[[], None]
 """Waits for some queued copies, and for no later ones."""
@@ -37,13 +44,15 @@ class Staged(NamedTuple):
     """Two uint8 tensors of one size: pinned host memory or None, and scratch memory on the GPU."""
 
     pinned: Any
-    scratch: Any
+    scratch: Tensor
 
 
 @decodable
 class CudaExport(msgspec.Struct, array_like=True):
-    """What ``torch.UntypedStorage._share_cuda_`` returns, the GPU's identity, and where the region
-    lies inside.
+    """What another process needs to map a region.
+
+    The fields between the GPU's ``uuid`` and the region's place within its storage are those that
+    ``torch.UntypedStorage._share_cuda_`` returns.
     """
 
     uuid: str
@@ -85,59 +94,61 @@ class CudaDevice:
     kind = "cuda"
 
     def __init__(self, index: int | None = None, user: str = "the transport cuda_ipc") -> None:
-        torch = self.torch = torch_with_cuda(user)
-        self.index = torch.cuda.current_device() if index is None else index
-        self.device = torch.device("cuda", self.index)
+        self.torch = torch_with_cuda(user)
+        self.index: int = self.torch.cuda.current_device() if index is None else index
+        self.device: Device = self.torch.device("cuda", self.index)
         self.stream: Any = self.torch.cuda.Stream(self.device)
 
     def _uuid(self, index: int) -> str:
         return str(self.torch.cuda.get_device_properties(index).uuid)
 
-    def _bytes(self, storage: Any, device: Any, offset: int, nbytes: int) -> Any:
-        return self.torch.empty(0, dtype=self.torch.uint8, device=device).set_(
-            storage, offset, (nbytes,)
-        )
+    def _byte_view(
+        self, storage: UntypedStorage, device: Device, offset: int, nbytes: int
+    ) -> Tensor:
+        empty = self.torch.empty(0, dtype=self.torch.uint8, device=device)
+        view: Tensor = empty.set_(storage, offset, (nbytes,))
+        return view
 
     def own(self, regions: Sequence[Region]) -> list[Mapped]:
-        """The regions on the GPU as uint8 tensors over the storages that they keep; host regions
-        have no tensor.
-        """
+        """View this process's GPU regions as uint8 tensors. Raises TransportError."""
         found = []
-        for place, region in enumerate(regions):
+        for index, region in enumerate(regions):
             tensor = region.keep
             if region.kind == "host":
                 found.append(Mapped(region.address, region.nbytes, tensor))
                 continue
             if not (isinstance(tensor, self.torch.Tensor) and tensor.device == self.device):
                 raise TransportError(
-                    f"region {place} must keep the tensor on {self.device} whose memory it is"
+                    f"region {index} must keep the tensor on {self.device} whose memory it is"
                 )
             storage = tensor.untyped_storage()
             offset = region.address - storage.data_ptr()
             if offset < 0 or offset + region.nbytes > storage.nbytes():
                 raise TransportError(
-                    f"region {place} reaches beyond the storage of the tensor that it keeps"
+                    f"region {index} reaches beyond the storage of the tensor that it keeps"
                 )
-            whole = self._bytes(storage, self.device, offset, region.nbytes)
+            whole = self._byte_view(storage, self.device, offset, region.nbytes)
             found.append(Mapped(region.address, region.nbytes, tensor, whole))
         return found
 
     def export(self, region: Region, mapped: Mapped) -> bytes:
-        """The storage's CUDA IPC handle."""
+        """Return a region's encoded ``CudaExport``. Raises TransportError."""
         storage = mapped.keep.untyped_storage()
         try:
-            _, *shared = storage._share_cuda_()
+            _device_index, *shared = storage._share_cuda_()
         except RuntimeError as error:
             raise TransportError(
                 f"cuda_ipc: the memory cannot be shared: {one_line(error)}; allocate it without "
                 "expandable segments (PYTORCH_CUDA_ALLOC_CONF=expandable_segments:False)"
             ) from None
-        place = (region.address - storage.data_ptr(), region.nbytes)
-        return msgspec.msgpack.encode((self._uuid(self.index), *shared, *place))
+        region_offset = region.address - storage.data_ptr()
+        fields = (self._uuid(self.index), *shared, region_offset, region.nbytes)
+        return msgspec.msgpack.encode(fields)
 
     def open(self, exported: bytes) -> Mapped:
-        """Map it. The GPU is found by identity: numbers differ with CUDA_VISIBLE_DEVICES."""
+        """Map a region that another process has exported. Raises TransportError."""
         given = msgspec.msgpack.decode(exported, type=CudaExport)
+        # The same GPU has another number in a process with other CUDA_VISIBLE_DEVICES.
         numbers = range(self.torch.cuda.device_count())
         index = next((number for number in numbers if self._uuid(number) == given.uuid), None)
         if index is None:
@@ -159,33 +170,31 @@ class CudaDevice:
             raise TransportError(
                 f"cuda_ipc: the peer's memory cannot be mapped: {one_line(error)}"
             ) from None
-        tensor = self._bytes(
+        tensor = self._byte_view(
             storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes
         )
         return Mapped(tensor.data_ptr(), given.region_bytes, storage, tensor)
 
     def buffers(self, nbytes: int, is_pinned: bool) -> Staged:
-        """The memory of one bounce buffer, with or without its half on the host."""
+        """Allocate one bounce buffer, with or without its half on the host."""
         with self.until_done():
             scratch = self.torch.empty(nbytes, dtype=self.torch.uint8, device=self.device)
-            if not is_pinned:
-                return Staged(None, scratch)
-            return Staged(
-                self.torch.empty(nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True),
-                scratch,
-            )
+            pinned = None
+            if is_pinned:
+                pinned = self.torch.empty(
+                    nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True
+                )
+            return Staged(pinned=pinned, scratch=scratch)
 
     def copy(self, ranges: Plan, sources: Sequence[Mapped], targets: Sequence[Mapped]) -> None:
-        """Copy between regions on GPUs."""
+        """Copy between regions on GPUs, and wait for the end."""
         with self.until_done():
             copy_ranges(
                 ranges, [each.tensor for each in sources], [each.tensor for each in targets]
             )
 
     def start_download(self, gather: Callable[[], None], staged: Staged, nbytes: int) -> Wait:
-        """Queue the kernels that fill the scratch memory, and one copy from there to the pinned
-        memory.
-        """
+        """Queue the kernels that fill the scratch memory, and one copy to the pinned memory."""
         with self.queued() as event:
             gather()
             staged.pinned[:nbytes].copy_(staged.scratch[:nbytes], non_blocking=True)
@@ -200,27 +209,24 @@ class CudaDevice:
 
     @contextmanager
     def until_done(self) -> Iterator[None]:
-        """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more
-        afterwards.
-        """
+        """Queue the block's work on the transport's stream, and wait for it, also on an error."""
         with self.queued() as event:
             yield
         event.synchronize()
 
     @contextmanager
-    def queued(self) -> Iterator[Any]:
-        """Queue work on the transport's own stream, and yield the event of its end. After an error
-        it is waited for.
-
-        Inference mode is per thread, and only in it may tensors be written that an engine has made
-        in it.
-        """
+    def queued(self) -> Iterator[Event]:
+        """Queue the block's work on the transport's stream. Yields the event that follows it."""
         cuda = self.torch.cuda
+        # An engine makes its cache in inference mode, and torch refuses to write to such a tensor
+        # outside it. The mode is per thread.
         with cuda.device(self.device), cuda.stream(self.stream), self.torch.inference_mode():
-            event = cuda.Event(blocking=True)  # a busy loop would starve an engine's own threads
+            # A wait for an ordinary event spins, which would starve the engine's own threads.
+            event = cuda.Event(blocking=True)
             try:
                 yield event
             except BaseException:
+                # The caller will report that nothing moves, so what was queued has to end first.
                 event.record(self.stream)
                 event.synchronize()
                 raise
@@ -228,23 +234,17 @@ class CudaDevice:
 
 
 def index_of(regions: Sequence[Region]) -> int | None:
-    """The number of the GPU that holds these regions, from their tensors. None if they keep none on
-    a GPU.
-    """
-    devices = (getattr(region.keep, "device", None) for region in regions if region.kind == "cuda")
-    return next(
-        (
-            int(device.index or 0)
-            for device in devices
-            if device is not None and str(device) != "cpu"
-        ),
-        None,
-    )
+    """Return the number of the regions' GPU, or None if none of them keeps a tensor on a GPU."""
+    for region in regions:
+        if region.kind == "cuda":
+            device = getattr(region.keep, "device", None)
+            if device is not None and str(device) != "cpu":
+                return int(device.index or 0)
+    return None
 
 
 def selector(regions: Sequence[Region]) -> Callable[[], None] | None:
-    """Return the function that prepares a thread of ours for the GPU of these regions; None for
-    host memory.
+    """Return the function that prepares a new thread for the regions' GPU; None for host memory.
 
     A new thread starts on GPU 0, and its first event query or library call would open a context
     there. It also starts in a mode in which such a call would invalidate the engine's graph
@@ -274,9 +274,7 @@ def _warn_of_capture_mode() -> None:
 
 @contextmanager
 def selected(regions: Sequence[Region]) -> Iterator[None]:
-    """Select the GPU of these regions: in the calling thread meanwhile, and for good in the threads
-    that it creates.
-    """
+    """Select the regions' GPU during the block, and for good in the threads that it starts."""
     with ExitStack() as stack:
         if (index := index_of(regions)) is not None:
             stack.enter_context(torch_with_cuda("CUDA memory").cuda.device(index))
@@ -291,18 +289,17 @@ def device_of(regions: Sequence[Region]) -> CudaDevice | None:
 
 
 def peek(pieces: Sequence[Region], device: CudaDevice | None) -> bytes:
-    """The bytes of some short pieces of memory, end to end. It waits only for the device's own
-    stream.
-    """
+    """Return some short pieces of memory, end to end. It waits only for the transport's stream."""
     if device is None:
         return b"".join(ctypes.string_at(each.address, each.nbytes) for each in pieces)
+    contents = []
     with device.until_done():
-        return b"".join(
-            ctypes.string_at(each.address, each.nbytes)
-            if each.tensor is None
-            else each.tensor.cpu().numpy().tobytes()
-            for each in device.own(pieces)
-        )
+        for piece in device.own(pieces):
+            if piece.tensor is None:
+                contents.append(ctypes.string_at(piece.address, piece.nbytes))
+            else:
+                contents.append(piece.tensor.cpu().numpy().tobytes())
+    return b"".join(contents)
 
 
 ROWS_MAX: Final = 64
@@ -312,41 +309,55 @@ GATHERED_BYTES: Final = 8 << 20
 """The most temporary GPU memory that a copy may use."""
 
 
-def uploaded(numbers: Integers, device: Any) -> Any:
-    """An index on a device. It comes from pinned memory, since any other copy would wait for all
-    that is under way.
-    """
+def uploaded(numbers: Integers, device: Device) -> Tensor:
+    """Return an index as a tensor on a device."""
     import torch
 
     tensor = torch.from_numpy(numbers)
-    return tensor.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else tensor
+    if device.type != "cuda":
+        return tensor
+    # A copy from pageable memory would wait for all the work that is under way.
+    return tensor.pin_memory().to(device, non_blocking=True)
 
 
-def copy_ranges(ranges: Plan, sources: Sequence[Any], targets: Sequence[Any]) -> None:
-    """Copy between uint8 tensors of the regions. What goes from one region to another is gathered
-    and scattered at once, as rows of a length that divides all of it, which pages have; where such
-    rows were short, range by range.
+def copy_ranges(ranges: Plan, sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
+    """Queue copies between the regions' uint8 tensors on the current stream.
+
+    A kernel for each range would be slow. So both tensors are viewed as tables, with a row length
+    that divides all offsets and lengths, and many rows move with one gather and one scatter.
     """
-    pairs = ranges.source_region * len(targets) + ranges.target_region
-    for pair in np.flatnonzero(np.bincount(pairs)).tolist():
-        (here, there), part = divmod(pair, len(targets)), ranges.pick(np.flatnonzero(pairs == pair))
-        source, target = sources[here], targets[there]
+    region_pairs = ranges.source_region * len(targets) + ranges.target_region
+    for pair in np.flatnonzero(np.bincount(region_pairs)).tolist():
+        source_region, target_region = divmod(pair, len(targets))
+        source = sources[source_region]
+        target = targets[target_region]
+        part = ranges.pick(np.flatnonzero(region_pairs == pair))
+        # From here on, the part has offsets within the two tensors.
         part = part._replace(
             source=part.source - source.data_ptr(), target=part.target - target.data_ptr()
         )
-        row = int(np.gcd.reduce(np.concatenate(part[:3])))
-        if len(part.nbytes) == 1 or part.total > ROWS_MAX * row * len(part.nbytes):
-            for start, end, nbytes in zip(*(column.tolist() for column in part[:3]), strict=True):
-                target[end : end + nbytes].copy_(source[start : start + nbytes], non_blocking=True)
-            continue
-        rows = split(part, row)
-        known, into = (side[: side.numel() // row * row].view(-1, row) for side in (source, target))
-        at_once = max(1, GATHERED_BYTES // row)
-        for begin in range(0, len(rows.nbytes), at_once):
-            starts, ends = (
-                side[begin : begin + at_once] // row for side in (rows.source, rows.target)
-            )
-            found = known.index_select(0, uploaded(starts, source.device)).to(
-                target.device, non_blocking=True
-            )
-            into.index_copy_(0, uploaded(ends, target.device), found)
+        row_bytes = int(np.gcd.reduce(np.concatenate((part.source, part.target, part.nbytes))))
+        count = len(part.nbytes)
+        if count == 1 or part.total > ROWS_MAX * row_bytes * count:
+            _copy_one_by_one(part, source, target)
+        else:
+            _copy_rows(split(part, row_bytes), row_bytes, source, target)
+
+
+def _copy_one_by_one(part: Plan, source: Tensor, target: Tensor) -> None:
+    ranges = zip(part.source.tolist(), part.target.tolist(), part.nbytes.tolist(), strict=True)
+    for source_offset, target_offset, nbytes in ranges:
+        values = source[source_offset : source_offset + nbytes]
+        target[target_offset : target_offset + nbytes].copy_(values, non_blocking=True)
+
+
+def _copy_rows(rows: Plan, row_bytes: int, source: Tensor, target: Tensor) -> None:
+    source_table = source[: source.numel() // row_bytes * row_bytes].view(-1, row_bytes)
+    target_table = target[: target.numel() // row_bytes * row_bytes].view(-1, row_bytes)
+    at_once = max(1, GATHERED_BYTES // row_bytes)
+    for first in range(0, len(rows.nbytes), at_once):
+        source_rows = rows.source[first : first + at_once] // row_bytes
+        target_rows = rows.target[first : first + at_once] // row_bytes
+        values = source_table.index_select(0, uploaded(source_rows, source.device))
+        values = values.to(target.device, non_blocking=True)
+        target_table.index_copy_(0, uploaded(target_rows, target.device), values)

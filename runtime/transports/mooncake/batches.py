@@ -1,7 +1,7 @@
-"""Cuts a transfer into batches that fit Mooncake's TCP queue to one peer. It fails a batch that
-does not fit.
+"""Cuts a transfer into batches that fit Mooncake's TCP queue to one peer.
 
-A batch fills at most half of the queue, which may still hold a batch that has failed.
+Mooncake fails a batch that does not fit. A batch fills at most half of the queue, which may still
+hold a batch that has failed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ bytes.
 """
 
 BATCH_RANGES: Final = 1024
-"""Mooncake's default limits allow a batch of this many ranges."""
+"""Most ranges in a batch under Mooncake's default limits."""
 
 Columns = list[list[int]]
 """The local addresses, the peer's addresses and the lengths of some ranges."""

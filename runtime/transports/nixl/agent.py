@@ -1,5 +1,8 @@
-"""One NIXL agent, and the descriptor by which peers reach it. ``transport.py`` lists what NIXL
-demands.
+"""One NIXL agent as an ``Agent``, and the descriptor by which peers reach it.
+
+``transport.py`` lists the limits of NIXL that this code works around. NIXL has no call that
+destroys an agent: that happens with its last reference. Handles, prepared lists and tracebacks all
+refer to it, so none of them may outlive ``close``.
 """
 
 from __future__ import annotations
@@ -21,36 +24,37 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
-from kvpoll.runtime.transports.interface import Region, TransportError
+from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.nixl.ipc_cache import VIEWS_FROM, allows_views
 from kvpoll.runtime.transports.nixl.lists import Lists
 from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.plans.ranges import Integers
 from kvpoll.runtime.transports.reading.paths import process_id
-from kvpoll.runtime.transports.writing.posting import Body, Places, one_line
+from kvpoll.runtime.transports.writing.descriptors import Body, Places
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
 
 Kind = Literal["host", "cuda"]
 MEMORY: Final = {"host": "DRAM", "cuda": "VRAM"}
 
 PROGRESS_PAUSE_US: Final = 1000
-"""How long the progress thread may sleep without an event. NIXL's Python API sets 0, which keeps a
-core busy.
-"""
-
+"""Longest sleep of the progress thread. NIXL's Python API sets 0, which keeps a core busy."""
 
 STUCK_S: Final = 10.0
+"""Duration of one call into NIXL after which the rank reports that it is not ready."""
+
+LOCAL: Final = ""
+"""NIXL's name for the calling agent in a prepared list."""
 
 
 @decodable
 class Descriptor(Body, omit_defaults=True):
-    """agent: the name that its metadata carries. metadata: of ``get_agent_metadata``. regions:
-    [(address, nbytes)].
+    """How to reach one agent. ``AgentDescriptor`` explains the other fields.
 
-    kind: of the KV memory; device: its device number (0 for host). on_host: the regions that are
-    host memory beside a GPU's. generation, scratch: see ``generations.py``. process, cached_as: its
-    ``process_id``, and UCX's name for it.
-    is_mapped: it is a decode rank that never reads, and whose GPU memory a writer may map.
+    * agent, metadata: its name, and the result of its ``get_agent_metadata``.
+    * kind, device: the kind of its KV memory, and the GPU's number (0 for host memory).
+    * on_host: the regions that are host memory beside a GPU's.
+    * cached_as: the key under which UCX caches mappings of its process.
+    * is_mapped: it is a decode rank that never reads, and whose GPU memory a writer may map.
     """
 
     agent: str
@@ -67,20 +71,19 @@ class Descriptor(Body, omit_defaults=True):
 
 
 class _Ticket:
-    """The only reference to a transfer's handle. A handle keeps its agent alive, so ``close`` takes
-    it away.
-    """
+    """The only reference to a transfer's handle, so that ``close`` can take it away."""
 
-    def __init__(self, handle: Any) -> None:
+    def __init__(self, handle: object) -> None:
         self.handle = handle
-        self.state: str | None = None  # from its start, until ``landed`` has used it
+        self.first_state: str | None = None  # What ``transfer`` returned. It saves the first poll.
 
 
 class _TimedLock:
     """A lock that knows since when it is held."""
 
     def __init__(self) -> None:
-        self._lock, self.taken_s = threading.Lock(), math.inf
+        self._lock = threading.Lock()
+        self.taken_s = math.inf
 
     def __enter__(self) -> None:
         self._lock.acquire()
@@ -92,7 +95,13 @@ class _TimedLock:
 
 
 class NixlAgent:
-    """One NIXL agent. It has no locks of its own, so threads take turns."""
+    """One NIXL agent; see ``agents.agent.Agent``. NIXL takes no locks, so our threads take turns.
+
+    * api: NIXL's module ``_api``.
+    * device: the GPU's number; None for that of the first memory that is registered.
+    * has_thread: start NIXL's progress thread.
+    * is_mapped: the value for ``Descriptor.is_mapped``.
+    """
 
     def __init__(
         self,
@@ -104,30 +113,33 @@ class NixlAgent:
         has_thread: bool = True,
         is_mapped: bool = False,
     ) -> None:
-        self.name, self._device, self._is_mapped = name, device, is_mapped
+        self.name = name
+        self._device = device
+        self._is_mapped = is_mapped
         self._lock = _TimedLock()
         self._is_closing = False
-        self._registered: list[Any] = []
+        self._registered: list[object] = []
         self._remotes: set[str] = set()
         self._lists: dict[str, Lists] = {}
         self._can_view = backend == "UCX" and allows_views(parameters)
-        self._views: dict[str, int | None] = {}
+        self._views: dict[str, int | None] = {}  # By remote agent; None if there can be no view.
         self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
         self._agent = api.nixl_agent(
             name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[])
         )
-        with contextlib.suppress(AttributeError, TypeError):  # other bindings keep the busy thread
+        # Only the native class takes the thread's pause, so the wrapper's agent is replaced.
+        # Bindings without that option keep the busy thread.
+        with contextlib.suppress(AttributeError, TypeError):
             config = api.nixlBind.nixlAgentConfig()
-            config.useProgThread, config.pthrDelay = has_thread, PROGRESS_PAUSE_US
+            config.useProgThread = has_thread
+            config.pthrDelay = PROGRESS_PAUSE_US
             self._agent.agent = api.nixlBind.nixlAgent(name, config)
         self._agent.create_backend(backend, parameters)
         self._native = weakref.ref(self._agent.agent)
 
     @property
     def is_stuck(self) -> bool:
-        """Has one call kept all others waiting for ``STUCK_S``? ``close`` may take longer, but no
-        peer waits for it.
-        """
+        """Whether one call has held the lock for ``STUCK_S``. No peer waits for a slow close."""
         return not self._is_closing and clock.wall_s() > self._lock.taken_s + STUCK_S
 
     def register(self, regions: Sequence[Region]) -> None:
@@ -137,33 +149,31 @@ class NixlAgent:
             with self._lock:
                 for kind in {region.kind for region in regions}:
                     rows = [
-                        (each.address, each.nbytes, self._number(kind), "")
+                        (each.address, each.nbytes, self._device_number(kind), "")
                         for each in regions
                         if each.kind == kind
                     ]
                     self._registered.append(self._agent.register_memory(rows, MEMORY[kind]))
         except Exception as error:
-            remedy = advice(
-                "register_gpu" if any(each.kind == "cuda" for each in regions) else "register",
-                str(error),
-            )
+            has_gpu_memory = any(region.kind == "cuda" for region in regions)
+            remedy = advice("register_gpu" if has_gpu_memory else "register", str(error))
             raise TransportError(
                 f"nixl does not register the memory: {one_line(error)}; {remedy}"
             ) from None
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
         kind: Kind = "cuda" if any(region.kind == "cuda" for region in regions) else "host"
-        on_host = tuple(place for place, region in enumerate(regions) if region.kind != kind)
+        on_host = tuple(index for index, region in enumerate(regions) if region.kind != kind)
         with self._lock:
             metadata = self._agent.get_agent_metadata()
         places = [(region.address, region.nbytes) for region in regions]
-        self._lists[""] = Lists("", places, self._number(kind))
+        self._lists[LOCAL] = Lists(LOCAL, places, self._device_number(kind))
         return Descriptor(
             agent=self.name,
             metadata=metadata,
             regions=places,
             kind=kind,
-            device=self._number(kind),
+            device=self._device_number(kind),
             on_host=on_host,
             process=process_id(os.getpid()),
             cached_as=f"the process id {os.getpid()} in {Path('/proc/self/ns/pid').readlink()}",
@@ -171,7 +181,7 @@ class NixlAgent:
             **common,
         )
 
-    def _number(self, kind: Kind) -> int:
+    def _device_number(self, kind: Kind) -> int:
         return (self._device or 0) if kind == "cuda" else 0
 
     def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> _Ticket:
@@ -181,127 +191,134 @@ class NixlAgent:
                     self._agent.add_remote_agent(body.metadata)
                     self._remotes.add(body.agent)
                     self._lists[body.agent] = Lists(body.agent, body.regions, body.device)
-                ticket = _Ticket(self._request("READ" if is_read else "WRITE", body, part))
-            except Exception as error:  # nothing was posted
-                # their lists would keep the agent alive
+                ticket = _Ticket(self._make_handle("READ" if is_read else "WRITE", body, part))
+            except Exception as error:
+                # The traceback's frames hold descriptor lists, which would keep the agent alive.
                 traceback.clear_frames(error.__traceback__)
+                # Bytes move only from ``transfer`` on, so this part is not broken.
                 raise Refused(f"nixl: {one_line(error)}") from None
             self._tickets.add(ticket)
-            ticket.state = self._state(self._agent.transfer, ticket)
+            ticket.first_state = self._checked_state(self._agent.transfer, ticket)
         return ticket
 
-    def _request(self, operation: str, body: Descriptor, part: Part) -> Any:
-        if (paged := part.paged) is not None:
-            own = self._lists[""].find(self._agent, paged.own, paged.nbytes, _memory(part.own))
+    def landed(self, ticket: _Ticket) -> bool:
+        with self._lock:
+            state = ticket.first_state or self._checked_state(self._agent.check_xfer_state, ticket)
+            ticket.first_state = None
+            if state != "DONE":
+                return False
+            # An earlier release would succeed too, while bytes keep landing.
+            self._agent.release_xfer_handle(ticket.handle)
+        return True
+
+    def _checked_state(self, call: Callable[[object], str], ticket: _Ticket) -> str:
+        """Start or poll a transfer, and return "PROC" or "DONE". Raises Broken."""
+        why = "the transfer ended with ERR"
+        try:
+            state = call(ticket.handle)
+        except Exception as error:
+            # Raising here would chain NIXL's exception, whose traceback keeps the agent alive.
+            state = "ERR"
+            why = one_line(error)
+        if state == "ERR":
+            raise Broken(f"nixl: {why}")
+        return state
+
+    def _make_handle(self, operation: str, body: Descriptor, part: Part) -> object:
+        """Create a transfer: by indices into prepared lists if possible, or else by addresses."""
+        agent = self._agent
+        paged = part.paged
+        if paged is not None:
+            own = self._lists[LOCAL].find(agent, paged.own, paged.nbytes, _memory(part.own))
             theirs = self._lists[body.agent].find(
-                self._agent, paged.theirs, paged.nbytes, _memory(part.theirs)
+                agent, paged.theirs, paged.nbytes, _memory(part.theirs)
             )
             if own is not None and theirs is not None:
-                here, there = (
-                    own.indices(paged.own, paged.planes),
-                    theirs.indices(paged.theirs, paged.planes),
+                own_indices = own.indices(paged.own, paged.planes)
+                their_indices = theirs.indices(paged.theirs, paged.planes)
+                return agent.make_prepped_xfer(
+                    operation, own.handle, own_indices, theirs.handle, their_indices
                 )
-                return self._agent.make_prepped_xfer(
-                    operation, own.handle, here, theirs.handle, there
-                )
-        local = self._ranges(part.own, part.nbytes, self._number("cuda"))
-        return self._agent.initialize_xfer(
-            operation, local, self._ranges(part.theirs, part.nbytes, body.device), body.agent
-        )
+        local = self._ranges(part.own, part.nbytes, self._device_number("cuda"))
+        remote = self._ranges(part.theirs, part.nbytes, body.device)
+        return agent.initialize_xfer(operation, local, remote, body.agent)
 
-    def _ranges(self, side: Side, nbytes: Integers, device: int) -> Any:
+    def _ranges(self, side: Side, nbytes: Integers, gpu: int) -> object:
+        """Return NIXL's list of (address, length, device) for one side of a part."""
+        device = gpu if side.on_device else 0
         if len(side.rows) == len(nbytes) == 1:
-            row = (
-                side.rows.item() + side.columns.item(),
-                nbytes.item(),
-                device if side.on_device else 0,
-            )
-            return self._agent.get_xfer_descs(np.array([row], np.uint64), _memory(side))
+            address = side.rows.item() + side.columns.item()
+            table = np.array([(address, nbytes.item(), device)], np.uint64)
+            return self._agent.get_xfer_descs(table, _memory(side))
         rows = np.empty((len(side.rows), len(nbytes), 3), np.int64)
         np.add(side.rows[:, None], side.columns, out=rows[..., 0])
-        rows[..., 1], rows[..., 2] = nbytes, device if side.on_device else 0
+        rows[..., 1] = nbytes
+        rows[..., 2] = device
         return self._agent.get_xfer_descs(rows.view(np.uint64).reshape(-1, 3), _memory(side))
 
     def keep_mapped(self, body: Descriptor) -> None:
-        """A memory view holds UCX's mappings while its cache is off.
+        """Make a memory view of a peer, which holds UCX's mappings while its cache is off.
 
-        The call waits for UCX's handshake without a limit. A completed transfer shows that this is
-        over.
+        NIXL waits here for UCX's handshake, without a limit and under our lock. So call it only
+        after a transfer has completed.
         """
         with self._lock:
             if body.agent in self._views or body.agent not in self._remotes:
                 return
-            self._views[body.agent] = None
+            self._views[body.agent] = None  # If this attempt fails, it is not repeated.
             rows = [
-                (*each, body.device, body.agent)
-                for at, each in enumerate(body.regions)
-                if at not in body.on_host
+                (address, nbytes, body.device, body.agent)
+                for index, (address, nbytes) in enumerate(body.regions)
+                if index not in body.on_host
             ]
             why = f"it needs NIXL {VIEWS_FROM} and UCX's error handling"
             try:
                 if self._can_view and hasattr(self._agent, "prep_mem_view"):
-                    self._views[body.agent] = self._agent.prep_mem_view(
-                        self._agent.get_remote_descs(rows, "VRAM")
-                    )
+                    ranges = self._agent.get_remote_descs(rows, "VRAM")
+                    self._views[body.agent] = self._agent.prep_mem_view(ranges)
                     return
-            except Exception as error:  # NIXL's exceptions share no class
+            except Exception as error:  # NIXL's exceptions share no class.
                 why = one_line(error)
         raise TransportError(
             f"there is no memory view ({why}); if NVLink or CUDA IPC leads to this peer, "
             "each transfer maps its memory again, which UCX_CUDA_IPC_CACHE=y avoids"
         )
 
-    def _remove(self, remote: str) -> None:
+    def _remove_remote(self, remote: str) -> None:
         self._lists.pop(remote, None)
         with contextlib.suppress(Exception):
             if view := self._views.pop(remote, None):
                 self._agent.release_mem_view(view)
-        with contextlib.suppress(Exception):  # NIXL removes one whose connection broke by itself
+        # If the connection has broken, NIXL has already removed the remote agent, and raises.
+        with contextlib.suppress(Exception):
             self._remotes.remove(remote)
             self._agent.remove_remote_agent(remote)
 
     def progress(self) -> None:
-        """Asking for notifications drives UCX's workers."""
+        """Drive UCX's workers, which NIXL does whenever it is asked for notifications."""
         with self._lock:
             if self._agent is not None:
                 self._agent.get_new_notifs()
 
-    def landed(self, ticket: _Ticket) -> bool:
-        with self._lock:
-            state, ticket.state = ticket.state, None
-            is_done = (state or self._state(self._agent.check_xfer_state, ticket)) == "DONE"
-            if is_done:
-                self._agent.release_xfer_handle(ticket.handle)
-        return is_done
-
-    def _state(self, asked: Callable[[Any], str], ticket: _Ticket) -> str:
-        """The state of a transfer. Raises Broken for ERR, and for what NIXL raises when the owner
-        is gone.
-        """
-        try:
-            state, why = asked(ticket.handle), "the transfer ended with ERR"
-        except Exception as error:
-            state, why = "ERR", one_line(error)
-        if state == "ERR":
-            raise Broken(f"nixl: {why}")
-        return state
-
     def disconnect(self, body: Descriptor) -> None:
         with self._lock:
-            self._remove(body.agent)
+            self._remove_remote(body.agent)
 
     def close(self) -> None:
+        """Drop every reference to the agent. Raises TransportError if it has survived that."""
         self._is_closing = True
         with self._lock:
             for ticket in self._tickets:
                 ticket.handle = None
             self._lists.clear()
-            for remote in list(self._remotes):  # which ends what is still being sent to them
-                self._remove(remote)
+            # Removing a remote agent ends what is still being sent to it.
+            for remote in list(self._remotes):
+                self._remove_remote(remote)
             while self._registered:
                 self._agent.deregister_memory(self._registered.pop())
             if self._agent is not None:
-                self._agent.agent = self._agent = None
+                self._agent.agent = None
+                self._agent = None
         if self._native() is not None:
             raise TransportError("nixl: the agent is still referenced, so it was not destroyed")
 

@@ -32,46 +32,52 @@ def installed_module() -> str:
 
 
 def setting(name: str, parameters: Mapping[str, str]) -> str:
-    """The value that UCX gets for a setting, from the environment or the backend's parameters; ""
-    for its default.
-    """
-    given = dict(
-        each.partition("=")[::2] for each in parameters.get("engine_config", "").split(",")
-    )
+    """Return a setting of UCX, from the environment or the parameters; "" for its default."""
+    given = {}
+    for assignment in parameters.get("engine_config", "").split(","):
+        key, _, value = assignment.partition("=")
+        given[key] = value
     return os.environ.get(f"UCX_{name}") or given.get(name, "")
 
 
 def choose(parameters: Mapping[str, str], has_views: bool, may_leak: bool) -> None:
-    """Switch the cache off if that is free or demanded, unless the user has set it or it is too
-    late.
+    """Switch the cache off, unless the user has set it or UCX has already read it.
+
+    has_views: memory views can hold the mappings instead, so transfers lose nothing.
+    may_leak: the operator accepts that a dead peer's memory stays mapped.
     """
-    is_wanted = (has_views or not may_leak) and not setting("CUDA_IPC_CACHE", parameters)
-    if is_wanted and b"/libuct_cuda" not in Path("/proc/self/maps").read_bytes():
+    is_wanted = has_views or not may_leak
+    if not is_wanted or setting("CUDA_IPC_CACHE", parameters):
+        return
+    has_ucx_started = b"/libuct_cuda" in Path("/proc/self/maps").read_bytes()
+    if not has_ucx_started:
         os.environ["UCX_CUDA_IPC_CACHE"] = "n"
 
 
 def allows_views(parameters: Mapping[str, str]) -> bool:
-    """Making a view waits for UCX's handshake without a limit. Without error handling, there may be
-    none.
+    """Return whether a memory view can be made without hanging.
+
+    Making one waits for UCX's handshake, which may never happen without UCX's error handling.
     """
     return parameters.get("ucx_error_handling_mode") != "none"
 
 
 def choose_early(options: Mapping[str, Any]) -> None:
-    """``choose`` for a later transport with these options. NIXL is not imported: vLLM sets
-    variables before that.
+    """Call ``choose`` for a later transport with these options.
+
+    It must not import NIXL, because vLLM still has to set variables that NIXL reads then.
     """
-    if options.get("backend", "UCX") == "UCX":
-        parameters = options.get("parameters") or {}
-        found = next(
-            iter(metadata.distributions(name=options.get("module") or installed_module())), None
-        )
-        has_views = (
-            found is not None
-            and not is_before(found.version, VIEWS_FROM)
-            and allows_views(parameters)
-        )
-        choose(parameters, has_views, options.get("keep_mappings") in (None, True))
+    if options.get("backend", "UCX") != "UCX":
+        return
+    parameters = options.get("parameters") or {}
+    package = options.get("module") or installed_module()
+    installed = next(iter(metadata.distributions(name=package)), None)
+    is_recent = installed is not None and not is_before(installed.version, VIEWS_FROM)
+    choose(
+        parameters,
+        has_views=is_recent and allows_views(parameters),
+        may_leak=options.get("keep_mappings") in (None, True),
+    )
 
 
 def _is_installed(module: str) -> bool:

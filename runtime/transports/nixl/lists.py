@@ -1,5 +1,6 @@
-"""NIXL's prepared descriptor lists. A transfer then names its pages by index, in half the CPU time
-of addresses.
+"""NIXL's prepared descriptor lists.
+
+With one, a transfer names its pages by index, which takes half the CPU time of addresses.
 """
 
 from __future__ import annotations
@@ -11,20 +12,21 @@ import numpy as np
 from kvpoll.runtime.transports.plans.compact import Lattice
 from kvpoll.runtime.transports.plans.memcpy import sums
 from kvpoll.runtime.transports.plans.ranges import Integers
-from kvpoll.runtime.transports.writing.posting import Places
+from kvpoll.runtime.transports.writing.descriptors import Places
 from kvpoll.spec.bounded import put_newest
 
 LISTS_MAX: Final = 256
+"""Most prepared lists to keep for one agent."""
 
 
 class Prepared(NamedTuple):
     """A list with one slice of each page of some planes. firsts: where each plane begins in it."""
 
-    handle: Any
+    handle: object
     firsts: Integers
 
     def indices(self, lattice: Lattice, planes: slice) -> Any:
-        """Where a lattice's pages of these planes are in the list."""
+        """Return the int32 indices of a lattice's pages in these planes."""
         return sums(self.firsts[planes], lattice.pages, as_list=False)
 
 
@@ -35,37 +37,36 @@ class Lists:
     """
 
     def __init__(self, name: str, regions: Places, device: int) -> None:
-        self._name, self._regions, self._device = name, regions, device
+        self._name = name
+        self._regions = regions
+        self._device = device
         self._made: dict[tuple[bytes, int, int, int], Prepared | None] = {}
 
     def find(self, agent: Any, lattice: Lattice, nbytes: int, memory: str) -> Prepared | None:
-        """The list for a lattice with one slice; None if this release of NIXL has no
-        strided lists.
-        """
+        """Return the list for a lattice with one slice, or None if NIXL cannot prepare it."""
         key = lattice.planes.tobytes(), int(lattice.slices[0]), lattice.stride, nbytes
         if key not in self._made:
             put_newest(self._made, key, self._prepare(agent, lattice, nbytes, memory), LISTS_MAX)
         return self._made[key]
 
     def _prepare(self, agent: Any, lattice: Lattice, nbytes: int, memory: str) -> Prepared | None:
-        starts, (firsts, sizes) = (
-            lattice.planes + lattice.slices[0],
-            np.array(sorted(self._regions)).T,
-        )
-        ends = np.maximum.accumulate(firsts + sizes)[
-            np.searchsorted(firsts, starts, side="right") - 1
-        ]
-        pages = (int((ends - starts).min()) - nbytes) // lattice.stride + 1
-        if not 0 < pages * len(starts) < 1 << 31 or not hasattr(type(agent), "prep_xfer_dlist"):
+        """List as many pages of each plane as lie in registered memory in all planes."""
+        plane_starts = lattice.planes + lattice.slices[0]
+        region_starts, region_sizes = np.array(sorted(self._regions)).T
+        # Regions may overlap, so the last one that starts before a plane need not reach furthest.
+        furthest_ends = np.maximum.accumulate(region_starts + region_sizes)
+        regions = np.searchsorted(region_starts, plane_starts, side="right") - 1
+        shortest_plane_bytes = int((furthest_ends[regions] - plane_starts).min())
+        pages = (shortest_plane_bytes - nbytes) // lattice.stride + 1
+        fits_int32 = 0 < pages * len(plane_starts) < 1 << 31
+        if not fits_int32 or not hasattr(type(agent), "prep_xfer_dlist"):
             return None
-        rows = [
-            (at, nbytes, self._device if memory == "VRAM" else 0, lattice.stride, pages)
-            for at in starts.tolist()
-        ]
+        device = self._device if memory == "VRAM" else 0
+        rows = [(start, nbytes, device, lattice.stride, pages) for start in plane_starts.tolist()]
         try:
-            return Prepared(
-                agent.prep_xfer_dlist(self._name, np.array(rows, np.uint64), memory),
-                np.arange(len(rows)) * pages,
-            )
-        except Exception:  # any other cause also fails the transfer by addresses, which reports it
+            handle = agent.prep_xfer_dlist(self._name, np.array(rows, np.uint64), memory)
+        except Exception:
+            # An older NIXL has no strided lists. Any other cause also fails the transfer by
+            # addresses, which reports it.
             return None
+        return Prepared(handle=handle, firsts=np.arange(len(rows)) * pages)

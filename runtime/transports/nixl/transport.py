@@ -1,12 +1,13 @@
-"""NIXL: one-sided writes and reads of the memory of another process, by default through its UCX
-backend.
+"""NIXL: one-sided writes and reads of another process's memory, by default through UCX.
 
-What was measured, and what follows from it:
+This module chooses the settings and keeps the agents. ``agent.py`` makes the calls.
+
+NIXL's limits, and how this transport handles them:
 
 - ``release_xfer_handle`` succeeds while bytes keep landing, so a handle is released only after
   "DONE".
 - A transfer to a paused owner stays "PROC" without a timeout. It fails when it is aborted, and is
-  still polled, because a late "DONE" proves that it has drained.
+  still polled, because a late "DONE" proves that it has settled.
 - ``transfer`` may raise, or copy everything before it returns, so the peer's own thread calls it.
 - By default UCX connects over TCP with a blocking call, under the lock of the whole agent. If the
   peer drops packets, that takes two minutes. So it is told not to block.
@@ -28,7 +29,6 @@ GPU.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import secrets
@@ -39,20 +39,20 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.runtime.system.addresses import is_loopback
-from kvpoll.runtime.transports.agents.agent_peer import Agent
+from kvpoll.runtime.transports.agents.agent import Agent
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.libraries import release_of
 from kvpoll.runtime.transports.agents.mappings import MappingWriter
 from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
-from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake, one_line
 from kvpoll.runtime.transports.nixl import ipc_cache
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
 from kvpoll.runtime.transports.nixl.properties import PROPERTIES
 from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.retired import accepts_retired_options
-from kvpoll.runtime.transports.writing.posting import Body, one_line
+from kvpoll.runtime.transports.writing.descriptors import Body
 
 BYPASSES: Final = {
     "cma": ("sm", "shm"),
@@ -75,32 +75,29 @@ IPC_READS: Final = "CUDA_IPC_ENABLE_GET_ZCOPY=on"
 """Without it, UCX reads through CUDA IPC only if the GPUs have NVLink."""
 
 NO_EMULATION: Final = {"PROTOS": "^get/am*", "PROTO_EMULATION_ENABLE": "n"}
-"""Either one keeps UCX from emulating reads. The second needs UCX 1.21, and gives the clearer
-message.
-"""
+"""Two settings that each forbid emulated reads. The second needs UCX 1.21, and fails clearly."""
 
 ONLY_TRANSPORTS: Final = "TL[S]"
-"""UCX takes a setting's name as a pattern. Under the plain name, NIXL would drop the value if
-``UCX_TLS`` is set.
-"""
+"""A pattern that UCX matches to ``TLS``. NIXL would drop the plain name if ``UCX_TLS`` is set."""
 
+ON: Final = ("y", "yes", "on", "1")
 OFF: Final = ("n", "no", "off", "0")
+
 NIC_READ_BYTES_MIN: Final = 65
-"""UCX has no native read of fewer bytes from a GPU over mlx5 (``cap.get.min_zcopy`` in its
-``rc_iface.c``).
-"""
+"""UCX's shortest native read from a GPU over mlx5 (``cap.get.min_zcopy`` in its rc_iface.c)."""
 
 
 class NixlTransport(TwoPathTransport):
     """One process's side of NIXL.
 
-    module: the NIXL package; by default the one that is installed. device: number of the GPU; by
-    default that of the memory. backend, parameters: as ``create_backend`` takes them. host: on a
-    loopback address, UCX listens only there.
-    advertise, fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``. nics: see
-    ``nics.of_gpu``.
-    progress_thread: whether a prefill rank starts NIXL's progress thread; by default only for host
-    memory.
+    * module: the NIXL package; by default the one that is installed.
+    * device: the number of the GPU; by default that of the memory.
+    * backend, parameters: as ``create_backend`` takes them.
+    * host: with a loopback address and host memory, UCX listens only there.
+    * nics: see ``agents.nics.of_gpu``.
+    * progress_thread: whether prefill starts NIXL's progress thread; by default only for host
+      memory.
+    * advertise, fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``.
     """
 
     name = "nixl"
@@ -149,38 +146,87 @@ class NixlTransport(TwoPathTransport):
         self._api = load_engine(f"{module}._api", "nixl")
         self.library = release_of("nixl", self._api)
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
-        self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
+        self._device = device
+        self._backend = backend
+        self._parameters = dict(parameters or {})
         self._is_local = is_loopback(host)
-        self._progress_thread, self._wanted_nics = progress_thread, nics
-        self._reading: dict[tuple[int, bool], Agent] = {}  # by generation, and whether it may map
-        self._ipc = ""  # the transport by which UCX may map GPU memory
+        self._progress_thread = progress_thread
+        self._wanted_nics = nics
+        self._ipc = ""  # The transport by which UCX may map GPU memory, if any.
         if backend != "UCX":
             self.read_advice = ""
+        # Decode's reading agents, by generation and by whether they may map memory.
+        self._reading: dict[tuple[int, bool], Agent] = {}
         self._starting = threading.Lock()
 
+    # -- startup
+
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
-        if not generation:
-            is_host_memory = all(region.kind == "host" for region in regions)
-            self._choose_nics(index_of(regions) or self._device or 0)
-            self._choose_transports(is_host_memory)
-            if self._progress_thread is None:
-                self._progress_thread = is_host_memory
-            self.needs_progress = not (self._progress_thread or self.is_written_to)
-            if self._backend == "UCX":
-                found = bypasses(self._setting("TLS") or "all", regions)
-                self._ipc = next((name for name in ("rocm_ipc", "cuda_ipc") if name in found), "")
-            if self._ipc:
-                self._choose_cache()
-            self.start_agent()
-            if self._nics and not is_host_memory and self._backend == "UCX":
-                self.read_bytes_min, self.has_detour = NIC_READ_BYTES_MIN, bool(self._ipc)
+        if generation == 0:
+            self._start_first_agent(regions)
         return super()._export(regions, generation)
 
+    def _start_first_agent(self, regions: Sequence[Region]) -> None:
+        """Choose the settings, which depend on the memory, and start an agent with them."""
+        is_host_memory = all(region.kind == "host" for region in regions)
+        wants_thread = is_host_memory if self._progress_thread is None else self._progress_thread
+        self.needs_progress = not (wants_thread or self.is_written_to)
+
+        # Each choice reads the parameters that the one before has set.
+        self._choose_nics(gpu=index_of(regions) or self._device or 0)
+        if self._backend == "UCX":
+            self._choose_transports(is_host_memory)
+            self._ipc = self._find_ipc(regions)
+        if self._ipc:
+            self._choose_cache()
+
+        self.start_agent()
+
+        # Only a running agent shows whether UCX has opened a NIC.
+        if self._nics and not is_host_memory and self._backend == "UCX":
+            self.read_bytes_min = NIC_READ_BYTES_MIN
+            self.has_detour = bool(self._ipc)
+
+    def _choose_nics(self, gpu: int) -> None:
+        """Set the parameter ``device_list`` from the option ``nics``."""
+        overridden_by = None
+        if self._backend != "UCX":
+            overridden_by = f"the backend {self._backend}"
+        elif self._setting("NET_DEVICES"):
+            overridden_by = "UCX_NET_DEVICES"
+        elif self._parameters.get("device_list"):
+            overridden_by = "the parameter device_list"
+        if names := chosen(self._wanted_nics, gpu, overridden_by):
+            # NIXL splits the list only at a comma with a space, and appends port 1 to each name.
+            self._parameters["device_list"] = ", ".join(names)
+
+    def _choose_transports(self, is_host_memory: bool) -> None:
+        """Set the parameter ``engine_config``. UCX's environment variables take precedence."""
+        settings = [NON_BLOCKING]
+        if not is_host_memory:
+            settings.append(IPC_READS)
+        if "engine_config" in self._parameters:
+            settings.append(self._parameters["engine_config"])
+        elif is_host_memory:
+            # Neither value allows cma, by which a writer would bypass the fence.
+            settings.append("TLS=tcp,NET_DEVICES=lo" if self._stays_on_loopback() else "TLS=^cma")
+        self._parameters["engine_config"] = ",".join(filter(None, settings))
+
+    def _stays_on_loopback(self) -> bool:
+        """Return whether the rank listens on loopback, and no setting asks for another link."""
+        if not self._is_local or "device_list" in self._parameters:
+            return False
+        return self._setting("NET_DEVICES") in ("", "lo") and _allows(self._selection(), "tcp")
+
+    def _find_ipc(self, regions: Sequence[Region]) -> str:
+        allowed = bypasses(self._selection(), regions)
+        return next((name for name in ("rocm_ipc", "cuda_ipc") if name in allowed), "")
+
     def _choose_cache(self) -> None:
+        """Switch UCX's cache of mappings off if possible, and warn if mappings will be kept."""
         has_views = hasattr(getattr(self._api, "nixl_agent", None), "prep_mem_view")
-        ipc_cache.choose(
-            self._parameters, has_views and ipc_cache.allows_views(self._parameters), self._may_leak
-        )
+        can_use_views = has_views and ipc_cache.allows_views(self._parameters)
+        ipc_cache.choose(self._parameters, has_views=can_use_views, may_leak=self._may_leak)
         self.keeps_mappings = self._setting("CUDA_IPC_CACHE").lower() not in OFF
         if self.keeps_mappings:
             upgrade = "" if has_views else f"NIXL {ipc_cache.VIEWS_FROM} or later and "
@@ -192,25 +238,67 @@ class NixlTransport(TwoPathTransport):
                     "mappings_kept", level=logging.WARNING, remedy=str(self.library), text=KEPT
                 )
 
+    def _setting(self, name: str) -> str:
+        return ipc_cache.setting(name, self._parameters)
+
+    def _selection(self) -> str:
+        """Return the value of UCX_TLS that is in effect."""
+        return self._setting("TLS") or "all"
+
+    # -- agents
+
+    def _make_agent(self, reads: bool = False, maps: bool = True) -> NixlAgent:
+        """Start an agent for writes or for reads. Without ``maps``, it does not use CUDA IPC."""
+        parameters = dict(self._parameters)
+        if reads:
+            for setting, value in NO_EMULATION.items():
+                parameters["engine_config"] += f",{setting}={value}"
+        if not maps:
+            parameters["engine_config"] += f",{ONLY_TRANSPORTS}=^{self._ipc}"
+        could_be_mapped = bool(self._ipc) and self.is_written_to and not self._is_never_mapped
+        try:
+            return NixlAgent(
+                api=self._api,
+                # With the name of a former agent, peers would use that one's metadata for it.
+                name=f"{self.node}#{self.epoch}#{secrets.token_hex(4)}",
+                backend=self._backend,
+                parameters=parameters,
+                device=self._device,
+                has_thread=not (self.needs_progress or reads),
+                is_mapped=could_be_mapped and not self._may_read,
+            )
+        except Exception as error:  # NIXL's exceptions share no class.
+            text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
+            raise TransportError(f"{text}; {advice('start', str(error))}") from None
+
     def reading_agent(self, generation: int, maps: bool = True) -> Agent:
-        """Started at its first read, since it registers the memory again."""
+        """Return a generation's reading agent.
+
+        It starts only at the first read, because it registers all memory a second time.
+        """
         if self._backend != "UCX":
             return super().reading_agent(generation)
-        # without waiting for another's start
-        if (started := self._reading.get((generation, maps))) is not None:
+        key = (generation, maps)
+        # Taking the lock here would hold up this agent's reads while another agent starts.
+        if (started := self._reading.get(key)) is not None:
             return started
         with self._starting:
-            if (generation, maps) not in self._reading:
-                self._check_reads()
-                agent = self._new_agent(partial(self._make_agent, reads=True, maps=maps))
-                with contextlib.ExitStack() as undo:
-                    undo.callback(agent.close)
-                    self._register_with(agent, self.regions, generation)
-                    undo.pop_all()
-                self._reading[generation, maps] = agent
-            return self._reading[generation, maps]
+            if key not in self._reading:
+                self._reading[key] = self._start_reading_agent(generation, maps)
+            return self._reading[key]
 
-    def _check_reads(self) -> None:
+    def _start_reading_agent(self, generation: int, maps: bool) -> Agent:
+        self._refuse_emulated_reads()
+        agent = self._new_agent(partial(self._make_agent, reads=True, maps=maps))
+        try:
+            self._register_with(agent, self.regions, generation)
+        except BaseException:
+            agent.close()
+            raise
+        return agent
+
+    def _refuse_emulated_reads(self) -> None:
+        """Raise TransportError if UCX might emulate a read, which can crash prefill."""
         if not self.links:
             raise TransportError(
                 "UCX has neither RDMA nor CUDA IPC here, and would emulate the reads"
@@ -223,67 +311,9 @@ class NixlTransport(TwoPathTransport):
                 "UCX might emulate the reads; unset UCX_PROTO_ENABLE and UCX_PROTO_EMULATION_ENABLE"
             )
 
-    def mapping_key(self, body: Descriptor, generation: int) -> str | None:
-        is_mapped = (
-            self._ipc and body.kind == "cuda" and self.mapped_by(body.process.split()) is not None
-        )
-        return body.cached_as if is_mapped else None
-
-    def _reach(self, body: Any) -> Any:
-        if (
-            isinstance(body, Descriptor)
-            and body.is_mapped
-            and (key := self.mapping_key(body, 0)) is not None
-        ):
-            return MappingWriter(self, body, self.writes, key)
-        return super()._reach(body)
-
-    def _close_agents(self, generation: int) -> None:
-        for key in ((generation, True), (generation, False)):
-            if key in self._reading:
-                self._reading[key].progress()  # UCX unmaps when it sees that a copy has ended
-                self._reading[key].close()
-                del self._reading[key]
-        super()._close_agents(generation)
-
-    def _shut(self) -> None:
-        for agent in self._reading.values():
-            agent.close()
-        super()._shut()
-
-    def _choose_nics(self, gpu: int) -> None:
-        """NIXL splits its list at ", ", and appends port 1 to each name."""
-        others = {
-            f"the backend {self._backend}": self._backend != "UCX",
-            "UCX_NET_DEVICES": self._setting("NET_DEVICES"),
-            "the parameter device_list": self._parameters.get("device_list"),
-        }
-        if names := chosen(self._wanted_nics, gpu, next(filter(others.get, others), None)):
-            self._parameters["device_list"] = ", ".join(names)
-
-    def _choose_transports(self, is_host_memory: bool) -> None:
-        """For host memory, leave out cma, which would defeat the fence. UCX's environment variables
-        take precedence.
-        """
-        if self._backend != "UCX":
-            return
-        names_devices = "device_list" in self._parameters or self._setting("NET_DEVICES") not in (
-            "",
-            "lo",
-        )
-        is_local = (
-            self._is_local and not names_devices and _allows(self._setting("TLS") or "all", "tcp")
-        )
-        own = ("TLS=tcp,NET_DEVICES=lo" if is_local else "TLS=^cma") if is_host_memory else ""
-        settings = [
-            NON_BLOCKING,
-            "" if is_host_memory else IPC_READS,
-            self._parameters.get("engine_config", own),
-        ]
-        self._parameters["engine_config"] = ",".join(filter(None, settings))
-
     def obstacle(self) -> str | None:
         """Report a stuck call in any agent that is in use, since all peers take turns at it."""
+        # Other threads add and remove agents, which would break an iteration over the tables.
         agents = [self.agent, *self.agents.copy().values(), *self._reading.copy().values()]
         if self.renewal is not None:
             agents += self.renewal.former
@@ -291,75 +321,84 @@ class NixlTransport(TwoPathTransport):
             return f"a call into NIXL has not returned for {STUCK_S:g} s"
         return super().obstacle()
 
-    def _make_agent(self, reads: bool = False, maps: bool = True) -> NixlAgent:
-        # Names must differ between agents, or an old one's metadata would be taken for the new
-        # one's.
-        name = f"{self.node}#{self.epoch}#{secrets.token_hex(4)}"
-        has_thread, parameters = not (self.needs_progress or reads), dict(self._parameters)
-        if reads:
-            parameters["engine_config"] += "".join(
-                f",{name}={value}" for name, value in NO_EMULATION.items()
-            )
-        if not maps:
-            parameters["engine_config"] += f",{ONLY_TRANSPORTS}=^{self._ipc}"
-        is_mapped = (
-            bool(self._ipc) and self.is_written_to and not (self._may_read or self._is_never_mapped)
-        )
-        try:
-            return NixlAgent(
-                self._api, name, self._backend, parameters, self._device, has_thread, is_mapped
-            )
-        except Exception as error:  # NIXL's exceptions share no class
-            text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
-            raise TransportError(f"{text}; {advice('start', str(error))}") from None
+    def _close_agents(self, generation: int) -> None:
+        for key in ((generation, True), (generation, False)):
+            if key in self._reading:
+                # UCX unmaps a peer's memory only after it has seen the last copy end.
+                self._reading[key].progress()
+                self._reading[key].close()
+                del self._reading[key]
+        super()._close_agents(generation)
 
-    def _setting(self, name: str) -> str:
-        return ipc_cache.setting(name, self._parameters)
+    def _shut_down(self) -> None:
+        for agent in self._reading.values():
+            agent.close()
+        super()._shut_down()
+
+    # -- the path to a peer
+
+    def _make_peer(self, body: Any) -> Any:
+        if isinstance(body, Descriptor) and body.is_mapped:
+            key = self.mapping_key(body, generation=0)
+            if key is not None:
+                return MappingWriter(self, body, self.writes, key)
+        return super()._make_peer(body)
+
+    def mapping_key(self, body: Descriptor, generation: int) -> str | None:
+        if not self._ipc or body.kind != "cuda":
+            return None
+        # The first word of a process id is the feature that names its machine.
+        features = body.process.split()
+        return None if self.mapped_by(features) is None else body.cached_as
 
     def _find_mapper(self, regions: Sequence[Region]) -> Mapper | None:
         if self._backend != "UCX":
             return Mapper(f"NIXL's backend {self._backend}")
-        found = bypasses(self._setting("TLS") or "all", regions)
-        return (
-            Mapper(f"UCX's {' or '.join(found)}", "cuda_ipc" in found and self._has_fabric())
-            if found
-            else None
+        allowed = bypasses(self._selection(), regions)
+        if not allowed:
+            return None
+        return Mapper(
+            name=f"UCX's {' or '.join(allowed)}",
+            crosses_machines="cuda_ipc" in allowed and self._has_fabric(),
         )
 
     def _has_fabric(self) -> bool:
-        asked = self._setting("CUDA_IPC_ENABLE_MNNVL").lower()
-        return asked in ("y", "yes", "on", "1") or (asked not in OFF and IMEX.exists())
+        """Return whether UCX may use NVLink between machines."""
+        value = self._setting("CUDA_IPC_ENABLE_MNNVL").lower()
+        return value in ON or (value not in OFF and IMEX.exists())
 
     def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
-        """All but those on which UCX emulates reads. Its IPC handles are valid within one PID
-        namespace.
-        """
+        """Return the links on which UCX reads without emulation."""
         if self._backend != "UCX":
             return super()._find_links(regions)
-        has_ipc = bool(self._ipc)
-        namespace = f"{machine()} {Path('/proc/self/ns/pid').readlink()}"
-        found = {
-            "rdma": bool(self._nics),
-            "fabric": has_ipc and self._has_fabric(),
-            namespace: has_ipc,
-        }
-        return tuple(name for name, exists in found.items() if exists)
+        links = []
+        if self._nics:
+            links.append("rdma")
+        if self._ipc:
+            if self._has_fabric():
+                links.append("fabric")
+            # UCX's IPC handles are valid only within one PID namespace.
+            links.append(f"{machine()} {Path('/proc/self/ns/pid').readlink()}")
+        return tuple(links)
 
     def _port_range(self) -> tuple[str, str]:
-        return self._setting("TCP_PORT_RANGE").partition("-")[::2]
+        first, _, last = self._setting("TCP_PORT_RANGE").partition("-")
+        return first, last
 
 
 def bypasses(selection: str, regions: Sequence[Region]) -> list[str]:
-    """The transports of ``BYPASSES`` that this value of UCX_TLS allows and that could reach this
-    memory.
-    """
+    """Return the ``BYPASSES`` that this value of UCX_TLS allows, and that can reach the memory."""
     possible = ["cma", *(name for name in ("knem", "xpmem") if Path("/dev", name).exists())]
     if any(region.kind == "cuda" for region in regions):
-        possible += ["cuda_ipc", *(["rocm_ipc"] if Path("/dev/kfd").exists() else [])]
+        possible.append("cuda_ipc")
+        if Path("/dev/kfd").exists():
+            possible.append("rocm_ipc")
     return [name for name in possible if _allows(selection, name, *BYPASSES[name])]
 
 
 def _allows(selection: str, *aliases: str) -> bool:
     """Whether this value of UCX_TLS allows the transport that has these names."""
     names = {each.strip().removeprefix("\\") for each in selection.removeprefix("^").split(",")}
-    return names.isdisjoint({"all", *aliases}) == selection.startswith("^")
+    is_named = not names.isdisjoint({"all", *aliases})
+    is_exclusion = selection.startswith("^")
+    return not is_named if is_exclusion else is_named

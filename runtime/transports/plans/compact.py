@@ -16,14 +16,18 @@ from kvpoll.runtime.transports.interface import Allows, Copies, Offsets
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Space, plan_of
 
 PIECE_RANGES: Final = 1 << 16
-"""About this many ranges exist at a time for one write: 2.5 MiB."""
+"""Most ranges of one write to expand at a time. They take 2.5 MiB."""
 
 NO_RANGES: Final = Copies(*[np.empty(0, np.int64)] * 3)
 
 
 class Lattice(NamedTuple):
-    """Where ranges begin in one pool: at ``planes[p] + pages[n] * stride + slices[k]``. Slices
-    ascend.
+    """Where ranges begin in one pool: at ``planes[p] + pages[n] * stride + slices[k]``.
+
+    * planes: the start of each tensor, such as the keys of one layer.
+    * pages: the page numbers.
+    * stride: the bytes from one page to the next.
+    * slices: ascending offsets within a page. There are several if only some heads are copied.
     """
 
     planes: Offsets
@@ -32,17 +36,17 @@ class Lattice(NamedTuple):
     slices: Offsets
 
     def starts(self) -> Offsets:
-        """All of them, plane by plane and page by page."""
+        """Return the start of every range, plane by plane and page by page."""
         return (self.planes[:, None] + self.within_plane()).ravel()
 
     def within_plane(self) -> Offsets:
-        """Those of one plane, from its start."""
+        """Return the starts of one plane's ranges, relative to the plane."""
         return ((self.pages * self.stride)[:, None] + self.slices).ravel()
 
     def pick(
         self, planes: slice | Integers = slice(None), pages: slice | Integers = slice(None)
     ) -> Lattice:
-        """Only these of its planes and pages."""
+        """Return the lattice of only these planes and pages."""
         return Lattice(self.planes[planes], self.pages[pages], self.stride, self.slices)
 
     def span(self, nbytes: int) -> int:
@@ -53,12 +57,18 @@ class Lattice(NamedTuple):
     def step(self) -> int | None:
         """The distance of the slices: 0 for a single one, None if it varies."""
         steps = set((self.slices[1:] - self.slices[:-1]).tolist())
-        return None if len(steps) > 1 else sum(steps)
+        if len(steps) > 1:
+            return None
+        return steps.pop() if steps else 0
 
 
 class Staging(NamedTuple):
-    """Slices of ``nbytes`` at addresses of the pool, the region of each plane, and their offsets in
-    a buffer.
+    """A copy between a pool and a staging buffer.
+
+    * pool: the addresses of the slices.
+    * regions: the region of each of its planes.
+    * buffer: the offsets of the same slices in the buffer.
+    * nbytes: the length of a slice.
     """
 
     pool: Lattice
@@ -86,29 +96,24 @@ class Grid(NamedTuple):
 
     @property
     def is_well_formed(self) -> bool:
-        """Do both sides have one shape, slices that do not overlap, and offsets that cannot
-        overflow?
-        """
+        """Whether a grid from a peer is safe to compute with, and has one shape on both sides."""
         shapes = set()
         for planes, pages, stride, slices in (self.source, self.target):
             shapes.add((len(planes), len(pages), len(slices)))
-            if (
-                min(planes.min(), pages.min(), slices.min()) < 0
-                or (slices[1:] - slices[:-1] < self.nbytes).any()
-            ):
+            if min(planes.min(), pages.min(), slices.min()) < 0:
                 return False
-            if (
-                int(slices[-1]) + self.nbytes > stride
-                or int(planes.max()) + (int(pages.max()) + 1) * stride >> 62
-            ):
+            slices_overlap = (slices[1:] - slices[:-1] < self.nbytes).any()
+            exceeds_page = int(slices[-1]) + self.nbytes > stride
+            # An offset that overflowed int64 could pass the later checks of its region.
+            end = int(planes.max()) + (int(pages.max()) + 1) * stride
+            may_overflow = not 0 <= end < 1 << 62
+            if slices_overlap or exceeds_page or may_overflow:
                 return False
         return self.nbytes > 0 and len(shapes) == 1
 
 
 class CompactCopies(NamedTuple):
-    """What ``Copies`` describes, as grids and a few further ranges. The shipped transports take
-    either.
-    """
+    """``Copies`` as grids and a few further ranges. The built-in transports take either form."""
 
     grids: Sequence[Grid]
     rest: Copies
@@ -119,7 +124,7 @@ class CompactCopies(NamedTuple):
         return sum(grid.ranges * grid.nbytes for grid in self.grids) + self.rest.total
 
     def expanded(self) -> Copies:
-        """All ranges at once."""
+        """Return all ranges as one list."""
         parts = [
             (grid.source.starts(), grid.target.starts(), np.full(grid.ranges, grid.nbytes))
             for grid in self.grids
@@ -127,14 +132,15 @@ class CompactCopies(NamedTuple):
         return Copies(*(np.concatenate(column) for column in zip(*parts, self.rest, strict=True)))
 
     def is_allowed(self, allows: Allows) -> bool:
-        """Whether all targets are published. ``pools.published.Published`` checks a grid without
-        expanding it.
-        """
+        """Return whether all targets are published."""
+        # ``pools.published.Published`` has this method, which checks a grid without expanding it.
         covers = getattr(allows, "covers", None)
-        listed = self.expanded() if covers is None else self.rest
-        if covers is not None and not all(covers(grid.target, grid.nbytes) for grid in self.grids):
+        if covers is None:
+            listed = self.expanded()
+            return allows(listed.target, listed.nbytes)
+        if not all(covers(grid.target, grid.nbytes) for grid in self.grids):
             return False
-        return allows(listed.target, listed.nbytes)
+        return allows(self.rest.target, self.rest.nbytes)
 
 
 class Placed(NamedTuple):
@@ -150,46 +156,45 @@ class Placed(NamedTuple):
         return self.grid.ranges * self.grid.nbytes
 
     def pieces(self) -> Iterator[Plan]:
-        """The ranges, a bounded number at a time. Pages that follow each other on both sides are
-        one range.
-        """
+        """Yield the ranges, a bounded number at a time, with adjacent pages joined."""
         return _expand(self)
 
     def blocks(self, bytes_max: int, pages_max: int = PIECE_RANGES) -> Iterator[Placed]:
-        """Smaller grids, whose ranges follow each other as in ``Lattice.starts``. Each has at least
-        one page.
-        """
+        """Yield smaller grids of at least one page, which keep the order of ``Lattice.starts``."""
         source, target, nbytes = self.grid
-        fitting = bytes_max // self.grid.page_bytes
-        runs = [
-            (source.pages[at], target.pages[at])
-            for at in spans(len(source.pages), min(fitting, pages_max))
+        pages_fitting = bytes_max // self.grid.page_bytes
+        # Blocks share these arrays, by whose identity ``StridedCopies`` avoids a second upload.
+        page_lists = [
+            (source.pages[span], target.pages[span])
+            for span in spans(len(source.pages), min(pages_fitting, pages_max))
         ]
-        for planes in spans(len(source.planes), 1 if runs[1:] else fitting // len(source.pages)):
-            for pages in runs:
-                here = Lattice(source.planes[planes], pages[0], source.stride, source.slices)
-                there = Lattice(target.planes[planes], pages[1], target.stride, target.slices)
-                yield Placed(
-                    Grid(here, there, nbytes),
-                    self.source_region[planes],
-                    self.target_region[planes],
+        planes_max = 1 if len(page_lists) > 1 else pages_fitting // len(source.pages)
+        for planes in spans(len(source.planes), planes_max):
+            for source_pages, target_pages in page_lists:
+                grid = Grid(
+                    source=Lattice(
+                        source.planes[planes], source_pages, source.stride, source.slices
+                    ),
+                    target=Lattice(
+                        target.planes[planes], target_pages, target.stride, target.slices
+                    ),
+                    nbytes=nbytes,
                 )
+                yield Placed(grid, self.source_region[planes], self.target_region[planes])
 
     def staging(self, is_source: bool) -> Staging:
-        """One side, with its ranges end to end in a buffer."""
-        grid, size = self.grid, self.grid.page_bytes
-        pool, regions = (
-            (grid.source, self.source_region) if is_source else (grid.target, self.target_region)
+        """Return the copy between one side and a buffer in which its ranges lie end to end."""
+        grid = self.grid
+        pool = grid.source if is_source else grid.target
+        regions = self.source_region if is_source else self.target_region
+        page_bytes = grid.page_bytes
+        buffer = Lattice(
+            planes=np.arange(len(pool.planes)) * len(pool.pages) * page_bytes,
+            pages=np.arange(len(pool.pages)),
+            stride=page_bytes,
+            slices=np.arange(len(pool.slices)) * grid.nbytes,
         )
-        planes, pages, slices = (
-            np.arange(len(each)) for each in (pool.planes, pool.pages, pool.slices)
-        )
-        return Staging(
-            pool,
-            regions,
-            Lattice(planes * len(pages) * size, pages, size, slices * grid.nbytes),
-            grid.nbytes,
-        )
+        return Staging(pool=pool, regions=regions, buffer=buffer, nbytes=grid.nbytes)
 
     def as_offsets(self, source: Space) -> Grid:
         """The grid as a peer knows it: with offsets in place of the source's addresses."""
@@ -198,9 +203,7 @@ class Placed(NamedTuple):
 
 
 class CompactPlan:
-    """Compact copies, checked against the regions of both sides. Raises BadRange: then none may be
-    copied.
-    """
+    """Compact copies, checked against the regions of both sides. Raises BadRange."""
 
     def __init__(self, copies: CompactCopies, source: Space, target: Space) -> None:
         self.total = copies.total
@@ -224,31 +227,33 @@ def spans(count: int, most: int) -> Iterator[slice]:
 
 
 def place(grid: Grid, source: Space, target: Space) -> Placed:
-    """Check a grid. Every range of a plane is in one region if the span from its first to its last
-    is.
-    """
-    sides, regions = [], []
+    """Check a grid against both sides' regions, and give it addresses. Raises BadRange."""
+    lattices = {}
+    regions = {}
     for name, side, space in (("source", grid.source, source), ("target", grid.target, target)):
+        # All ranges of a plane are in one region if the span from its first to its last byte is.
         low = int(side.pages.min()) * side.stride + int(side.slices[0])
         high = int(side.pages.max()) * side.stride + int(side.slices[-1]) + grid.nbytes
-        regions.append(
-            space.regions_of(name, side.planes + low, np.full(len(side.planes), high - low))
-        )
-        sides.append(side._replace(planes=space.addresses_of(side.planes, regions[-1])))
-    return Placed(Grid(sides[0], sides[1], grid.nbytes), regions[0], regions[1])
+        lengths = np.full(len(side.planes), high - low)
+        regions[name] = space.regions_of(name, side.planes + low, lengths)
+        lattices[name] = side._replace(planes=space.addresses_of(side.planes, regions[name]))
+    return Placed(
+        grid=Grid(lattices["source"], lattices["target"], grid.nbytes),
+        source_region=regions["source"],
+        target_region=regions["target"],
+    )
 
 
 def _runs(grid: Grid) -> tuple[Integers, Integers, Integers]:
-    """The first source page, the first target page and the bytes of each run of pages, in the order
-    of the target.
-    """
+    """Return the first source page, first target page and bytes of each run of adjacent pages."""
     order = np.argsort(grid.target.pages)
-    source, target = grid.source.pages[order], grid.target.pages[order]
-    if not grid.source.stride == grid.target.stride == grid.nbytes:
+    source = grid.source.pages[order]
+    target = grid.target.pages[order]
+    are_pages_dense = grid.source.stride == grid.target.stride == grid.nbytes
+    if not are_pages_dense:
         return source, target, np.full(len(order), grid.nbytes)
-    firsts = np.flatnonzero(
-        np.concatenate(([True], (np.diff(source) != 1) | (np.diff(target) != 1)))
-    )
+    follows_gap = (np.diff(source) != 1) | (np.diff(target) != 1)
+    firsts = np.flatnonzero(np.concatenate(([True], follows_gap)))
     return source[firsts], target[firsts], np.diff(firsts, append=len(order)) * grid.nbytes
 
 
@@ -266,9 +271,9 @@ def _expand(placed: Placed) -> Iterator[Plan]:
             theirs = grid.target._replace(planes=grid.target.planes[planes], pages=target[runs])
             lengths = nbytes[runs].repeat(slices)
             yield Plan(
-                ours.starts(),
-                theirs.starts(),
-                np.tile(lengths, len(ours.planes)),
-                placed.source_region[planes].repeat(len(lengths)),
-                placed.target_region[planes].repeat(len(lengths)),
+                source=ours.starts(),
+                target=theirs.starts(),
+                nbytes=np.tile(lengths, len(ours.planes)),
+                source_region=placed.source_region[planes].repeat(len(lengths)),
+                target_region=placed.target_region[planes].repeat(len(lengths)),
             )

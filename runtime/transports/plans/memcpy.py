@@ -25,6 +25,7 @@ except ImportError:
     compiled = None
 
 _INT64: Final = np.dtype(np.int64)
+# Unlike ``ctypes.memmove``, this one keeps the GIL.
 _memmove: Final = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
     ("memmove", ctypes.PyDLL(None))
 )
@@ -36,9 +37,11 @@ _IOV_MAX: Final = 1024
 
 
 def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
-    """Copy these ranges between two spaces of this process, which do not overlap. False, and
-    nothing is copied, where ``plan_of`` would refuse one. is_long: let other threads run meanwhile,
-    and write past the caches.
+    """Copy ranges between two spaces of this process, which do not overlap.
+
+    Returns False, with nothing copied, if ``plan_of`` would refuse a range.
+
+    is_long: release the GIL meanwhile, and write past the CPU's caches.
     """
     columns = [column.tobytes() for column in copies if column.dtype is _INT64 and column.ndim == 1]
     if compiled is not None and len(columns) == len(copies):
@@ -53,8 +56,9 @@ def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
 
 
 def sums(rows: Integers, columns: Integers, as_list: bool) -> Any:
-    """``rows[p] + columns[n]``, row by row, as a list or an int32 array. Unlike numpy, the
-    extension keeps the GIL.
+    """Return ``rows[p] + columns[n]``, row by row, as a list or an int32 array.
+
+    Unlike numpy, the extension keeps the GIL.
     """
     if hasattr(compiled, "sums") and rows.dtype is columns.dtype is _INT64:
         found = compiled.sums(rows.tobytes(), columns.tobytes(), as_list)
@@ -77,24 +81,22 @@ def stream(
     It returns early when nothing has moved for 20 ms, and within a millisecond or two of another
     thread setting ``stop[0]``. Raises OSError, also when the connection has ended.
     """
-    if hasattr(compiled, "stream"):  # not in a build from older source
-        return int(
-            compiled.stream(
-                connection.fileno(), sends, addresses.tobytes(), nbytes.tobytes(), done, stop
-            )
+    if hasattr(compiled, "stream"):  # A build from older source lacks it.
+        position: int = compiled.stream(
+            connection.fileno(), sends, addresses.tobytes(), nbytes.tobytes(), done, stop
         )
+        return position
     ends = np.cumsum(nbytes)
     while done < ends[-1] and not stop[0]:
         first = int(np.searchsorted(ends, done, side="right"))
-        rows = zip(
-            *(column[first : first + _IOV_MAX].tolist() for column in (addresses, nbytes)),
-            strict=True,
-        )
+        batch = slice(first, first + _IOV_MAX)
+        rows = zip(addresses[batch].tolist(), nbytes[batch].tolist(), strict=True)
         views = [
             memoryview((ctypes.c_ubyte * length).from_address(address)).cast("B")
             for address, length in rows
         ]
-        views[0] = views[0][done - int(ends[first] - nbytes[first]) :]
+        done_of_first = done - int(ends[first] - nbytes[first])
+        views[0] = views[0][done_of_first:]
         try:
             moved = connection.sendmsg(views) if sends else connection.recvmsg_into(views)[0]
         except BlockingIOError:

@@ -1,9 +1,9 @@
-"""Cuts the usual write, whole pages and an aux row, with what was computed for the peer's earlier
-writes.
+"""A fast path that cuts the usual write, of whole pages and an aux row, into parts.
 
 ``parts.Cutter`` handles every plan, in about a hundred calls of numpy. In a thread that has just
 woken up they take a millisecond, and several release the GIL. Here only the page numbers are looked
-at, with ``map`` and ``compress``: those keep the GIL, and run no bytecode for each page.
+at, with ``map`` and ``compress``: those keep the GIL, and run no bytecode for each page. All else
+is cached from the peer's earlier writes.
 """
 
 from __future__ import annotations
@@ -24,19 +24,20 @@ from kvpoll.spec.bounded import put_newest
 
 PAGES_MAX: Final = 1024
 ROWS_MAX: Final = 2
-"""With more pages, or more listed ranges, numpy is faster than the iterators here."""
+"""Most pages and listed ranges for this path. With more, numpy is faster than the iterators."""
 
 INDEXED_MAX: Final = 4096
-"""Up to this many pages in all planes, it is cheaper to name each by its index than to describe
-their runs.
-"""
+"""Most pages, over all planes, for which an index for each is cheaper than a list of their runs."""
 
 PLANES_KEPT: Final = 256
+"""Most sets of planes to cache for one side."""
 
 
 class _Planes(NamedTuple):
-    """The addresses of some planes, a page's one slice, and how many pages lie in the region of
-    each plane's first.
+    """The planes of one side of a grid.
+
+    slices: the offset of a page's only slice.
+    pages: how many pages fit into the region of every plane; 0 if this path cannot handle them.
     """
 
     addresses: Integers
@@ -49,10 +50,10 @@ class Memory:
     """One side's regions, and the planes that have been located in them."""
 
     def __init__(self, space: Space, on_device: NDArray[np.bool_]) -> None:
-        self._starts, self._ends, self._addresses = (
-            each.tolist() for each in (space.starts, space.ends, space.addresses)
-        )
-        self._on_device = on_device.tolist()
+        self._starts: list[int] = space.starts.tolist()
+        self._ends: list[int] = space.ends.tolist()
+        self._addresses: list[int] = space.addresses.tolist()
+        self._on_device: list[bool] = on_device.tolist()
         self._known: dict[tuple[bytes, int, bytes, int], _Planes] = {}
 
     def locate(self, offset: int) -> tuple[int, bool]:
@@ -61,24 +62,30 @@ class Memory:
         return offset - self._starts[region] + self._addresses[region], self._on_device[region]
 
     def planes(self, side: PackedSide, nbytes: int) -> _Planes:
-        """They have no pages if they do not suit this module."""
-        key = side[0], side[2], side[3], nbytes
+        """Return where the planes of one side of a grid are."""
+        planes, _pages, stride, slices = side
+        key = (planes, stride, slices, nbytes)
         if key not in self._known:
-            offsets, slices = memoryview(side[0]).cast("q"), np.frombuffer(side[3], np.int64)
-            addresses, kinds = zip(*map(self.locate, offsets), strict=True)
-            room = (
-                min(self._ends[bisect_right(self._starts, at) - 1] - at for at in offsets)
-                - int(slices[0])
-                - nbytes
-            )
-            suits = (
-                len(slices) == len(set(kinds)) == 1 and min(*offsets, slices[0], side[2] - 1) >= 0
-            )
-            found = _Planes(
-                np.array(addresses), slices, room // side[2] + 1 if suits else 0, kinds[0]
-            )
-            put_newest(self._known, key, found, PLANES_KEPT)
+            put_newest(self._known, key, self._locate_planes(*key), PLANES_KEPT)
         return self._known[key]
+
+    def _locate_planes(
+        self, planes: bytes, stride: int, packed_slices: bytes, nbytes: int
+    ) -> _Planes:
+        offsets = memoryview(planes).cast("q")
+        slices = np.frombuffer(packed_slices, np.int64)
+        addresses, on_device = zip(*map(self.locate, offsets), strict=True)
+        is_simple = len(slices) == 1 and len(set(on_device)) == 1
+        is_valid = min(offsets) >= 0 and slices[0] >= 0 and stride > 0
+        pages = 0
+        if is_simple and is_valid:
+            shortest_plane_bytes = min(
+                self._ends[bisect_right(self._starts, offset) - 1] - offset for offset in offsets
+            )
+            pages = (shortest_plane_bytes - int(slices[0]) - nbytes) // stride + 1
+        return _Planes(
+            addresses=np.array(addresses), slices=slices, pages=pages, on_device=on_device[0]
+        )
 
 
 def page_parts(
@@ -91,58 +98,66 @@ def page_parts(
         return None
     parts: list[Part] = []
     for grid in grids:
-        if (found := _of_grid(grid, own, theirs, ranges_max, bytes_max)) is None:
+        if (found := _grid_parts(grid, own, theirs, ranges_max, bytes_max)) is None:
             return None
         parts += found
-    rows = zip(sources, targets, lengths, strict=True)
-    return parts + [
-        Part.single(own.locate(source), theirs.locate(target), nbytes)
-        for source, target, nbytes in rows
-    ]
+    for source, target, nbytes in zip(sources, targets, lengths, strict=True):
+        parts.append(Part.single(own.locate(source), theirs.locate(target), nbytes))
+    return parts
 
 
-def _of_grid(
+def _grid_parts(
     grid: PackedGrid, own: Memory, theirs: Memory, ranges_max: int, bytes_max: int
 ) -> list[Part] | None:
+    """Return a grid's parts, each with all pages of some planes; None if it needs ``Cutter``."""
     source, target, nbytes = grid
-    count, here, there = (
-        len(source[1]) // 8,
-        own.planes(source, nbytes),
-        theirs.planes(target, nbytes),
-    )
+    _, packed_source_pages, source_stride, _ = source
+    _, packed_target_pages, target_stride, _ = target
+    source_list = memoryview(packed_source_pages).cast("q")
+    target_list = memoryview(packed_target_pages).cast("q")
+    count = len(source_list)
+    here = own.planes(source, nbytes)
+    there = theirs.planes(target, nbytes)
     if count > min(PAGES_MAX, ranges_max, bytes_max // nbytes):
         return None
-    pairs = sorted(
-        zip(memoryview(target[1]).cast("q"), memoryview(source[1]).cast("q"), strict=True)
-    )
-    to, of = zip(*pairs, strict=True)
-    if min(to[0], *of) < 0 or max(of) >= here.pages or to[-1] >= there.pages:
+
+    by_target = sorted(zip(target_list, source_list, strict=True))
+    target_pages, source_pages = zip(*by_target, strict=True)
+    source_fits = min(source_pages) >= 0 and max(source_pages) < here.pages
+    target_fits = target_pages[0] >= 0 and target_pages[-1] < there.pages
+    if not (source_fits and target_fits):
         return None
-    begins_target_run = _begins_run(to)
+
+    # Pages that are adjacent on both sides form a run, which is one range in each plane.
+    begins_target_run = _begins_run(target_pages)
     begins_run = [True] * count
-    are_pages_dense = source[2] == target[2] == nbytes
+    are_pages_dense = source_stride == target_stride == nbytes
     if are_pages_dense:
-        begins_run = list(map(or_, begins_target_run, _begins_run(of)))
+        begins_run = list(map(or_, begins_target_run, _begins_run(source_pages)))
     runs = sum(begins_run)
     plane_bytes = count * nbytes
     if is_worth_staging(
         nbytes, plane_bytes, before=runs, after=sum(begins_target_run), on_device=here.on_device
     ):
         return None
+
     edges = [*compress(range(0, plane_bytes, nbytes), begins_run), plane_bytes]
     lengths = np.array(list(map(sub, edges[1:], edges)))
-    ours = Lattice(here.addresses, np.array(of), source[2], here.slices)
-    others = Lattice(there.addresses, np.array(to), target[2], there.slices)
-    starts = _starts(ours, of, begins_run), _starts(others, to, begins_run)
-    is_paged = 2 * runs >= count or count * len(here.addresses) <= INDEXED_MAX
+    own_lattice = Lattice(here.addresses, np.array(source_pages), source_stride, here.slices)
+    their_lattice = Lattice(there.addresses, np.array(target_pages), target_stride, there.slices)
+    own_starts = _starts(own_lattice, source_pages, begins_run)
+    their_starts = _starts(their_lattice, target_pages, begins_run)
+    is_scattered = 2 * runs >= count
+    is_paged = is_scattered or count * len(here.addresses) <= INDEXED_MAX
+    planes_max = min(ranges_max // runs, bytes_max // plane_bytes)
     return [
         Part(
-            Side(here.addresses[planes], starts[0], here.on_device),
-            Side(there.addresses[planes], starts[1], there.on_device),
-            lengths,
-            paged=Paged(ours, others, nbytes, planes) if is_paged else None,
+            own=Side(here.addresses[planes], own_starts, here.on_device),
+            theirs=Side(there.addresses[planes], their_starts, there.on_device),
+            nbytes=lengths,
+            paged=Paged(own_lattice, their_lattice, nbytes, planes) if is_paged else None,
         )
-        for planes in spans(len(here.addresses), min(ranges_max // runs, bytes_max // plane_bytes))
+        for planes in spans(len(here.addresses), planes_max)
     ]
 
 

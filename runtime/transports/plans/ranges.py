@@ -1,5 +1,4 @@
-"""Offset spaces of registered regions, and the byte ranges of a write: checking, merging and
-cutting them.
+"""Offset spaces of registered regions, and how a write's ranges are checked, merged and cut.
 
 The protocol uses offsets (``interface.py``); libraries and kernels need addresses. Everything here
 is array arithmetic without a loop over pages, so a plan of 8192 pages costs well under a
@@ -25,6 +24,15 @@ class BadRange(ValueError):
     """A copy that may not be made. The message is one line and names the first such range."""
 
 
+class Extent(Protocol):
+    """A piece of this process's memory, such as a ``Region``."""
+
+    @property
+    def address(self) -> int: ...
+    @property
+    def nbytes(self) -> int: ...
+
+
 class Space:
     """Regions of ``sizes[i]`` bytes at ``addresses[i]``, end to end in the order registered.
 
@@ -39,8 +47,13 @@ class Space:
         self.addresses: Integers = (
             self.starts if addresses is None else np.array(addresses, np.int64)
         )
-        # as ``_memcpy.c`` reads it
+        # This is the form that ``_memcpy.c`` reads.
         self.table = np.stack((self.starts, self.ends, self.addresses), 1).tobytes()
+
+    @classmethod
+    def of(cls, regions: Sequence[Extent]) -> Space:
+        """Return the space of these regions of this process."""
+        return cls([each.nbytes for each in regions], [each.address for each in regions])
 
     @property
     def total(self) -> int:
@@ -48,8 +61,9 @@ class Space:
         return int(self.sizes.sum())
 
     def regions_of(self, side: str, offsets: Offsets, nbytes: Integers) -> Integers:
-        """The index of each range's region, int64[n]. Raises BadRange for a range that is not
-        within one region.
+        """Return the index of each range's region. Raises BadRange unless each lies within one.
+
+        side: "source" or "target", for the message.
         """
         if len(self.sizes) == 0:
             raise BadRange(f"the {side} has registered no memory")
@@ -81,7 +95,7 @@ class Space:
 
 
 class Planned(Protocol):
-    """The checked ranges of a write: a ``Plan``, or a ``compact.CompactPlan``."""
+    """The checked ranges of a write: a ``Plan``, a ``CompactPlan`` or a ``WholePlan``."""
 
     @property
     def total(self) -> int:
@@ -117,51 +131,54 @@ class Plan(NamedTuple):
         return int(self.nbytes.sum())
 
     def pick(self, which: slice | Integers) -> Plan:
-        """These ranges only, in this order."""
+        """Return only these ranges, in this order."""
         return Plan(*(column[which] for column in self))
 
     def pieces(self) -> Iterator[Plan]:
-        """Itself, unless it is empty."""
+        """Yield this plan, unless it is empty."""
         return iter([self] if len(self.nbytes) else [])
 
 
 def plan_of(copies: Copies, source: Space, target: Space, merged: bool = True) -> Plan:
-    """The ranges of a write, adjacent ones ``merged`` into one. Raises BadRange: then none may be
-    copied.
-    """
+    """Check a write's ranges, give them addresses, and merge adjacent ones. Raises BadRange."""
     columns = [np.asarray(column) for column in copies]
     if any(column.ndim != 1 or column.dtype.kind not in "iu" for column in columns):
         raise BadRange("source, target and nbytes must be integer arrays of one dimension")
-    starts, ends, nbytes = (np.ascontiguousarray(column, np.int64) for column in columns)
-    if not len(starts) == len(ends) == len(nbytes):
+    sources, targets, nbytes = (np.ascontiguousarray(column, np.int64) for column in columns)
+    if not len(sources) == len(targets) == len(nbytes):
         raise BadRange(
-            f"source, target and nbytes differ in length: {len(starts)}, {len(ends)}, {len(nbytes)}"
+            "source, target and nbytes differ in length: "
+            f"{len(sources)}, {len(targets)}, {len(nbytes)}"
         )
     if len(nbytes) == 0:
-        return Plan(starts, ends, nbytes, nbytes, nbytes)
-    source_region = source.regions_of("source", starts, nbytes)
-    target_region = target.regions_of("target", ends, nbytes)
-    made = Plan(
-        source.addresses_of(starts, source_region),
-        target.addresses_of(ends, target_region),
-        nbytes,
-        source_region,
-        target_region,
+        empty = nbytes
+        return Plan(sources, targets, nbytes, source_region=empty, target_region=empty)
+    source_region = source.regions_of("source", sources, nbytes)
+    target_region = target.regions_of("target", targets, nbytes)
+    plan = Plan(
+        source=source.addresses_of(sources, source_region),
+        target=target.addresses_of(targets, target_region),
+        nbytes=nbytes,
+        source_region=source_region,
+        target_region=target_region,
     )
-    return merge(made) if merged and len(nbytes) > 1 else made
+    return merge(plan) if merged and len(nbytes) > 1 else plan
 
 
 def merge(ranges: Plan) -> Plan:
-    """Ranges that follow each other in both memories become one, in order of source addresses.
+    """Join the ranges that follow each other on both sides, and sort all by source address.
 
     Where no two follow each other, all keep the order in which they were posted.
     """
     order = np.argsort(ranges.source)
-    source, target, nbytes = ranges.source[order], ranges.target[order], ranges.nbytes[order]
+    source = ranges.source[order]
+    target = ranges.target[order]
+    nbytes = ranges.nbytes[order]
     follows = (source[:-1] + nbytes[:-1] == source[1:]) & (target[:-1] + nbytes[:-1] == target[1:])
-    if not follows.any():  # scattered pages: nothing more to do
+    if not follows.any():
         return ranges
     ordered = ranges.pick(order)
+    # Two regions can be adjacent in memory, but no range may cross from one into the other.
     for region in (ordered.source_region, ordered.target_region):
         follows &= region[:-1] == region[1:]
     firsts = np.flatnonzero(np.concatenate(([True], ~follows)))
@@ -169,13 +186,14 @@ def merge(ranges: Plan) -> Plan:
 
 
 def split(ranges: Plan, bytes_max: int) -> Plan:
-    """No range longer than ``bytes_max``: longer ones are divided."""
+    """Divide the ranges that are longer than ``bytes_max``."""
     if len(ranges.nbytes) == 0 or ranges.nbytes.max() <= bytes_max:
         return ranges
-    pieces = -(-ranges.nbytes // bytes_max)
-    repeated = ranges.pick(np.repeat(np.arange(len(pieces)), pieces))
-    number = np.arange(len(repeated.nbytes)) - np.repeat(np.cumsum(pieces) - pieces, pieces)
-    skipped = number * bytes_max
+    counts = -(-ranges.nbytes // bytes_max)  # This division rounds up.
+    repeated = ranges.pick(np.repeat(np.arange(len(counts)), counts))
+    firsts = np.cumsum(counts) - counts
+    index_in_range = np.arange(len(repeated.nbytes)) - np.repeat(firsts, counts)
+    skipped = index_in_range * bytes_max
     return repeated._replace(
         source=repeated.source + skipped,
         target=repeated.target + skipped,
@@ -184,9 +202,7 @@ def split(ranges: Plan, bytes_max: int) -> Plan:
 
 
 def cut(ranges: Planned, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
-    """Parts of at most ``ranges_max`` ranges and ``bytes_max`` bytes, long ranges divided. No part
-    is empty.
-    """
+    """Yield parts of 1 to ``ranges_max`` ranges and at most ``bytes_max`` bytes."""
     for piece in ranges.pieces():
         yield from _cut(split(piece, bytes_max), ranges_max, bytes_max)
 
@@ -196,7 +212,7 @@ def _cut(pieces: Plan, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
     first = 0
     while first < len(ends):
         before = int(ends[first - 1]) if first else 0
-        # numpy's search would release the GIL for every part
+        # numpy's own search would release the GIL for every part.
         fits = bisect_right(ends, before + bytes_max)
         last = max(first + 1, min(first + ranges_max, fits))
         yield pieces.pick(slice(first, last))

@@ -1,5 +1,4 @@
-"""A whole copy plan handed to native code, which expands and moves it in one call
-(docs/decisions/0014).
+"""A copy plan that native code checks, expands and moves (docs/decisions/0014-one-call-copies.md).
 
 Beside a busy engine, every release of the GIL costs 5 ms, and numpy releases it in almost every
 step of planning. A ``WholePlan`` is checked without releasing it, and moved with a single release.
@@ -13,7 +12,7 @@ import os
 import socket
 from collections.abc import Iterator
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -25,7 +24,11 @@ from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, Spac
 _INT64: Final = np.dtype(np.int64)
 
 PackedSide = tuple[bytes, bytes, int, bytes]
+"""A ``Lattice`` with its arrays as bytes: planes, pages, stride and slices."""
+
 PackedGrid = tuple[PackedSide, PackedSide, int]
+"""A ``Grid`` in that form: source, target and nbytes."""
+
 _Packed = tuple[tuple[PackedGrid, ...], bytes, bytes, bytes]
 """The grids, and the columns of the further ranges, as ``_plans.h`` reads them."""
 
@@ -34,14 +37,14 @@ class Sent(NamedTuple):
     """The result of one call of ``WholePlan.send``.
 
     * frames: how many frames it began.
-    * heard: the response bytes that were passed in, and those that it received.
+    * received: the bytes of answers that were passed in, and those that have arrived since.
     * error: the connection's error, if any.
     * addresses, nbytes, done: the ranges of the last frame and how much of it was sent, if it is
       incomplete.
     """
 
     frames: int
-    heard: bytes
+    received: bytes
     error: OSError | None
     addresses: Integers
     nbytes: Integers
@@ -49,19 +52,15 @@ class Sent(NamedTuple):
 
 
 class WholePlan:
-    """A validated copy plan in native code, which tracks its progress. A plan can be moved only
-    once.
-    """
+    """A checked plan in native code. That tracks its progress, so it can be moved only once."""
 
     def __init__(
-        self, native: Any, total: int, packed: _Packed, source: Space, target: Space
+        self, native: object, total: int, packed: _Packed, source: Space, target: Space
     ) -> None:
-        self._native, self.total, self.packed, self._spaces = (
-            native,
-            total,
-            packed,
-            (source, target),
-        )
+        self._native = native
+        self.total = total
+        self.packed = packed
+        self._spaces = (source, target)
 
     def until_taken(self) -> Iterator[WholePlan]:
         """Yield this plan repeatedly, while it has ranges that no call has begun to move."""
@@ -85,26 +84,44 @@ class WholePlan:
         room: bytes,
         number: int,
         limits: tuple[int, int],
-        heard: bytes,
+        received: bytes,
         unanswered: int,
         waits: bool,
         stop: bytearray,
     ) -> Sent:
-        """Send tcp frames (``tcp_owner.Frame``) for a packed incarnation, numbered from ``number``
-        on.
+        """Send tcp frames (``tcp.wire.Frame``) and their bytes.
 
-        limits: ranges and bytes of a frame. heard: the start of an answer that has already been
-        received. unanswered: earlier frames without an answer. waits: go on until all frames are
-        answered. It returns early at a refusal, after 20 ms without progress, and at the end of a
-        frame once ``stop[0]`` is set.
+        It returns early at a refusal, after 20 ms without progress, and at the end of a frame once
+        ``stop[0]`` is set.
+
+        * room: the encoded incarnation.
+        * number: that of the first frame.
+        * limits: the most ranges and bytes of a frame.
+        * received: the start of an answer that has already arrived.
+        * unanswered: how many earlier frames have no answer yet.
+        * waits: go on until all frames are answered.
         """
-        given = connection.fileno(), room, number, *limits, heard, unanswered, waits, stop
-        frames, heard, errno, buffer, slots, count, done = memcpy.compiled.send_plan(
-            self._native, *given
+        frames, received, errno, buffer, slots, count, done = memcpy.compiled.send_plan(
+            self._native,
+            connection.fileno(),
+            room,
+            number,
+            *limits,
+            received,
+            unanswered,
+            waits,
+            stop,
         )
+        # The buffer has two columns of ``slots`` numbers, of which ``count`` are used.
         columns = np.frombuffer(buffer, np.int64, 2 * slots)
-        error = OSError(errno, os.strerror(errno)) if errno else None
-        return Sent(frames, heard, error, columns[:count], columns[slots : slots + count], done)
+        return Sent(
+            frames=frames,
+            received=received,
+            error=OSError(errno, os.strerror(errno)) if errno else None,
+            addresses=columns[:count],
+            nbytes=columns[slots : slots + count],
+            done=done,
+        )
 
     @property
     def target_region(self) -> Integers:
@@ -118,33 +135,32 @@ class WholePlan:
     @cached_property
     def in_python(self) -> Planned:
         """The same ranges as a ``Plan`` or a ``CompactPlan``."""
-        grids = [unpack_grid(each) for each in self.packed[0]]
-        rest = Copies(*(np.frombuffer(column, np.int64) for column in self.packed[1:]))
+        packed_grids, *columns = self.packed
+        grids = [unpack_grid(each) for each in packed_grids]
+        rest = Copies(*(np.frombuffer(column, np.int64) for column in columns))
         return _in_python(CompactCopies(grids, rest) if grids else rest, *self._spaces)
 
 
 def planned(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:
-    """The checked ranges of a write, as a ``WholePlan`` where that is possible. Raises BadRange."""
-    # not in an older build
-    if hasattr(memcpy.compiled, "check_plan") and (packed := _packed(copies)) is not None:
+    """Check a write's ranges, as a ``WholePlan`` where that is possible. Raises BadRange."""
+    has_extension = hasattr(memcpy.compiled, "check_plan")
+    if has_extension and (packed := _packed(copies)) is not None:
         checked = memcpy.compiled.check_plan(*packed, source.table, target.table)
         if checked is not None:
-            return WholePlan(checked[0], checked[1], packed, source, target)
-    return _in_python(copies, source, target)  # which also raises the precise error
+            native, total = checked
+            return WholePlan(native, total, packed, source, target)
+    # Native code does not say why it rejects a plan. This call raises the precise error.
+    return _in_python(copies, source, target)
 
 
 def _in_python(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:
-    return (
-        CompactPlan(copies, source, target)
-        if isinstance(copies, CompactCopies)
-        else plan_of(copies, source, target)
-    )
+    if isinstance(copies, CompactCopies):
+        return CompactPlan(copies, source, target)
+    return plan_of(copies, source, target)
 
 
 def _packed(copies: Copies | CompactCopies) -> _Packed | None:
-    """Pack the copies for native code. Returns None unless all columns are one-dimensional int64
-    arrays.
-    """
+    """Pack the copies for native code. Returns None unless all columns are flat int64 arrays."""
     grids, rest = copies if isinstance(copies, CompactCopies) else ((), copies)
     try:
         packed = tuple(pack_grid(grid) for grid in grids if grid.ranges)
@@ -155,23 +171,27 @@ def _packed(copies: Copies | CompactCopies) -> _Packed | None:
 
 def pack_grid(grid: Grid) -> PackedGrid:
     """A grid with its arrays as bytes. Raises TypeError unless they are int64."""
-    return _side(grid.source), _side(grid.target), grid.nbytes
+    return _pack_lattice(grid.source), _pack_lattice(grid.target), grid.nbytes
 
 
 def unpack_grid(packed: PackedGrid) -> Grid:
     """The inverse of ``pack_grid``. Raises ValueError."""
-    return Grid(_lattice(packed[0]), _lattice(packed[1]), packed[2])
+    source, target, nbytes = packed
+    return Grid(_unpack_lattice(source), _unpack_lattice(target), nbytes)
 
 
-def _side(side: Lattice) -> PackedSide:
+def _pack_lattice(side: Lattice) -> PackedSide:
     return _bytes(side.planes), _bytes(side.pages), side.stride, _bytes(side.slices)
 
 
-def _lattice(side: PackedSide) -> Lattice:
-    planes, pages, slices = (
-        np.frombuffer(column, np.int64) for column in (side[0], side[1], side[3])
+def _unpack_lattice(side: PackedSide) -> Lattice:
+    planes, pages, stride, slices = side
+    return Lattice(
+        planes=np.frombuffer(planes, np.int64),
+        pages=np.frombuffer(pages, np.int64),
+        stride=stride,
+        slices=np.frombuffer(slices, np.int64),
     )
-    return Lattice(planes, pages, side[2], slices)
 
 
 def _bytes(column: Integers) -> bytes:

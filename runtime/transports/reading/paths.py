@@ -1,10 +1,12 @@
-"""NIXL and Mooncake with both data paths, and the facts by which a decode rank chooses one for each
-prefill rank.
+"""NIXL and Mooncake with both data paths, and the facts by which decode chooses between them.
 
-Through a NIC, prefill writes (``generations.py``). Where the library could map decode's memory,
-prefill offers and decode reads (``offers.py``, ``reads.py``). Whether it could is inferred from its
-settings, and assumed if in doubt. The rule is ``statemachine.ranks.fence.protection``. Whether a
-read works is observed (``proving_peer.py``).
+Through a NIC, prefill writes (``agents/generations.py``). A writer that has mapped decode's memory,
+as over NVLink or CUDA IPC, could not be fenced. So there prefill offers and decode reads
+(``offers.py``, ``reads.py``).
+
+Whether the library could map the memory is inferred from its settings, and assumed if in doubt.
+``statemachine.ranks.fence.protection`` then chooses for each prefill rank. Whether a read works is
+observed (``proving_peer.py``).
 """
 
 from __future__ import annotations
@@ -27,21 +29,28 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import advertised, listening_host
 from kvpoll.runtime.system.graph_capture import watch_captures
 from kvpoll.runtime.system.logs import Moments
-from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, Agent
+from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
+from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.capabilities import FALLBACKS, Capabilities, PathTaken, Way
 from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
-from kvpoll.runtime.transports.interface import Allows, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.interface import (
+    Allows,
+    Death,
+    Region,
+    TransportError,
+    Wake,
+    one_line,
+)
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.offers import Invitation, OfferPeer, SendingPeer
 from kvpoll.runtime.transports.reading.reads import Reader
-from kvpoll.runtime.transports.writing.posting import (
+from kvpoll.runtime.transports.writing.descriptors import (
     Body,
     Hello,
     decode,
     encode,
     is_descriptor_of,
-    one_line,
 )
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
@@ -59,15 +68,19 @@ for a minute.
 """
 
 PORTS_TRIED: Final = 64
+"""Most ports of the library's range to try for the listener that takes offers."""
+
 PATHS_MAX: Final = 4096
+"""Most prefill instances whose path is remembered."""
+
+ANY_EPOCH: Final = -1
+"""Stands for all instances of a prefill rank, in the table of paths."""
 
 _log = logging.getLogger("kvpoll.runtime")
 
 
 class Mapper(NamedTuple):
-    """A means by which a writer could map this process's memory, and whether it works from another
-    machine.
-    """
+    """A means by which a writer could map this process's memory."""
 
     name: str
     crosses_machines: bool = True
@@ -75,19 +88,16 @@ class Mapper(NamedTuple):
 
 @cache
 def machine() -> str:
-    """As in UCX, processes with one boot id are on one machine, whatever their containers."""
-    return (
-        MACHINE
-        + hashlib.blake2b(
-            Path("/proc/sys/kernel/random/boot_id").read_bytes(), digest_size=8
-        ).hexdigest()
-    )
+    """Return this machine's name. As in UCX, it follows the boot id, which containers share."""
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    return MACHINE + hashlib.blake2b(boot_id, digest_size=8).hexdigest()
 
 
 @cache
 def process_id(pid: int) -> str:
-    """A name that no other process has had. It begins with ``machine()``. pid: so that a forked
-    child gets its own.
+    """Return a name that no other process has had. It begins with ``machine()``.
+
+    pid: the key of the cache, without which a forked child would get its parent's name.
     """
     return f"{machine()} {os.urandom(8).hex()}"
 
@@ -95,22 +105,22 @@ def process_id(pid: int) -> str:
 class TwoPathTransport(AgentTransport):
     """An ``AgentTransport`` that can also offer and read.
 
-    listens: the host and the advertised address at which decode takes offers. fence: False never
-    replaces decode's agent, which reads need too; True declares that no writer maps the memory.
-    reads: always or never read.
-    keep_mappings: False maps no memory that the library would never release. tcp_fallback: False
-    fails a request whose KV the library cannot read.
-
-    keeps_mappings: an agent's ``disconnect`` does not unmap a peer's memory. read_bytes_min: it
-        reads no shorter range.
-    leak: why decode must map no memory, if that is so. has_detour: there is a reading agent that
-        maps nothing.
+    * listens: the host and the advertised address at which decode takes offers.
+    * fence: False never replaces decode's agent, and so rules out reads. True declares that no
+      writer maps the memory.
+    * reads: True reads from every prefill, and False from none.
+    * keep_mappings: False maps no memory that the library would never release.
+    * tcp_fallback: False fails a request whose KV the library cannot read.
     """
 
     keeps_mappings = True
+    """An agent's ``disconnect`` does not unmap a peer's memory."""
     read_bytes_min = 0
+    """The shortest range that the library can read."""
     leak = ""
+    """Why decode must map no memory, if that is so."""
     has_detour = False
+    """Decode can fall back to a reading agent that maps nothing, and goes through a NIC."""
 
     def __init__(
         self,
@@ -124,6 +134,7 @@ class TwoPathTransport(AgentTransport):
         keep_mappings: bool | None = None,
         tcp_fallback: bool | None = None,
     ) -> None:
+        # This comes first, because ``close`` needs it even if the constructor raises.
         self.reader: Reader | None = None
         super().__init__(node, epoch, wake, on_death)
         switches = {
@@ -137,64 +148,63 @@ class TwoPathTransport(AgentTransport):
                 raise TransportError(
                     f"{self.name}: the option {option} is {value!r}; give true or false"
                 )
-        self.can_fence = fence is None or bool(fence)
+        self.can_fence = _is_allowed(fence)
         if reads and not self.can_fence:
             raise TransportError(
                 f"{self.name}: only the fence ends a failed read; "
                 "leave out fence=false or reads=true"
             )
-        self.always_reads, self._may_read = (
-            bool(reads),
-            self.can_fence and (reads is None or bool(reads)),
-        )
-        self._listens, self._is_never_mapped = listens, bool(fence)
-        self._may_leak, self.may_send = keep_mappings in (None, True), tcp_fallback in (None, True)
+        self.always_reads = bool(reads)
+        self.may_send = _is_allowed(tcp_fallback)
+        self._may_read = self.can_fence and _is_allowed(reads)
+        self._may_leak = _is_allowed(keep_mappings)
+        self._is_never_mapped = bool(fence)
+        self._listens = listens
+
         self._mapper: Mapper | None = None
         self.links: tuple[str, ...] = ()
-        self._writer = os.urandom(8)
+        self._writer_id = os.urandom(8)
         self.on_leftovers: Callable[[int], None] = lambda generation: None
-        self._paths: dict[tuple[str, int], PathTaken] = {}
         self._log = Moments(node, epoch)
-        self._unreadable: set[str] = set()
-        self._written: set[int] = set()  # the generations that a writer was invited to
-        self._samples_at, self._lock = SCRATCH_BYTES, threading.Lock()
+        self._unreadable: set[str] = set()  # Prefill ranks of 0.3.0 from which a read has failed.
+        self._written: set[int] = set()  # The generations that a writer was invited to.
+
+        self._lock = threading.Lock()  # It guards the next two, which reading threads change.
+        self._paths: dict[tuple[str, int], PathTaken] = {}
+        self._next_sample_offset = SCRATCH_BYTES
 
     def capabilities(self) -> Capabilities:
         return replace(super().capabilities(), reads=self, paths=self._paths_by_node)
 
-    # -- what an adapter provides
+    # -- for subclasses
 
     @abstractmethod
     def _find_mapper(self, regions: Sequence[Region]) -> Mapper | None:
-        """How the agent could let a writer map this memory; None if all bytes pass through it or
-        through a NIC.
-        """
+        """Return how a writer could map this memory; None if all bytes pass the agent or a NIC."""
 
     @abstractmethod
     def _port_range(self) -> tuple[str, str]:
-        """The first and last port that the environment allows the library. A firewall lets these
-        through.
-        """
+        """Return the first and last port that the environment allows the library, or ""."""
 
     def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
-        """Names for the links on which the library may be able to read. With 0.3.0, one name in
-        common decides it.
+        """Return names for the links on which the library may be able to read.
+
+        With a peer of 0.3.0, decode reads if both have a name in common.
         """
         return ("any",)
 
     @abstractmethod
     def mapping_key(self, body: Any, generation: int) -> str | None:
-        """The key under which the library caches mappings of a peer (``claims.py``); None if it
-        makes none.
+        """Return the key under which the library caches a peer's mappings; None if it makes none.
+
+        ``agents/mappings.py`` says why that matters.
         """
 
     def reading_agent(self, generation: int, maps: bool = True) -> Agent:
-        """The agent through which a generation reads. May block. Raises TransportError if it must
-        not read.
-        """
+        """Return the agent through which a generation reads. May block. Raises TransportError."""
         return self.agents[generation]
 
-    def keep_mapped(self, agent: Agent, body: Any) -> None:
+    def keep_mapped(self, agent: Agent, body: AgentDescriptor) -> None:
         """Have a peer's memory mapped once, where the library has no cache that does so."""
         try:
             if not self.keeps_mappings:
@@ -205,12 +215,15 @@ class TwoPathTransport(AgentTransport):
             )
 
     def _note_leak(self, remedy: str) -> None:
-        """The library would keep each mapping until this process ends, so that a dead prefill could
-        not restart.
+        """Warn that the library never unmaps, or give up mapping if ``keep_mappings`` is false.
+
+        A dead prefill cannot restart while decode keeps its GPU memory allocated.
         """
-        if self.is_written_to and self._may_leak:
+        if not self.is_written_to:
+            return
+        if self._may_leak:
             self._log("mappings_kept", level=logging.WARNING, remedy=remedy, text=KEPT)
-        elif self.is_written_to:
+        else:
             remedy += ", or accept that by leaving out the transport option keep_mappings=false"
             self.leak = f"the library would keep a dead prefill's GPU memory allocated; {remedy}"
             self._log(
@@ -218,6 +231,49 @@ class TwoPathTransport(AgentTransport):
                 level=logging.WARNING,
                 text=f"NVLink and CUDA IPC are not used: {self.leak}",
             )
+
+    # -- startup
+
+    def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
+        is_first = generation == 0
+        # Only Mooncake's NVLink reaches no host memory. It always maps, even with fence=true.
+        trusts_declaration = self._is_never_mapped and self.reaches_host
+        if is_first:
+            self._mapper = None if trusts_declaration else self._find_mapper(regions)
+        body = super()._export(regions, generation)
+        self.links = self._find_links(regions)
+        if is_first and self.is_written_to:
+            self._prepare_decode(regions)
+        return body
+
+    def _prepare_decode(self, regions: Sequence[Region]) -> None:
+        if self.can_fence and index_of(regions) is not None:
+            # A fence must also know of the captures that have begun before it.
+            watch_captures(torch_with_cuda("CUDA memory").cuda.CUDAGraph)
+        # GPU memory is also read without a mapper, from a prefill with a larger TP size.
+        may_need_reads = self.always_reads or self._mapper is not None or self.on_device.any()
+        if self._may_read and self.pinned is not None and may_need_reads:
+            self._start_reader(regions)
+        elif not self.reaches_host:
+            raise TransportError(
+                f"{self.name}: over NVLink decode must read; leave out fence=false and reads=false"
+            )
+
+    def _start_reader(self, regions: Sequence[Region]) -> None:
+        self._advertised = advertised(*self._listens)
+        host = listening_host(*self._listens)
+        self.reader = Reader(self, Space.of(regions), host, self._offer_ports())
+        # The callback is assigned later, so it has to be looked up at each call.
+        self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
+        self.reader.on_unoffered = self._note_unoffered
+
+    def _offer_ports(self) -> list[int]:
+        """Return ports from the library's range, which a firewall lets through; or [0] for any."""
+        first, last = (each.strip() for each in self._port_range())
+        if not (first.isdecimal() and last.isdecimal()):
+            return [0]
+        allowed = range(int(first), int(last) + 1)
+        return random.SystemRandom().sample(allowed, min(len(allowed), PORTS_TRIED)) or [0]
 
     # -- the path to a peer
 
@@ -230,9 +286,7 @@ class TwoPathTransport(AgentTransport):
         return self._select_device is not None
 
     def note_path(self, node: str, epoch: int, way: Way, reason: str) -> None:
-        """Record how KV arrives from a prefill rank, and log a change. Any thread. epoch: -1 for
-        all of them.
-        """
+        """Record how KV arrives from a prefill rank, and log a change. Any thread may call it."""
         known = self._paths.get((node, epoch))
         if known is None or known["way"] != way:
             with self._lock:
@@ -243,9 +297,7 @@ class TwoPathTransport(AgentTransport):
             )
 
     def _note_unoffered(self, node: str, epoch: int) -> None:
-        """A prefill of 0.3.0 that was given no links makes no offer, so no proof would name its
-        path.
-        """
+        """Record the path of a prefill of 0.3.0 that sends bytes. No proof would record it."""
         if self.leak:
             self.note_path(node, epoch, "tcp", self.leak)
 
@@ -257,8 +309,10 @@ class TwoPathTransport(AgentTransport):
         self._unreadable.add(node)
 
     def sample_space(self, nbytes: int) -> Region:
-        """The next piece of the scratch memory, which is a ring. A late read can only make a
-        comparison fail.
+        """Return the next piece of the scratch memory, which is used as a ring.
+
+        A late read into a reused piece can only make a comparison fail. The ring leaves out the
+        first bytes, which connection tests use.
         """
         scratch = self.read_scratch
         if nbytes > scratch.nbytes - SCRATCH_BYTES:
@@ -266,9 +320,11 @@ class TwoPathTransport(AgentTransport):
                 f"{self.name}: prefill has too many regions to compare samples of them"
             )
         with self._lock:
-            at = self._samples_at if self._samples_at + nbytes <= scratch.nbytes else SCRATCH_BYTES
-            self._samples_at = at + nbytes
-        return scratch._replace(address=scratch.address + at, nbytes=nbytes)
+            offset = self._next_sample_offset
+            if offset + nbytes > scratch.nbytes:
+                offset = SCRATCH_BYTES
+            self._next_sample_offset = offset + nbytes
+        return scratch._replace(address=scratch.address + offset, nbytes=nbytes)
 
     @property
     def features(self) -> tuple[str, ...]:
@@ -276,59 +332,20 @@ class TwoPathTransport(AgentTransport):
         return (OFFERS, machine()) if self.reaches_host else (OFFERS, machine(), GPU_ONLY)
 
     def mapped_by(self, features: Sequence[str]) -> str | None:
-        """How a prefill rank with these features could map this memory; None if it cannot."""
+        """Return how a prefill rank with these features could map this memory, or None."""
+        if self._mapper is None:
+            return None
         is_elsewhere = any(each.startswith(MACHINE) and each != machine() for each in features)
-        return (
-            self._mapper.name
-            if self._mapper and (self._mapper.crosses_machines or not is_elsewhere)
-            else None
-        )
-
-    def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
-        if not generation:
-            self._mapper = (
-                None if self._is_never_mapped and self.reaches_host else self._find_mapper(regions)
-            )
-        body = super()._export(regions, generation)
-        self.links = self._find_links(regions)
-        if generation or not self.is_written_to:
-            return body
-        if self.can_fence and index_of(regions) is not None:
-            # A fence must also know of the captures that have begun before it.
-            watch_captures(torch_with_cuda("CUDA memory").cuda.CUDAGraph)
-        if (
-            self._may_read
-            and self.pinned
-            and (self.always_reads or self._mapper or self.on_device.any())
-        ):
-            first, last = (each.strip() for each in self._port_range())
-            allowed = (
-                range(int(first), int(last) + 1)
-                if first.isdecimal() and last.isdecimal()
-                else range(0)
-            )
-            ports = random.SystemRandom().sample(allowed, min(len(allowed), PORTS_TRIED)) or [0]
-            space = Space([each.nbytes for each in regions], [each.address for each in regions])
-            self._advertised = advertised(*self._listens)
-            self.reader = Reader(self, space, listening_host(*self._listens), ports)
-            self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
-            self.reader.on_unoffered = self._note_unoffered
-        elif not self.reaches_host:
-            raise TransportError(
-                f"{self.name}: over NVLink decode must read; leave out fence=false and reads=false"
-            )
-        return body
+        if is_elsewhere and not self._mapper.crosses_machines:
+            return None
+        return self._mapper.name
 
     # -- decode
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
         self._written.add(generation)
-        self.note_path(
-            node,
-            -1,
-            "writes",
-            "decode has opened " + (", ".join(sorted(self._nics or ())) or "no RDMA device"),
-        )
+        devices = ", ".join(sorted(self._nics or ())) or "no RDMA device"
+        self.note_path(node, ANY_EPOCH, way="writes", reason=f"decode has opened {devices}")
         return super().invite(node, incarnation, generation)
 
     def stop_reads(self, incarnation: Incarnation, then: Callable[[], None]) -> None:
@@ -336,20 +353,24 @@ class TwoPathTransport(AgentTransport):
         self.reader.stop(incarnation, then)
 
     def invite_offers(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
-        """The descriptor with which ``node`` offers its pages to a room. This generation reads
-        them.
-        """
+        """Return the descriptor with which ``node`` offers pages that this generation reads."""
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
-        receiver, on_device = self.reader.receiver, tuple(np.flatnonzero(self.on_device).tolist())
-        links = () if self.may_send and (self.leak or node in self._unreadable) else self.links
-        place = self._advertised, receiver.port, receiver.secret_of(node)
-        return encode(
-            self._offers,
-            Invitation(
-                self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, links, True
-            ),
+        receiver = self.reader.receiver
+        # Without a link in common, a prefill of 0.3.0 sends the bytes.
+        wants_bytes = self.may_send and (self.leak or node in self._unreadable)
+        invitation = Invitation(
+            node=self.node,
+            epoch=self.epoch,
+            host=self._advertised,
+            port=receiver.port,
+            cookie=receiver.secret_of(node),
+            sizes=self.space.sizes.tolist(),
+            on_device=tuple(np.flatnonzero(self.on_device).tolist()),
+            links=() if wants_bytes else self.links,
+            proves=True,
         )
+        return encode(self._invitation_name, invitation)
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
         """Read this incarnation's offers where ``allows`` permits. Writes cannot be checked."""
@@ -357,9 +378,7 @@ class TwoPathTransport(AgentTransport):
             self.reader.accept(incarnation, allows)
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Start no more reads. Returns False: that proves nothing about writes, or reads
-        under way.
-        """
+        """Start no more reads. Returns False, since writes and reads under way may go on."""
         if self.reader is not None:
             self.reader.stop(incarnation)
         return False
@@ -368,17 +387,18 @@ class TwoPathTransport(AgentTransport):
         super().disconnect(node, epoch)
         self._unreadable.discard(node)
         with self._lock:
-            for each in (epoch, -1):
-                self._paths.pop((node, each), None)
+            self._paths.pop((node, epoch), None)
+            self._paths.pop((node, ANY_EPOCH), None)
         if self.reader is not None:
             self.reader.departed(node, epoch)
 
     def close_generation(self, generation: int) -> None:
-        """Also end the generation's reads.
+        """End a generation's reads, and destroy its agents. Raises TransportError.
 
         Neither library waits for the copies that it has queued on the GPU when it is destroyed, and
         their streams are private. So the whole device is awaited: before the peers' memory is
         unmapped, and after the last copy.
+
         That has to take turns with the engine's graph captures, so it is done only if a copy may be
         queued: after a read that has not completed, or after writes over TCP.
         """
@@ -392,7 +412,8 @@ class TwoPathTransport(AgentTransport):
         if has_copies:
             self._await_device()
         self._close_agents(generation)
-        if has_copies or (generation in self._written and not self._nics):
+        had_tcp_writes = generation in self._written and not self._nics
+        if has_copies or had_tcp_writes:
             self._await_device()
         self._written.discard(generation)
         if self.reader is not None:
@@ -414,36 +435,40 @@ class TwoPathTransport(AgentTransport):
 
     def _close(self) -> None:
         if self.reader is not None:
-            self.reader.receiver.close(0.5)
-            self._ended += [
-                peer
-                for generation in list(self.agents)
-                for peer in self.reader.end_peers(generation)
-            ]
+            self.reader.receiver.close(limit_s=0.5)
+            for generation in list(self.agents):
+                self._ended += self.reader.end_peers(generation)
         super()._close()
 
     # -- prefill
 
     @property
-    def _offers(self) -> str:
+    def _invitation_name(self) -> str:
+        """The transport name in the descriptor of an ``Invitation``."""
         return f"{self.name}-offers"
 
     def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:
-        if is_descriptor_of(self._offers, descriptor):
-            return decode(self._offers, descriptor, Invitation, node, epoch)
+        if is_descriptor_of(self._invitation_name, descriptor):
+            return decode(self._invitation_name, descriptor, Invitation, node, epoch)
         return super()._decode(descriptor, node, epoch)
 
-    def _reach(self, body: Any) -> Any:
+    def _make_peer(self, body: Any) -> Any:
         if not isinstance(body, Invitation):
-            return super()._reach(body)
+            return super()._make_peer(body)
         if self.pinned is None:
             raise TransportError(
                 f"{self.name}: to be offered, each region of GPU memory must keep its tensor"
             )
-        hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
-        if body.proves or not set(self.links).isdisjoint(body.links):
+        hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer_id)
+        shares_link = not set(self.links).isdisjoint(body.links)
+        if body.proves or shares_link:
             return OfferPeer(self, body, hello)
         _log.warning(
             "%s: neither RDMA nor NVLink leads to %s, so its KV goes over tcp", self.node, body.node
         )
         return SendingPeer(self, body, hello)
+
+
+def _is_allowed(option: bool | None) -> bool:
+    """Return whether an option that is on by default has not been switched off."""
+    return option is None or bool(option)

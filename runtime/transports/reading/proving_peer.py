@@ -10,41 +10,47 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 import numpy as np
 
 from kvpoll.runtime.system import clock
-from kvpoll.runtime.transports.agents.agent_peer import Agent, AgentPeer, Unanswered
-from kvpoll.runtime.transports.agents.mappings import CLAIMS, claim_of
+from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
+from kvpoll.runtime.transports.agents.agent_peer import AgentPeer, Ticket, Unanswered
+from kvpoll.runtime.transports.agents.mappings import CLAIMS, MappingSource, claim_of
 from kvpoll.runtime.transports.capabilities import Way
+from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import peek
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.compact import CompactPlan
 from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.reading.samples import Samples
+from kvpoll.runtime.transports.writing.descriptors import Body
+from kvpoll.runtime.transports.writing.discards import Discards
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
 from kvpoll.statemachine.decode.path_proofs import UNPROVED, Facts, Proof, Silent
 
-GLANCE_S: Final = 0.005
-"""How long an offer waits for a library that has been silent. Prefill drives its agent only during
-offers.
+PROBE_WAIT_S: Final = 0.005
+"""How long an offer waits for a library that has been silent.
+
+It has to wait a little, because prefill drives its agent only while an offer is open.
 """
 
 
-class Library(Protocol):
-    """What a ``ProvingPeer`` needs of its transport; see ``TwoPathTransport``."""
+class ReadSource(MappingSource, Protocol):
+    """What the read path uses of its transport. ``paths.TwoPathTransport`` explains the members."""
 
-    keeps_mappings: bool
-    keeps_connections: bool
+    form: ClassVar[type[Body]]
+    agents: dict[int, Agent]
+    pinned: Bounces | None
+    discards: Discards
     has_detour: bool
     may_send: bool
     leak: str
     read_bytes_min: int
 
     def reading_agent(self, generation: int, maps: bool = True) -> Agent: ...
-    def keep_mapped(self, agent: Agent, body: Any) -> None: ...
     def mapping_key(self, body: Any, generation: int) -> str | None: ...
     def withhold_links(self, node: str) -> None: ...
     def sample_space(self, nbytes: int) -> Region: ...
@@ -53,10 +59,11 @@ class Library(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Read(Write):
-    """The read of one offer. regions: those of prefill that it touches. shortest: the bytes of its
-    shortest range.
+    """The read of one offer, which is tracked like a write into this process.
 
-    offer: is equal only for the repetitions of one offer.
+    * offer: a value that is equal only for the repetitions of one offer.
+    * regions: those of prefill that it touches.
+    * shortest: the bytes of its shortest range.
     """
 
     offer: Hashable = None
@@ -66,48 +73,70 @@ class Read(Write):
 
     def __post_init__(self) -> None:
         assert isinstance(self.plan, CompactPlan)
-        grids, rest = self.plan.grids, self.plan.rest
-        self.regions = set(rest.source_region.tolist()).union(
-            *(each.source_region.tolist() for each in grids)
-        )
+        grids = self.plan.grids
+        rest = self.plan.rest
+        self.regions = set(rest.source_region.tolist())
+        for placed in grids:
+            self.regions.update(placed.source_region.tolist())
         self.shortest = min([*rest.nbytes.tolist(), *(each.grid.nbytes for each in grids)])
 
 
 class ProvingPeer(AgentPeer):
     """One agent of prefill, as one generation of decode reads it.
 
-    maps: false for the detour through a NIC. detour_reason: why that is taken. on_retired: is
-    called after ``depart``, once this peer makes no more calls into the library, with whether
-    decode's agent may still keep something for it.
+    * maps: False for the detour through a NIC.
+    * detour_reason: why the detour is taken.
+    * on_retired: called after ``depart``, once this peer makes no more calls into the library. Its
+      argument is whether decode's agent may still keep something for it.
     """
 
-    test_limit_s = 10.0  # prefill takes an answer for a sign of life, and needs one within 30 s
-    errors = Refused, Broken, TransportError
+    transport: ReadSource
+    # Without an answer for 30 s, prefill would take this rank for unreachable.
+    test_limit_s = 10.0
+    errors = (Refused, Broken, TransportError)
 
     def __init__(
-        self, transport: Any, body: Any, reads: PostedWrites, generation: int, maps: bool = True
+        self,
+        transport: ReadSource,
+        body: AgentDescriptor,
+        reads: PostedWrites,
+        generation: int,
+        maps: bool = True,
     ) -> None:
-        super().__init__(transport, body, reads, transport.agents[generation])
-        library: Library = transport
-        self._library, self._own_generation, self._maps = library, generation, maps
+        # ``open`` replaces this agent with the reading one, whose start may block.
+        super().__init__(transport, body, reads, reader=transport.agents[generation])
+        self._own_generation = generation
+        self._maps = maps
         self.on_retired: Callable[[bool], None] = lambda has_leftovers: None
-        self._is_departed = self._is_retired = self._was_silent = False
-        self._probe: Any = None
         self.detour_reason = ""
-        key, repeats = library.mapping_key(body, generation) if maps else None, bool(body.process)
+        self._is_departed = False
+        self._is_retired = False
+        self._was_silent = False
+        self._probe: Ticket | None = None  # A connection test that has outlasted its offer.
+
+        key = transport.mapping_key(body, generation) if maps else None
         self._claim = None if key is None else claim_of(body, key)
-        has_detour = library.has_detour and repeats and key is not None
-        limits = library.keeps_mappings, library.leak, library.read_bytes_min
-        self._proof = Proof[Samples](
-            self, CLAIMS, Facts(repeats, self._claim, *limits, has_detour, library.may_send)
+        can_repeat = bool(body.process)  # A prefill of 0.3.0 lacks both that field and the ability.
+        facts = Facts(
+            repeats=can_repeat,
+            claim=self._claim,
+            stays_mapped=transport.keeps_mappings,
+            leak=transport.leak,
+            read_bytes_min=transport.read_bytes_min,
+            has_detour=transport.has_detour and can_repeat and key is not None,
+            may_send=transport.may_send,
         )
+        self._proof = Proof[Samples](self, CLAIMS, facts)
 
     def takes_detour(self) -> bool:
-        """Whether a new offer goes to the peer that maps nothing. Any thread."""
+        """Return whether a new offer goes to the peer that maps nothing. Any thread may ask."""
         return self._proof.takes_detour()
 
     def connect(self) -> None:
-        """Answer the next offer at once unless its path is proved."""
+        """Prove the path for the next read, or else fail that read before it moves a byte.
+
+        The reason of that failure is the answer to the offer, and tells prefill what to do next.
+        """
         if self._current is not None:
             if not self._proof.may_continue():
                 self._writes.fail(
@@ -116,16 +145,15 @@ class ProvingPeer(AgentPeer):
             return
         read = self._queue[0]
         assert isinstance(read, Read)
-        if (
-            answer := self._proof.answer(read.regions, read.shortest, read.samples, read.offer)
-        ) is not None:
+        answer = self._proof.answer(read.regions, read.shortest, read.samples, read.offer)
+        if answer is not None:
             self._writes.fail(read, answer)
         elif not self._maps and read.is_pending:
-            self._note("rdma_reads", self.detour_reason)
+            self._note_path("rdma_reads", self.detour_reason)
 
-    def _note(self, way: Way, reason: str) -> None:
-        if not self._is_departed and self._gone is None:
-            self._library.note_path(self.body.node, self.body.epoch, way, reason)
+    def _note_path(self, way: Way, reason: str) -> None:
+        if not self._is_departed and self._end_reason is None:
+            self.transport.note_path(self.body.node, self.body.epoch, way, reason)
 
     # -- the ``Path`` of the proof
 
@@ -133,64 +161,73 @@ class ProvingPeer(AgentPeer):
         return clock.now_s()
 
     def open(self, waits: bool) -> bool:
-        self._reader = self._library.reading_agent(self._own_generation, self._maps)
-        answered_s = self._answered_s
+        self._reader = self.transport.reading_agent(self._own_generation, self._maps)
+        answered_before_s = self._answered_s
         if self._is_silent and not waits:
-            self._glance()
+            self._probe_briefly()
         try:
             super().connect()
         except Unanswered as error:
             raise Silent(str(error)) from None
-        # before the samples, which would map it too
-        if self._claim is not None and self._answered_s > answered_s:
-            self._library.keep_mapped(self._reader, self.body)
+        has_passed_test = self._answered_s > answered_before_s
+        if self._claim is not None and has_passed_test:
+            # This precedes the samples, whose read would otherwise map the memory once more.
+            self.transport.keep_mapped(self._reader, self.body)
         return self._queue[0].is_pending
 
-    def _glance(self) -> None:
-        """Start or continue a test of the connection that outlasts the offer. Raises Silent until
-        it is answered.
-        """
-        probe, self._probe = self._probe, None
-        probe, began_s = probe or self._start(self._test_part(), None), clock.wall_s()
+    def _probe_briefly(self) -> None:
+        """Start or continue a connection test. Raises Silent if it is not answered at once."""
+        probe = self._probe
+        self._probe = None
+        if probe is None:
+            probe = self._start(self._test_part(), write=None)
+        began_s = clock.wall_s()
         while not self.landed(probe):
-            if clock.wall_s() > began_s + GLANCE_S:
+            if clock.wall_s() > began_s + PROBE_WAIT_S:
                 self._probe = probe
                 raise Silent(f"{self._owner} cannot be read (no answer yet)")
             time.sleep(pause_s(began_s))
 
     def on_proved(self, reason: str) -> None:
         if self._maps:
-            self._note("reads", reason)
+            self._note_path("reads", reason)
 
     def on_unread(self, reason: str) -> None:
         reason = " ".join(reason.split())
-        reason = reason if self._maps else f"{self.detour_reason}; over RDMA: {reason}"
-        self._note("tcp" if self._library.may_send else "refused", reason)
+        if not self._maps:
+            reason = f"{self.detour_reason}; over RDMA: {reason}"
+        self._note_path("tcp" if self.transport.may_send else "refused", reason)
         if not self.body.process:
-            self._library.withhold_links(self.body.node)
+            self.transport.withhold_links(self.body.node)
 
     def on_failed(self, error: Exception) -> None:
         if self._maps:
             self.detour_reason = one_line(error)
-        if not self.holds:  # otherwise the GPU may still be copying, and the fence does this
+        # Closing would unmap memory from which an unsettled part may still be copying. In that
+        # case the fence closes this peer.
+        if not self.holds:
             self.close()
 
     def differs(self, samples: Samples) -> bool:
-        """Read the samples into scratch memory, and compare them. Raises Silent, Refused
-        or Broken.
-        """
-        offsets, lengths = np.array(samples.offsets), np.array(samples.lengths)
-        regions, scratch = (
-            self.space.regions_of("source", offsets, lengths),
-            self._library.sample_space(sum(samples.lengths)),
-        )
-        here, there = np.cumsum(lengths) - lengths, self.space.addresses_of(offsets, regions)
+        """Read the samples, and compare them with prefill's. Raises Silent, Refused or Broken."""
+        offsets = np.array(samples.offsets)
+        lengths = np.array(samples.lengths)
+        regions = self.space.regions_of("source", offsets, lengths)
+        scratch = self.transport.sample_space(sum(samples.lengths))
+        scratch_offsets = np.cumsum(lengths) - lengths
+        addresses = self.space.addresses_of(offsets, regions)
         for on_device in set(self._on_device[regions].tolist()):
             which = self._on_device[regions] == on_device
-            own = Side(np.array([scratch.address]), here[which], scratch.kind == "cuda")
-            part = Part(own, Side(np.array([0]), there[which], on_device), lengths[which])
-            if not self._is_answered(self._start(part, None)):
+            part = Part(
+                own=Side(
+                    np.array([scratch.address]), scratch_offsets[which], scratch.kind == "cuda"
+                ),
+                theirs=Side(np.array([0]), addresses[which], on_device),
+                nbytes=lengths[which],
+            )
+            if not self._await_answer(self._start(part, write=None)):
                 raise Silent("the library does not complete a read")
+        assert self.transport.bounces is not None
         return peek([scratch], self.transport.bounces.device) != samples.content
 
     def _disconnected(self) -> None:
@@ -200,26 +237,29 @@ class ProvingPeer(AgentPeer):
     # -- the end of the mappings
 
     def depart(self) -> None:
-        """The agent is lost, gone or replaced: unmap its memory as soon as no read needs it. Any
-        thread.
+        """Unmap the peer's memory as soon as no read needs it. Any thread may call this.
+
+        It is called when prefill's agent is lost, gone or replaced.
         """
         self._is_departed = True
         with self._lock:
-            if self._gone is None:
-                self._begin()  # a peer that has had no read has no thread yet
+            if self._end_reason is None:
+                # The thread does the work, and a peer that has had no read has none yet.
+                self._ensure_thread()
         self.nudge()
 
-    def _rest(self) -> None:
-        if self._is_departed and not self.holds and self._gone is None:
+    def _idle(self) -> None:
+        if self._is_departed and not self.holds and self._end_reason is None:
             self.close()
             self._is_retired = True
-            self.on_retired(self._library.keeps_connections or self._was_silent)
-            # prefill repeats an offer that has just arrived, and a new peer takes it
+            self.on_retired(self.transport.keeps_connections or self._was_silent)
+            # With this answer, prefill repeats an offer that has just arrived. A new peer takes it.
             self.end(UNPROVED)
-        super()._rest()
+        super()._idle()
 
     def close(self) -> None:
-        if not self._is_retired:  # the connection may be a successor's by now
+        # After retirement, the library's connection may belong to a new peer for the same agent.
+        if not self._is_retired:
             self._probe = None
             super().close()
             self._proof.closed()

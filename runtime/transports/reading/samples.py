@@ -18,7 +18,8 @@ from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.ranges import Space
 
-_random = random.SystemRandom()  # engines seed the shared generator
+# Engines seed the shared generator, and drawing from it would change their results.
+_random = random.SystemRandom()
 
 
 class Samples(NamedTuple):
@@ -29,34 +30,40 @@ class Samples(NamedTuple):
     content: bytes
 
     def check(self, space: Space, regions: set[int]) -> None:
-        """Raises ValueError unless there is one short sample in each of these regions."""
+        """Raise ValueError unless there is one short sample in each of these regions."""
         offsets, lengths = np.array([self.offsets, self.lengths], np.int64)
-        if (
-            sorted(space.regions_of("source", offsets, lengths).tolist()) != sorted(regions)
-            or lengths.max() > SCRATCH_BYTES
-        ):
+        sampled = space.regions_of("source", offsets, lengths).tolist()
+        if sorted(sampled) != sorted(regions) or lengths.max() > SCRATCH_BYTES:
             raise ValueError("the samples do not fit the offer")
 
 
 def take(
     copies: CompactCopies, space: Space, regions: tuple[Region, ...], device: CudaDevice | None
 ) -> Samples:
-    """One sample from each region that these copies read."""
+    """Take one sample from each region that these copies read."""
+    candidates = _candidates(copies)
+    _random.shuffle(candidates)
+    starts, sizes = np.array(candidates).T
+    indices = space.regions_of("source", starts, sizes).tolist()
+    one_per_region = dict(zip(indices, candidates, strict=True))
+
+    offsets = []
+    pieces = []
+    for index, (offset, nbytes) in one_per_region.items():
+        region = regions[index]
+        address = region.address + offset - int(space.starts[index])
+        offsets.append(offset)
+        pieces.append(region._replace(address=address, nbytes=min(nbytes, SCRATCH_BYTES)))
+    lengths = [piece.nbytes for piece in pieces]
+    return Samples(offsets=offsets, lengths=lengths, content=peek(pieces, device))
+
+
+def _candidates(copies: CompactCopies) -> list[tuple[int, int]]:
+    """Return offset and length of each listed range, and of a random page in each plane."""
     ranges = list(zip(copies.rest.source.tolist(), copies.rest.nbytes.tolist(), strict=True))
-    for (planes, pages, stride, slices), _, nbytes in copies.grids:
-        ranges += [
-            (int(plane + pages[_random.randrange(len(pages))] * stride + slices[0]), nbytes)
-            for plane in planes
-        ]
-    _random.shuffle(ranges)
-    chosen = dict(
-        zip(space.regions_of("source", *np.array(ranges).T).tolist(), ranges, strict=True)
-    )
-    lengths = [min(nbytes, SCRATCH_BYTES) for _, nbytes in chosen.values()]
-    pieces = [
-        regions[place]._replace(
-            address=regions[place].address + at - int(space.starts[place]), nbytes=length
-        )
-        for (place, (at, _)), length in zip(chosen.items(), lengths, strict=True)
-    ]
-    return Samples([at for at, _ in chosen.values()], lengths, peek(pieces, device))
+    for grid in copies.grids:
+        planes, pages, stride, slices = grid.source
+        for plane in planes:
+            page = pages[_random.randrange(len(pages))]
+            ranges.append((int(plane + page * stride + slices[0]), grid.nbytes))
+    return ranges

@@ -78,10 +78,11 @@ def allocate(nbytes: int) -> Region:
     TransportError when the memory is not to be had.
     """
     pool = SharedPool(nbytes)
-    free = 1024 * int(
-        Path("/proc/meminfo").read_text(encoding="ascii").split("MemAvailable:")[1].split()[0]
-    )
-    if nbytes > free:  # the kernel would not refuse it, but kill processes until there is room
+    meminfo = Path("/proc/meminfo").read_text(encoding="ascii")
+    free_kib = meminfo.split("MemAvailable:")[1].split()[0]
+    free = 1024 * int(free_kib)
+    # The kernel would not refuse too large a pool, but kill processes until there is room.
+    if nbytes > free:
         raise TransportError(
             f"shm: {nbytes} bytes are not free: this machine has {free}: use a smaller pool"
         )
@@ -92,7 +93,7 @@ def allocate(nbytes: int) -> Region:
         raise TransportError(
             f"shm: {nbytes} bytes are not free: {error.strerror}: use a smaller pool"
         ) from None
-    # an older kernel may not know it; then first use pays instead
+    # An older kernel lacks this advice. The first transfer then pays for the page faults.
     with contextlib.suppress(OSError, ValueError):
         pool.mapping.madvise(linux.MADV_POPULATE_WRITE)
     return Region(address_of(pool.mapping), nbytes, "host", pool, pool.file)
@@ -150,8 +151,7 @@ def is_sealed(file: int) -> bool:
 
 
 class Mapping:
-    """A peer's file in this process's memory; ``close`` unmaps it. A forked child does not inherit
-    it.
+    """A peer's file in this process's memory. A forked child does not inherit it.
 
     Python's own mmap keeps a duplicate of the descriptor, which a forked child would inherit and so
     keep the dead owner's memory alive; hence the C call.
@@ -173,7 +173,8 @@ class Mapping:
             )
         self.address: int = address
         self.nbytes = nbytes
-        _libc.madvise(address, -(-nbytes // _PAGE) * _PAGE, mmap.MADV_DONTFORK)
+        whole_pages_bytes = -(-nbytes // _PAGE) * _PAGE
+        _libc.madvise(address, whole_pages_bytes, mmap.MADV_DONTFORK)
 
     def close(self) -> None:
         """Unmap; a second call does nothing."""

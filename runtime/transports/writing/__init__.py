@@ -1,3 +1,1 @@
-"""The base of the built-in transports: posted writes, and the thread that performs them for each
-peer.
-"""
+"""The base of the built-in transports: descriptors, posted writes, and a thread for each peer."""

@@ -19,8 +19,9 @@ REASONS: Final = (
     "copy_failed",
     "not_admitted",
 )
-"""docs/transports.md explains each. Only "revoked" is normal: a write that arrives after its
-request has ended.
+"""Why a write is discarded; docs/transports.md explains each.
+
+Only "revoked" is normal: a write that arrives after its request has ended.
 """
 
 
@@ -34,15 +35,16 @@ class Discards:
         self._lock = threading.Lock()
 
     def add(self, reason: str, peer: str, room: Incarnation | None, detail: str) -> None:
-        """Count one, and log it at a limited rate for each reason. room: None if the write named
-        none.
+        """Count a discarded write, and log it at a limited rate for each reason.
+
+        room: None if the write named none.
         """
         with self._lock:
             count = self.counts[reason] = self.counts[reason] + 1
             is_logged = is_due(self._logged, reason)
         if is_logged:
             level = logging.INFO if reason == "revoked" else logging.WARNING
-            # a writer that was not admitted can claim any name
+            # A writer that was not admitted can claim any name, and so could forge log lines.
             shown = peer if peer.isprintable() else ascii(peer)
             pair = None if room is None else room.pair
             self._log(

@@ -21,7 +21,7 @@ import pytest
 from kvpoll.runtime import transports
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm.memory import allocate
-from kvpoll.runtime.transports.writing import posting as descriptors
+from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing.party import Numbers, Party, SpawnedParty

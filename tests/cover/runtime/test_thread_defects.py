@@ -26,7 +26,8 @@ from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.hosting.guard import Guard
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.plans.whole import WholePlan
-from kvpoll.runtime.transports.shm import transport as shm
+from kvpoll.runtime.transports.shm import owner as shm_owner
+from kvpoll.runtime.transports.shm import writer as shm_writer
 from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.tcp import transport as tcp
 from kvpoll.runtime.transports.tcp.payload import Payload
@@ -235,9 +236,9 @@ WRITES = {
     "tcp: greeting": ("tcp", tcp_owner.Receiver, "admit", "kvpoll-tcp-lane", "decode"),
     "tcp: receiving": ("tcp", Payload, "move", "kvpoll-tcp-lane", "decode"),
     "shm: planning": ("shm", WholePlan, "until_taken", "kvpoll-shm-to-", "prefill"),
-    "shm: mapping": ("shm", shm, "Mapping", "kvpoll-shm-to-", "prefill"),
+    "shm: mapping": ("shm", shm_writer, "Mapping", "kvpoll-shm-to-", "prefill"),
     "shm: copying": ("shm", WholePlan, "copy", "kvpoll-shm-to-", "prefill"),
-    "shm: accepting": ("shm", shm._Client, "__init__", "kvpoll-shm-owner", "decode"),
+    "shm: accepting": ("shm", shm_owner._Client, "__init__", "kvpoll-shm-owner", "decode"),
     "shm: greeting": ("shm", socket, "send_fds", "kvpoll-shm-owner", "decode"),
 }
 
@@ -260,7 +261,7 @@ def test_an_idle_writer_thread_survives_an_exception(fault: Fault, transport: st
     with Stage(transport=transport) as stage:
         stage.served()
         [peer] = stage.prefill.transport.peers
-        fault.inject(peer, "_rest", f"kvpoll-{transport}-to-")
+        fault.inject(peer, "_idle", f"kvpoll-{transport}-to-")
         peer.nudge()
         fault.assert_survived(stage.prefill)
         stage.served()
@@ -290,7 +291,7 @@ def test_the_shm_owner_keeps_watching_a_writer_after_an_exception(fault: Fault) 
     with Stage(transport="shm") as stage:
         stage.served()
         listener, life = stage.decode.transport._listener, (stage.prefill.node, stage.prefill.epoch)
-        fault.inject(shm, "accept", "kvpoll-shm-owner")
+        fault.inject(shm_owner, "accept", "kvpoll-shm-owner")
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as other:
             other.connect(listener.address)
             fault.assert_survived(stage.decode)
@@ -309,7 +310,7 @@ def test_a_part_that_an_engine_still_holds_keeps_its_pages_after_an_exception(fa
             return has_landed.is_set()
 
     peer, defects = Engine("engine", "D", writes, None, iter, 2), threads.Defects("P")
-    fault.inject(peer, "_rest", "engine", when=lambda: peer.holds > 0)
+    fault.inject(peer, "_idle", "engine", when=lambda: peer.holds > 0)
     first, second = (writes.add(Write(None, ["part"])) for _ in range(2))
     with defects.collecting():
         peer.submit(first)

@@ -21,7 +21,8 @@ from kvpoll.runtime.transports.shm.or_tcp import ShmOrTcpWriter
 from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.tcp import payload
 from kvpoll.runtime.transports.tcp import transport as tcp
-from kvpoll.runtime.transports.writing.posting import decode, encode
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
+from kvpoll.runtime.transports.writing.descriptors import decode, encode
 from kvpoll.spec.vocabulary import Incarnation
 
 LAYOUT = Layout((0, 1, 2), pages=600, page_tokens=16, heads=2, head_dim=64, rows=1)
@@ -97,7 +98,7 @@ def test_an_owner_of_an_earlier_release_gets_ranges(monkeypatch, name):
         return encode(
             name,
             msgspec.structs.replace(
-                decode(name, descriptor, tcp_owner.Descriptor, "D", 0), on_device=()
+                decode(name, descriptor, tcp_wire.Descriptor, "D", 0), on_device=()
             ),
         )
 

@@ -18,7 +18,7 @@ from kvpoll.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.fuzzing.system.rebinding import rebind
 from kvpoll.runtime.system import own_host, wakeups
 from kvpoll.runtime.transports.agents import generations
-from kvpoll.runtime.transports.mooncake import transport
+from kvpoll.runtime.transports.mooncake import agent, transport
 from kvpoll.runtime.transports.nixl.transport import NixlTransport
 from kvpoll.runtime.transports.plans import memcpy
 
@@ -40,9 +40,8 @@ def install(is_real: bool = False) -> None:
         eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=_clear_eventfd
     )
     vars(generations).update(listeners=dict, open_files=set)
-    vars(transport).update(
-        open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0)
-    )
+    vars(transport).update(open_interfaces=list)
+    vars(agent).update(listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
     # its cache would show a process the locks of other hosts
     vars(own_host)["_life"] = inspect.unwrap(own_host._life)
     if not is_real:

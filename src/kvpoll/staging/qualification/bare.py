@@ -14,7 +14,7 @@ import numpy as np
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.reading.paths import TwoPathTransport
-from kvpoll.runtime.transports.writing.posting import decode
+from kvpoll.runtime.transports.writing.descriptors import decode
 from kvpoll.staging.qualification.pages import PLANES
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec import DecodeError, msgpack
 
 from kvpoll.runtime.system.addresses import Address, listen
-from kvpoll.runtime.transports.tcp.owner import keep_alive
+from kvpoll.runtime.transports.tcp.wire import keep_alive
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.peer_check import Failed
 from kvpoll.staging.qualification.side import Call

@@ -9,9 +9,8 @@ from support.waiting import LIMIT_S
 
 from kvpoll.runtime.transports.interface import Copies
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
-from kvpoll.runtime.transports.tcp import TcpTransport
-from kvpoll.runtime.transports.tcp import owner as wire
-from kvpoll.runtime.transports.writing import posting as descriptors
+from kvpoll.runtime.transports.tcp import TcpTransport, wire
+from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
 NBYTES = 1 << 16

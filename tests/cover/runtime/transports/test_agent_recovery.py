@@ -58,7 +58,8 @@ def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
         transport = stage.prefill.transport
         first, (_, slow) = transport.agent.name, written(stage, library, "PROC", (4, 5))
         until(
-            lambda: any(peer._flying for peer in transport.peers), "the slow write being in flight"
+            lambda: any(peer._in_flight for peer in transport.peers),
+            "the slow write being in flight",
         )
         broken, _ = written(stage, library, "ERR")
         assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
@@ -74,7 +75,7 @@ def test_a_stuck_write_that_has_failed_keeps_no_other_pages(library):
     with stage_of(fence=False) as stage:
         stuck, _ = written(stage, library, "PROC", (4, 5))
         until(
-            lambda: any(peer._flying for peer in stage.prefill.transport.peers),
+            lambda: any(peer._in_flight for peer in stage.prefill.transport.peers),
             "the stuck write being in flight",
         )
         broken, _ = written(stage, library, "ERR")

@@ -9,11 +9,11 @@ import pytest
 from support import processes
 
 from kvpoll.runtime.transports import NAMES, make
-from kvpoll.runtime.transports.agents.engine import cause_and_mend, load_engine
+from kvpoll.runtime.transports.agents.engine import cause_and_remedy, load_engine
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.mooncake import Descriptor, open_interfaces, refuse_open_interfaces
 from kvpoll.runtime.transports.nixl import Descriptor as NixlDescriptor
-from kvpoll.runtime.transports.writing.posting import decode, encode
+from kvpoll.runtime.transports.writing.descriptors import decode, encode
 from kvpoll.spec.source import BadInput
 
 
@@ -62,7 +62,7 @@ def test_an_engine_that_is_not_installed_is_told_with_the_mend(
 
 def test_a_missing_shared_library_is_told_with_its_debian_package() -> None:
     def told(said: str) -> str:
-        return cause_and_mend(ImportError(said), "mooncake.engine", "mooncake")
+        return cause_and_remedy(ImportError(said), "mooncake.engine", "mooncake")
 
     missing = "{}: cannot open shared object file: No such file or directory"
     for library, mend in (

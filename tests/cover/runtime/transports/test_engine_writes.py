@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from support.waiting import LIMIT_S, until
 
-from kvpoll.runtime.transports.agents.engine import EnginePeer, EngineTransport
+from kvpoll.runtime.transports.agents.engine import LibraryPeer, LibraryTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
 from kvpoll.spec.vocabulary import Incarnation
@@ -59,7 +59,7 @@ class Engine:
         self.closed.set()
 
 
-class Words(EnginePeer):
+class Words(LibraryPeer):
     """What is written through that engine."""
 
     def begin(self, part: Any, tag: Tag) -> str:
@@ -72,7 +72,7 @@ class Words(EnginePeer):
         self.transport.engine.close()
 
 
-class Scripted(EngineTransport):
+class Scripted(LibraryTransport):
     """A transport over that engine."""
 
     name = "scripted"
@@ -96,7 +96,7 @@ class Scene:
         self.engine = engine or Engine()
         self.woken = 0
         self.transport = Scripted(self.engine, self._wake, depth)
-        self.peer = self.transport._reach(SimpleNamespace(node="D0", epoch=0, regions=[]))
+        self.peer = self.transport._make_peer(SimpleNamespace(node="D0", epoch=0, regions=[]))
         self.transport._ended.append(self.peer)
 
     def _wake(self) -> None:

@@ -126,11 +126,11 @@ def test_ranges_too_short_for_the_nic_are_sent(library):
 def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails(
     library, monkeypatch
 ):
-    reach = nixl.NixlTransport._reach
+    reach = nixl.NixlTransport._make_peer
     monkeypatch.setattr(nixl_agent, "process_id", lambda pid: "")
     monkeypatch.setattr(
         nixl.NixlTransport,
-        "_reach",
+        "_make_peer",
         lambda self, body: reach(self, msgspec.structs.replace(body, proves=False)),
     )
     monkeypatch.setattr(proving_peer, "peek", None)

@@ -6,9 +6,9 @@ import pytest
 
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.shm import Descriptor as ShmDescriptor
-from kvpoll.runtime.transports.tcp.owner import Descriptor as TcpDescriptor
-from kvpoll.runtime.transports.writing import posting as descriptor
-from kvpoll.runtime.transports.writing.posting import Body, Sizes
+from kvpoll.runtime.transports.tcp.wire import Descriptor as TcpDescriptor
+from kvpoll.runtime.transports.writing import descriptors as descriptor
+from kvpoll.runtime.transports.writing.descriptors import Body, Sizes
 
 
 class Memory(Body):

@@ -50,7 +50,7 @@ def test_the_first_reason_stays_and_drained_is_never_taken_back() -> None:
     write = writes.add(Write(TAG))
     writes.begin(write)
     writes.fail(write, "the connection was lost")
-    writes.fail(write, "another", drained=True)
+    writes.fail(write, "another", settled=True)
     writes.fail(write, "a third")
     assert writes.poll(write.handle) == Progress("failed", True, "the connection was lost")
     assert len(rings) == 2, "what changes nothing wakes nobody"
@@ -75,7 +75,7 @@ def test_a_forgotten_write_is_unknown_and_wakes_nobody() -> None:
     with pytest.raises(KeyError):
         writes.poll(write.handle)
     writes.fail(write, "lost")
-    writes.fail(write, "lost", drained=True)
+    writes.fail(write, "lost", settled=True)
     assert write.progress == Progress("failed", True, "lost") and rings == []
     assert not writes.abort(write.handle)
 
@@ -110,7 +110,7 @@ def test_the_end_of_a_transport_fails_what_is_pending_and_proves_nothing_of_what
         True,
     ]
     assert writes.poll(done.handle) == DONE and len(rings) == 2
-    writes.fail_all("the transport is closed", drained=True)
+    writes.fail_all("the transport is closed", settled=True)
     assert writes.poll(held.handle) == Progress("failed", True, "the transport is closed")
 
 

@@ -21,10 +21,9 @@ from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.system.linux import MFD_ALLOW_SEALING, memfd_create
 from kvpoll.runtime.transports.interface import Copies, Progress, Region, Tag, TransportError
-from kvpoll.runtime.transports.shm import ShmTransport, allocate, as_array, as_tensor
-from kvpoll.runtime.transports.shm import transport as wire
+from kvpoll.runtime.transports.shm import ShmTransport, allocate, as_array, as_tensor, wire
 from kvpoll.runtime.transports.shm.memory import Mapping, is_sealed
-from kvpoll.runtime.transports.writing import posting as descriptors
+from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
 NBYTES = 1 << 16
@@ -97,7 +96,7 @@ def write(made: ShmTransport, owner: Owner, copies: Copies) -> Progress:
 def test_a_stranger_is_refused_and_gets_no_file(owner: Owner, message: bytes) -> None:
     with owner.knock(message) as raw:
         answer, files, _, _ = socket.recv_fds(raw, 256, 8)
-        assert answered(answer) == (descriptors.MISHEARD, 0) and files == []
+        assert answered(answer) == (descriptors.BAD_HELLO, 0) and files == []
         assert raw.recv(1) == b""
     assert owner.deaths == []
 
@@ -176,7 +175,7 @@ def test_a_writer_that_cannot_take_the_files_is_not_taken_for_dead(
 
     made, before = writer(), sockets()
     with monkeypatch.context() as context:
-        context.setattr("kvpoll.runtime.transports.shm.transport.Mapping", refuse)
+        context.setattr("kvpoll.runtime.transports.shm.writer.Mapping", refuse)
         assert write(made, owner, one(0, 8)).state == "failed"
     assert until(lambda: sockets() <= before), "both ends have closed the connection"
     assert owner.deaths == [] and write(made, owner, one(0, 8)).state == "done"

@@ -29,10 +29,10 @@ from kvpoll.runtime.system.port_limits import TCP
 from kvpoll.runtime.transports.interface import DONE, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
-from kvpoll.runtime.transports.tcp import TcpTransport
-from kvpoll.runtime.transports.tcp import owner as wire
+from kvpoll.runtime.transports.tcp import TcpTransport, wire
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.tcp import transport as tcp
-from kvpoll.runtime.transports.writing import posting as descriptors
+from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
 
@@ -106,7 +106,7 @@ def serves(owner: Owner) -> bool:
 def test_a_stranger_is_turned_away(owner: Owner, hello: bytes) -> None:
     with owner.knock() as raw:
         raw.sendall(hello)
-        assert answer(raw).refusal == descriptors.MISHEARD and is_closed(raw)
+        assert answer(raw).refusal == descriptors.BAD_HELLO and is_closed(raw)
     assert owner.changed == 0 and serves(owner)
 
 
@@ -142,7 +142,7 @@ def test_a_long_or_deeply_nested_hello_is_refused(owner: Owner) -> None:
 def test_a_trickle_does_not_extend_the_time_for_a_hello(
     owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wire, "TCP", TCP._replace(request_s=0.1))
+    monkeypatch.setattr(tcp_owner, "TCP", TCP._replace(request_s=0.1))
     with owner.greeted() as writer, RawClients(owner.body.port) as clients:
         trickle_until_ended(clients.connect(TCP.request_bytes.to_bytes(4, "little")))
         assert not has_ended(writer)
@@ -302,7 +302,9 @@ def test_a_writer_reaches_the_pages_that_were_published_to_it_and_no_others(owne
     raw.sendall(frame(*good) + b"\xee" * sum(nbytes for _, nbytes in good))
     assert answer(raw) == wire.Answer(None, 7)
     raw.sendall(frame((0, 8), number=8, room=Incarnation(4711, 0, 1)) + b"\xdd" * 8)
-    assert answer(raw) == wire.Answer(wire.REVOKED, 8), "nothing was published for this request"
+    assert answer(raw) == wire.Answer(tcp_owner.REVOKED, 8), (
+        "nothing was published for this request"
+    )
     for bad in (
         (page, 8),
         (2 * page - 1, 8),
@@ -332,10 +334,10 @@ def test_revoke_fences_a_frame_that_is_half_received(owner: Owner) -> None:
     assert owner.transport.revoke(ROOM)
     as_array(owner.pool)[:] = 0
     raw.sendall(b"\xee" * 600)
-    assert answer(raw) == wire.Answer(wire.REVOKED, 7)
+    assert answer(raw) == wire.Answer(tcp_owner.REVOKED, 7)
     assert owner.changed == 0
     raw.sendall(frame((0, 8), number=8) + b"\xee" * 8)
-    assert answer(raw) == wire.Answer(wire.REVOKED, 8) and owner.changed == 0
+    assert answer(raw) == wire.Answer(tcp_owner.REVOKED, 8) and owner.changed == 0
     raw.sendall(frame((0, 8), number=9, room=ROOM._replace(attempt=1)) + b"\xee" * 8)
     assert answer(raw) == wire.Answer(None, 9) and owner.changed == 8
     raw.close()
@@ -366,7 +368,7 @@ def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revok
         assert until(lambda: writer.poll(handle).drained), "this process sends nothing more"
         assert owner.transport.revoke(ROOM)
         here.sendall(held)
-        assert answer(here) == wire.Answer(wire.REVOKED, handle)
+        assert answer(here) == wire.Answer(tcp_owner.REVOKED, handle)
     assert owner.changed == 0
     writer.close()
 

@@ -12,9 +12,8 @@ from support.waiting import until
 from cover.runtime.transports.tcp_writes import NBYTES, ROOM, Owner, one, transport
 from kvpoll.runtime.transports.interface import Progress, Tag
 from kvpoll.runtime.transports.shm.memory import allocate
-from kvpoll.runtime.transports.tcp import TcpTransport
-from kvpoll.runtime.transports.tcp import owner as wire
-from kvpoll.runtime.transports.writing import posting as descriptors
+from kvpoll.runtime.transports.tcp import TcpTransport, wire
+from kvpoll.runtime.transports.writing import descriptors
 
 # --- silence --------------------------------------------------------------------------------------
 

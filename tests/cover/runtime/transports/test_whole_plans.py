@@ -18,7 +18,7 @@ from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.plans.compact import CompactCopies, CompactPlan, Grid, Lattice
 from kvpoll.runtime.transports.plans.ranges import BadRange, Space
 from kvpoll.runtime.transports.plans.whole import WholePlan, planned
-from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.spec.vocabulary import Incarnation
 
 pytestmark = pytest.mark.skipif(
@@ -78,7 +78,7 @@ def test_it_refuses_copies_and_sends_the_same_bytes_as_python(copies, ranges_max
         assert not list(plan.until_taken()) and not len(sent.nbytes) and sent.error is None
         for number in range(1, sent.frames + 1):
             frame = msgspec.msgpack.decode(
-                theirs.recv(int.from_bytes(theirs.recv(4), "little")), type=tcp_owner.Frame
+                theirs.recv(int.from_bytes(theirs.recv(4), "little")), type=tcp_wire.Frame
             )
             targets, lengths = (
                 np.frombuffer(each, np.int64) for each in (frame.target, frame.nbytes)
@@ -130,8 +130,8 @@ def test_sending_ends_at_a_stop_a_refusal_a_stall_or_an_error():
     plan, _, _memory = endless()
     with connected() as (ours, theirs):
         assert send(plan, ours, (1, 100), stop=True).frames == 0
-        answers = tcp_owner.pack(tcp_owner.Answer(None, 7)) + tcp_owner.pack(
-            tcp_owner.Answer("revoked", 8)
+        answers = tcp_wire.pack(tcp_wire.Answer(None, 7)) + tcp_wire.pack(
+            tcp_wire.Answer("revoked", 8)
         )
         theirs.sendall(answers)
         assert send(plan, ours, (1, 100))[:2] == (1, answers)

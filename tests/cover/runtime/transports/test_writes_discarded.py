@@ -13,8 +13,8 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
-from kvpoll.runtime.transports.tcp import owner as wire
-from kvpoll.runtime.transports.writing.posting import Hello
+from kvpoll.runtime.transports.tcp import wire
+from kvpoll.runtime.transports.writing.descriptors import Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 ROOM = Incarnation(4711, 0, 1)
