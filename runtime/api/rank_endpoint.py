@@ -29,7 +29,7 @@ from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.health import Health
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
-from kvpoll.runtime.pools.layout import mismatch
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.system.own_host import begin_life, next_epoch, own_secret, own_token

@@ -18,7 +18,8 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.pools import page_sizes
 from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
-from kvpoll.runtime.pools.layout import Layout, mismatch
+from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock

@@ -1,5 +1,6 @@
-"""Finds the planes of a layout in an engine's tensors, for ``KVPool.adopt``. All functions raise
-BadInput.
+"""Finds the planes of a layout in an engine's tensors, for ``KVPool.adopt``.
+
+Every function raises BadInput for a tensor that does not fit.
 """
 
 from __future__ import annotations
@@ -7,75 +8,96 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvpoll.runtime.pools.axes import Axis, fit, has_heads_in_place, parsed, right_call, run_of
+from kvpoll.runtime.pools.axes import (
+    Axis,
+    Order,
+    fit,
+    has_heads_in_place,
+    parsed,
+    right_call,
+    run_of,
+)
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.spec.source import BadInput, nearest
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 Axes = str | Sequence[str] | Mapping[str, str | Sequence[str]]
 """The names of the axes of every tensor, or these for each cache group by its name."""
 
 Names = tuple[str, ...] | None
+"""The names of one tensor's axes, or None if the user has given none."""
 
 
 class Found(NamedTuple):
-    """One plane. tensor: begins at its first page. stride: in bytes. shape: see
-    ``Layout.tensor_shape``.
+    """One plane.
+
+    * tensor: a view that begins at its first page.
+    * stride: the bytes from one page to the next.
+    * shape: the value for ``Layout.tensor_shape``.
     """
 
-    tensor: Any
+    tensor: Tensor
     stride: int
-    order: Any
+    order: Order
     shape: tuple[int, ...]
 
 
-def planes_in(layout: Layout, tensors: Any, axes: Axes | None) -> list[tuple[Layout, list[Any]]]:
-    """Each group with its stride, order and tensor shape, and a tensor for each of its planes."""
+def planes_in(
+    layout: Layout, tensors: object, axes: Axes | None
+) -> list[tuple[Layout, list[Tensor]]]:
+    """Return each group with its stride, order and tensor shape, and the tensors of its planes."""
     groups = [group for _, group in layout.groups]
-    names = _names_by_group(groups, axes)
-    places = {
-        layer: (group, own)
-        for group, own in zip(groups, names, strict=True)
-        for layer in group.layers
-    }
+    all_names = _names_by_group(groups, axes)
+    named_groups = list(zip(groups, all_names, strict=True))
+    by_layer = {layer: (group, names) for group, names in named_groups for layer in group.layers}
     found: dict[Plane, Found] = {}
-    for layer, part, tensor in _entries(layout, tensors, names):
-        group, own = places.get(layer, (None, None))
-        if group is None or (
-            part not in (None, *group.parts) and not (part == "kv" and "kv" in (own or ()))
-        ):
+    for layer, part, tensor in _entries(layout, tensors, all_names):
+        group, names = by_layer.get(layer, (None, None))
+        if group is None or not _takes_part(group, names, part):
             raise BadInput(f"KV pool: the layout has no plane {(layer, part)}")
-        found.update(_planes_of(layer, part, tensor, group, own))
-    return [_joined(group, found, own) for group, own in zip(groups, names, strict=True)]
+        found.update(_planes_of(layer, part, tensor, group, names))
+    return [_completed(group, found, names) for group, names in named_groups]
+
+
+def _takes_part(group: Layout, names: Names, part: str | None) -> bool:
+    if part is None or part in group.parts:
+        return True
+    # A tensor with the axis "kv" can be split into keys and values.
+    return part == "kv" and names is not None and "kv" in names
 
 
 def _names_by_group(groups: list[Layout], axes: Axes | None) -> list[Names]:
     if not isinstance(axes, Mapping):
         return [None if axes is None else parsed(axes)] * len(groups)
     known = [group.name for group in groups]
-    for name in axes.keys() - set(known):
-        raise BadInput(
-            f"KV pool: axes: the layout has no group {name!r}{nearest(str(name), known)}"
-        )
+    for name in axes:
+        if name not in known:
+            raise BadInput(
+                f"KV pool: axes: the layout has no group {name!r}{nearest(str(name), known)}"
+            )
     return [parsed(axes[name]) if name in axes else None for name in known]
 
 
 def _entries(
     layout: Layout, tensors: Any, names: list[Names]
 ) -> Iterator[tuple[int, str | None, Any]]:
-    """Layer, part and tensor for each form of the argument. The part is None for the tensor of a
-    whole layer.
-    """
-    is_whole = not isinstance(tensors, Mapping | Sequence)
-    if any(("layers" in (each or ())) != is_whole for each in names) or (
-        is_whole and len(set(names)) > 1
-    ):
+    """Yield layer, part and tensor from any form of ``tensors``. A whole layer has no part."""
+    is_one_tensor = not isinstance(tensors, Mapping | Sequence)
+    has_layer_axis = [each is not None and "layers" in each for each in names]
+    if is_one_tensor:
+        is_consistent = all(has_layer_axis) and len(set(names)) == 1
+    else:
+        is_consistent = not any(has_layer_axis)
+    if not is_consistent:
         raise BadInput(
             "KV pool: give either one tensor with an axis named 'layers', "
             "or one for each layer without it"
         )
-    if is_whole:
+    if is_one_tensor:
         assert names[0] is not None
         _check_rank("the tensor", tensors, names[0])
         tensors = tensors.unbind(names[0].index("layers"))
@@ -88,14 +110,17 @@ def _entries(
         tensors = dict(zip(layout.all_layers, tensors, strict=True))
     for key, value in tensors.items():
         if isinstance(key, tuple) and len(key) == 2:
-            yield key[0], key[1], value
+            layer, part = key
+            yield layer, part, value
         elif isinstance(value, Sequence) and len(value) == 2:
-            yield from ((key, part, each) for part, each in zip("kv", value, strict=True))
+            keys, values = value
+            yield key, "k", keys
+            yield key, "v", values
         else:
             yield key, None, value
 
 
-def _check_rank(what: str, tensor: Any, names: Names) -> None:
+def _check_rank(what: str, tensor: Tensor, names: Names) -> None:
     if not hasattr(tensor, "data_ptr"):
         raise BadInput(
             f"KV pool: {what}: expected a torch tensor, not {type(tensor).__name__}; "
@@ -109,10 +134,11 @@ def _check_rank(what: str, tensor: Any, names: Names) -> None:
 
 
 def _planes_of(
-    layer: int, part: str | None, tensor: Any, group: Layout, names: Names
+    layer: int, part: str | None, tensor: Tensor, group: Layout, names: Names
 ) -> dict[Plane, Found]:
     what = f"layer {layer}" + (f", part {part!r}" if part else "")
-    names = names and tuple(name for name in names if name != "layers")
+    if names is not None:
+        names = tuple(name for name in names if name != "layers")
     _check_rank(what, tensor, names)
     if str(tensor.dtype) != f"torch.{group.dtype}":
         fix = f"give the Layout dtype={str(tensor.dtype).removeprefix('torch.')!r}"
@@ -125,7 +151,11 @@ def _planes_of(
             f"KV pool: {what}: name the axes of a whole layer, "
             'such as axes="pages kv tokens heads dim"'
         )
-    found = _unnamed(what, tensor, group) if names is None else _named(what, tensor, group, names)
+    found = (
+        _check_unnamed(what, tensor, group)
+        if names is None
+        else _check_named(what, tensor, group, names)
+    )
     if names is not None and "kv" in names and group.kind == "mha":
         if part in group.parts:
             raise BadInput(
@@ -141,12 +171,11 @@ def _planes_of(
     return {Plane(layer, part or group.parts[0]): found}
 
 
-def _named(what: str, tensor: Any, group: Layout, names: tuple[str, ...]) -> Found:
+def _check_named(what: str, tensor: Tensor, group: Layout, names: tuple[str, ...]) -> Found:
+    """Check a tensor whose axes have names against its group."""
     axes = dict(zip(names, map(Axis, tensor.shape, tensor.stride()), strict=True))
-    seen = (
-        f"KV pool: {what}: the tensor is "
-        f"[{', '.join(f'{name}={axis.size}' for name, axis in axes.items())}]"
-    )
+    sizes = ", ".join(f"{name}={axis.size}" for name, axis in axes.items())
+    seen = f"KV pool: {what}: the tensor is [{sizes}]"
     if not tensor.numel() or axes.get("kv", Axis(2)).size != 2:
         raise BadInput(
             f"{seen}; 'kv' has the size 2, and no axis is empty: check the order of the names"
@@ -163,13 +192,11 @@ def _named(what: str, tensor: Any, group: Layout, names: tuple[str, ...]) -> Fou
             f"{seen}, which the layout would misread; give the Layout {', '.join(changes)}"
             f"{_other_order(axes, group)}"
         )
-    page = (found.page_tokens, group.local_heads)[:: 1 if found.order == "NHD" else -1]
-    return Found(
-        tensor,
-        found.stride * group.element_bytes,
-        found.order,
-        (group.pages, *page, group.head_dim),
-    )
+    if found.order == "NHD":
+        shape = (group.pages, found.page_tokens, group.local_heads, group.head_dim)
+    else:
+        shape = (group.pages, group.local_heads, found.page_tokens, group.head_dim)
+    return Found(tensor, stride=found.stride * group.element_bytes, order=found.order, shape=shape)
 
 
 def _other_order(axes: dict[str, Axis], group: Layout) -> str:
@@ -182,8 +209,10 @@ def _other_order(axes: dict[str, Axis], group: Layout) -> str:
     return ""
 
 
-def _unnamed(what: str, tensor: Any, group: Layout) -> Found:
-    pages, shape = group.pages, tuple(tensor.shape)
+def _check_unnamed(what: str, tensor: Tensor, group: Layout) -> Found:
+    """Check a tensor without names, of which only the size and the stride of a page are known."""
+    pages = group.pages
+    shape = tuple(tensor.shape)
     if tensor.is_contiguous() and tensor.nbytes == pages * group.page_bytes:
         return Found(tensor, group.page_bytes, group.order, shape)
     if not shape or shape[0] < pages or tensor[0].nbytes != group.page_bytes:
@@ -202,7 +231,10 @@ def _unnamed(what: str, tensor: Any, group: Layout) -> Found:
     return Found(tensor, int(tensor.stride(0)) * group.element_bytes, group.order, shape)
 
 
-def _joined(group: Layout, found: Mapping[Plane, Found], names: Names) -> tuple[Layout, list[Any]]:
+def _completed(
+    group: Layout, found: Mapping[Plane, Found], names: Names
+) -> tuple[Layout, list[Tensor]]:
+    """Check that a group's planes agree, and return its completed layout and their tensors."""
     for plane in group.planes:
         if plane not in found:
             raise BadInput(
@@ -219,9 +251,8 @@ def _joined(group: Layout, found: Mapping[Plane, Found], names: Names) -> tuple[
             "KV pool: tokens and heads are not in one order in all tensors; "
             "give those groups of their own"
         )
-    if names is not None and len(
-        {(each.tensor.device, each.tensor.data_ptr()) for each in own}
-    ) < len(own):
+    distinct_starts = {(each.tensor.device, each.tensor.data_ptr()) for each in own}
+    if names is not None and len(distinct_starts) < len(own):
         raise BadInput(
             "KV pool: two planes are the same memory; "
             "leave out a layer that uses another one's cache"

@@ -1,5 +1,4 @@
-"""The aux row of a request: what decode must know besides the KV itself, in one row of the aux
-buffer.
+"""The aux row of a request: what decode must know besides the KV itself.
 
     offset  bytes  field
     0       4      "KVAX"
@@ -19,6 +18,7 @@ buffer.
 
 All little-endian. 64 bytes is the smallest efficient RDMA write, according to SGLang's
 MetadataBuffers.
+
 The row names its request, so decode can tell its own row from one that an older request left or
 overwrote (SGLang stores its room number in the metadata for the same reason), and the checksum
 tells a torn row from a whole one.
@@ -99,8 +99,9 @@ class Stamp(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """A row, bytes that follow its payload only where decode's row has room for all of them, and a
-    stamp.
+    """What prefill would like to put into an aux row, before it knows the size of decode's.
+
+    optional: bytes that follow the payload only if there is room for all of them.
     """
 
     row: AuxRow
@@ -108,23 +109,23 @@ class Offer(NamedTuple):
     stamp: Stamp | None = None
 
     def trailer(self, reads_stamps: bool) -> bytes:
-        """What follows the payload for a decode that reads stamps, or does not. Raises BadInput if
-        it has to.
-        """
-        if self.stamp is not None and self.stamp.is_required and not reads_stamps:
+        """Return the bytes behind the payload. Raises BadInput if decode needs to read stamps."""
+        if self.stamp is None:
+            return b""
+        if reads_stamps:
+            return self.stamp.packed()
+        if self.stamp.is_required:
             raise BadInput(lacks_stamps("decode", "prefill"))
-        return self.stamp.packed() if self.stamp is not None and reads_stamps else b""
+        return b""
 
     def fitted(self, row_bytes: int) -> AuxRow:
-        """What is written to a row of this size."""
+        """Return the row, with the optional bytes if they fit into this size."""
         whole = self.row.payload + self.optional
         return self.row._replace(payload=whole) if ROW_BYTES + len(whole) <= row_bytes else self.row
 
 
 def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
-    """The row's bytes. Raises BadInput when a number does not fit into its field, or the payload
-    into the row.
-    """
+    """Encode a row. Raises BadInput if a number or the payload does not fit."""
     room, attempt, token, *counts, writer, payload = row
     if token is not None and token < 0:
         raise BadInput(f"aux row: first token {token} is negative; give None where there is none")
@@ -138,13 +139,12 @@ def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
         fields = _FIELDS.pack(_MAGIC, _VERSION, writer, room, attempt, token, *counts, len(payload))
     except struct.error:
         raise BadInput(f"aux row: a field is negative or above 64 bits in {row}") from None
-    return fields + _CHECKSUM.pack(zlib.crc32(payload, zlib.crc32(fields))) + payload
+    checksum = zlib.crc32(payload, zlib.crc32(fields))
+    return fields + _CHECKSUM.pack(checksum) + payload
 
 
 def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
-    """Decode the result of ``pack``. Returns None for a row that is unwritten, torn, or of another
-    version.
-    """
+    """Decode a row. Returns None for one that is unwritten, torn, or of another version."""
     if len(data) < ROW_BYTES:
         return None
     magic, version, writer, room, attempt, token, *counts, length = _FIELDS.unpack_from(data)
@@ -153,19 +153,18 @@ def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
     is_ours = magic == _MAGIC and version == _VERSION and len(payload) == length
     if not is_ours or checksum != zlib.crc32(payload, zlib.crc32(data[: _FIELDS.size])):
         return None
-    return AuxRow._make(
-        (room, attempt, None if token == _NO_TOKEN else token, *counts, writer, payload)
-    )
+    first_token = None if token == _NO_TOKEN else token
+    return AuxRow._make((room, attempt, first_token, *counts, writer, payload))
 
 
 def unpack_stamp(data: bytes | bytearray | memoryview, row: AuxRow) -> bytes | None:
-    """The stamp behind the row that was unpacked from ``data``. None if there is none, and b"" if
-    it is torn.
-    """
+    """Return the stamp behind a row of ``data``; None if there is none, and b"" if it is torn."""
     rest = bytes(data[ROW_BYTES + len(row.payload) :])
     length, checksum = _STAMP.unpack_from(rest.ljust(_STAMP.size, b"\0"))
+    if length == 0:
+        return None
     stamp = rest[_STAMP.size : _STAMP.size + length]
-    return None if not length else stamp if zlib.crc32(stamp) == checksum else b""
+    return stamp if zlib.crc32(stamp) == checksum else b""
 
 
 def lacks_stamps(peer: str, side: str) -> str:
@@ -179,9 +178,7 @@ def lacks_stamps(peer: str, side: str) -> str:
 def read_row(
     memory: KVPool, row: int, routes: Iterable[PeerRank]
 ) -> tuple[Pair | None, str | None]:
-    """The request that an aux row names, and which of these prefill ranks has filled it; None for
-    what is not known.
-    """
+    """Return the request that an aux row names and the rank that filled it, as far as known."""
     found = unpack(memory.get_row(row))
     if found is None:
         return None, None

@@ -1,5 +1,4 @@
-"""What the shape and strides of an engine's tensor mean for a layout. Sizes and strides count
-elements.
+"""What the shape and strides of an engine's tensor mean for a layout. Both count elements.
 
 With named axes, ``fit`` gives the layout that a tensor really has. Without names, a tensor is taken
 as bytes, which is right as long as whole pages are copied between tensors of one shape. ``run_of``
@@ -20,7 +19,7 @@ Order = Literal["NHD", "HND"]
 
 NAMES: Final = ("pages", "tokens", "heads", "dim", "kv", "batch", "layers")
 AXES_MAX: Final = 64
-"""torch's limit."""
+"""Most axes of a tensor in torch."""
 
 
 class Geometry(NamedTuple):
@@ -57,9 +56,7 @@ class Fit(NamedTuple):
     stride: int
 
     def changes(self, layout: Geometry) -> list[str]:
-        """The arguments of ``Layout`` that must change. The order is not among them: ``adopt`` sets
-        it.
-        """
+        """Return the arguments of ``Layout`` that must change. ``adopt`` sets the order itself."""
         fields = ("kind", "heads", "head_dim", "page_tokens", "pages")
         return [
             f"{name}={getattr(self, name)!r}"
@@ -89,43 +86,74 @@ def parsed(axes: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def fit(axes: Mapping[str, Axis], layout: Geometry) -> Fit | None:
-    """The description of a tensor that is closest to ``layout``. None if no layout has contiguous
-    pages in it.
+    """Return the description of a tensor that is closest to ``layout``.
+
+    Returns None if no layout has contiguous pages in that tensor.
     """
-    tokens, heads = axes.get("tokens", Axis()), axes.get("heads", Axis())
-    outer = axes.get("pages") or axes.get("batch", Axis())
-    kinds: tuple[str, ...] = ("kv",) if layout.kind == "mla" and heads.size > 1 else (layout.kind,)
-    if "kv" in axes:
-        kinds = ("kv", "mha") if layout.kind == "kv" else ("mha", "kv")
-    is_one_row = outer.size == 1 or (
-        outer.stride == tokens.size * tokens.stride and not tokens.size % layout.page_tokens
-    )
-    may_cut = "pages" not in axes and tokens.size > layout.page_tokens and is_one_row
-    lengths = (layout.page_tokens, tokens.size) if may_cut else (tokens.size,)
+    # Each list begins with the layout's own value, if that is possible.
+    kinds = _possible_kinds(axes, layout)
+    page_sizes = _possible_page_tokens(axes, layout)
     orders: tuple[Order, ...] = (layout.order, "NHD", "HND")
-    for kind, length, order in itertools.product(kinds, lengths, orders):
-        head = [axes["kv"], axes["dim"]] if kind == "kv" and "kv" in axes else [axes["dim"]]
-        page = [Axis(length, tokens.stride), heads][:: 1 if order == "NHD" else -1] + head
-        elements, pages = (
-            math.prod(axis.size for axis in page),
-            outer.size * (tokens.size // length),
-        )
-        stride = (
-            elements
-            if pages == 1
-            else outer.stride
-            if length == tokens.size
-            else length * tokens.stride
-        )
-        if _is_dense(page) and stride >= elements:
-            total = (
-                layout.heads if heads.size == layout.local_heads else heads.size * layout.tp_size
-            )
-            pages = min(pages, layout.pages) if length == layout.page_tokens else pages
-            return Fit(
-                kind, total, math.prod(axis.size for axis in head), length, pages, order, stride
-            )
+    for kind, page_tokens, order in itertools.product(kinds, page_sizes, orders):
+        found = _fit_as(axes, layout, kind, page_tokens, order)
+        if found is not None:
+            return found
     return None
+
+
+def _possible_kinds(axes: Mapping[str, Axis], layout: Geometry) -> tuple[str, ...]:
+    if "kv" in axes:
+        return ("kv", "mha") if layout.kind == "kv" else ("mha", "kv")
+    if layout.kind == "mla" and axes.get("heads", Axis()).size > 1:
+        return ("kv",)
+    return (layout.kind,)
+
+
+def _possible_page_tokens(axes: Mapping[str, Axis], layout: Geometry) -> tuple[int, ...]:
+    """Return the page sizes to try. A tensor without pages may be cut along its tokens."""
+    tokens = axes.get("tokens", Axis())
+    if "pages" in axes or tokens.size <= layout.page_tokens:
+        return (tokens.size,)
+    # Pages must be equally far apart, also from one sequence to the next.
+    batch = axes.get("batch", Axis())
+    are_sequences_adjacent = batch.stride == tokens.size * tokens.stride
+    has_whole_pages = tokens.size % layout.page_tokens == 0
+    if batch.size == 1 or (are_sequences_adjacent and has_whole_pages):
+        return (layout.page_tokens, tokens.size)
+    return (tokens.size,)
+
+
+def _fit_as(
+    axes: Mapping[str, Axis], layout: Geometry, kind: str, page_tokens: int, order: Order
+) -> Fit | None:
+    """Describe a tensor in these terms, or return None if its pages would have gaps or overlap."""
+    tokens = axes.get("tokens", Axis())
+    heads = axes.get("heads", Axis())
+    outer = axes.get("pages") or axes.get("batch", Axis())
+    head = [axes["kv"], axes["dim"]] if kind == "kv" and "kv" in axes else [axes["dim"]]
+    tokens_of_page = Axis(page_tokens, tokens.stride)
+    page = [tokens_of_page, heads, *head] if order == "NHD" else [heads, tokens_of_page, *head]
+    page_elements = math.prod(axis.size for axis in page)
+    pages = outer.size * (tokens.size // page_tokens)
+    if pages == 1:
+        stride = page_elements
+    elif page_tokens == tokens.size:
+        stride = outer.stride
+    else:
+        stride = page_tokens * tokens.stride
+    if not _is_dense(page) or stride < page_elements:
+        return None
+    if page_tokens == layout.page_tokens:
+        pages = min(pages, layout.pages)  # The layout need not use all of the tensor.
+    return Fit(
+        kind=kind,
+        heads=layout.heads if heads.size == layout.local_heads else heads.size * layout.tp_size,
+        head_dim=math.prod(axis.size for axis in head),
+        page_tokens=page_tokens,
+        pages=pages,
+        order=order,
+        stride=stride,
+    )
 
 
 def _is_dense(axes: Sequence[Axis]) -> bool:
@@ -143,14 +171,18 @@ def _dense_strides(shape: Sequence[int]) -> list[int]:
 
 
 def run_of(layout: Geometry) -> int:
-    """How many consecutive pages hold whole tokens only together: 1, unless heads or values lie
-    outside the pages.
+    """Return how many consecutive pages hold whole tokens only together.
+
+    That is 1, unless the axis of heads or of keys and values lies outside the pages. In a tensor
+    of [heads, tokens, dim], for example, the bytes of a "page" are many tokens of a single head.
     """
-    shape, page = _known_shape(layout), math.prod(layout.page_shape)
+    shape = _known_shape(layout)
+    page = math.prod(layout.page_shape)
     if not shape or shape[0] == layout.pages or math.prod(shape) != layout.pages * page:
         return 1
-    strides, runs = _dense_strides(shape), []
-    for names in _readings(layout):
+    strides = _dense_strides(shape)
+    runs = []
+    for names in _namings(layout):
         spans = [
             strides[at] * shape[at]
             for at, name in enumerate(names)
@@ -170,19 +202,19 @@ def partial_pages(layout: Geometry) -> str:
 
 
 def misreading(prefill: Geometry, decode: Geometry) -> str | None:
-    """Why the tensors of two groups that agree in all their fields would still get wrong values,
-    and the fix.
-    """
+    """Return why two groups with equal fields would still get wrong values, and the fix."""
     for side, own, other in (("prefill", prefill, decode), ("decode", decode, prefill)):
         if run_of(own) == 1 and has_heads_in_place(own):
             continue
-        ours, theirs = _edges(own), _edges(other)
+        ours = _inner_strides(own)
+        theirs = _inner_strides(other)
+        are_axes_compatible = ours <= theirs or theirs <= ours
         if prefill.local_heads != decode.local_heads:
             reason = (
                 "its heads are not where the layout has them, "
                 "so they cannot be split for another TP size"
             )
-        elif not (ours <= theirs or theirs <= ours) or (theirs and run_of(own) != run_of(other)):
+        elif not are_axes_compatible or (theirs and run_of(own) != run_of(other)):
             reason = (
                 f"the other side's is {list(other.tensor_shape)}, which orders a page differently"
             )
@@ -195,59 +227,57 @@ def misreading(prefill: Geometry, decode: Geometry) -> str | None:
 def right_call(layout: Geometry) -> str:
     """The remedy for a tensor that was adopted without names."""
     shape = layout.tensor_shape
-    for names in _readings(layout):
-        if found := fit(
-            dict(zip(names, map(Axis, shape, _dense_strides(shape)), strict=True)), layout
-        ):
+    for names in _namings(layout):
+        axes = dict(zip(names, map(Axis, shape, _dense_strides(shape)), strict=True))
+        found = fit(axes, layout)
+        if found is not None:
+            remedy = f'give KVPool.adopt axes="{" ".join(names)}"'
             changes = ", ".join(found.changes(layout))
-            return f'give KVPool.adopt axes="{" ".join(names)}"' + (
-                f", and the Layout {changes}" if changes else ""
-            )
+            return f"{remedy}, and the Layout {changes}" if changes else remedy
     return 'name its axes in KVPool.adopt, such as axes="pages heads tokens dim"'
 
 
 def _known_shape(layout: Geometry) -> tuple[int, ...]:
-    """``tensor_shape``, or () if it is of another layout, from which this one was made with
-    ``replace``.
-    """
-    shape, page = layout.tensor_shape, math.prod(layout.page_shape)
+    """Return ``tensor_shape``, or () if it is left over from a layout of another size."""
+    shape = layout.tensor_shape
+    page = math.prod(layout.page_shape)
     return shape if math.prod(shape) == layout.pages * page or math.prod(shape[1:]) == page else ()
 
 
-def _edges(layout: Geometry) -> set[int]:
+def _inner_strides(layout: Geometry) -> set[int]:
     """The strides of the tensor's axes that lie within a run of pages."""
     limit = math.prod(layout.page_shape) * run_of(layout)
     return {stride for stride in _dense_strides(_known_shape(layout)) if 1 < stride < limit}
 
 
 def has_heads_in_place(layout: Geometry) -> bool:
-    """Does the tensor have its heads where the layout has them, or at least no axis that crosses
-    the layout's?
-    """
-    edges, (_, middle, dim) = _edges(layout), layout.page_shape
-    head = dim if layout.order == "NHD" else middle * dim
-    has_their_axis = {head, head * layout.local_heads} <= {1, math.prod(layout.page_shape), *edges}
-    return has_their_axis or all(edge == middle * dim or dim % edge == 0 for edge in edges)
+    """Return whether the shape allows that the heads lie where the layout has them."""
+    strides = _inner_strides(layout)
+    _, middle, dim = layout.page_shape
+    head_stride = dim if layout.order == "NHD" else middle * dim
+    boundaries = {1, math.prod(layout.page_shape), *strides}
+    has_head_axis = {head_stride, head_stride * layout.local_heads} <= boundaries
+    # Without such an axis, it is enough that none cuts across the layout's axes.
+    return has_head_axis or all(stride == middle * dim or dim % stride == 0 for stride in strides)
 
 
-def _readings(layout: Geometry) -> Iterator[tuple[str, ...]]:
-    """Each naming of the tensor's axes that gives them the layout's sizes. Heads may be a part of
-    the last axis.
-    """
+def _namings(layout: Geometry) -> Iterator[tuple[str, ...]]:
+    """Yield each naming of the tensor's axes that gives them the layout's sizes."""
     shape = layout.tensor_shape
-    free = ("pages", "tokens", "heads", "batch", *["kv"] * (layout.kind == "kv"))
-    for outer in itertools.permutations(free, len(shape) - 1) if shape else ():
+    if not shape:
+        return
+    names = ["pages", "tokens", "heads", "batch"]
+    if layout.kind == "kv":
+        names.append("kv")
+    for outer in itertools.permutations(names, len(shape) - 1):
         sizes = dict(zip(outer, shape, strict=False))
-        heads, both = sizes.get("heads", 1), sizes.get("kv", 1)
-        has_heads = heads == layout.local_heads or "heads" not in sizes
-        has_values = both == 2 or "kv" not in sizes
-        has_pages = "pages" not in sizes or (
+        heads_fit = sizes.get("heads", layout.local_heads) == layout.local_heads
+        kv_fits = sizes.get("kv", 2) == 2
+        pages_fit = "pages" not in sizes or (
             sizes.get("tokens", 1) == layout.page_tokens and "batch" not in sizes
         )
-        if (
-            has_heads
-            and has_values
-            and has_pages
-            and heads * both * shape[-1] == layout.local_heads * layout.head_dim
-        ):
+        # Heads without an axis of their own are a part of the last one.
+        token_elements = sizes.get("heads", 1) * sizes.get("kv", 1) * shape[-1]
+        token_fits = token_elements == layout.local_heads * layout.head_dim
+        if heads_fit and kv_fits and pages_fit and token_fits:
             yield (*outer, "dim")

@@ -1,5 +1,4 @@
-"""How one rank's KV cache lies in memory: pages of planes, then aux rows, in one space of byte
-offsets.
+"""How one rank's KV cache lies in memory: pages of planes, then aux rows, by byte offset.
 
 A *plane* is one buffer of one layer: its keys, its values, both side by side, or for MLA its latent
 vectors. A page of it holds ``page_tokens`` tokens of the heads that this TP rank keeps, as
@@ -24,14 +23,14 @@ import itertools
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from numbers import Integral
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from kvpoll.runtime.pools.axes import AXES_MAX, Geometry, misreading
+from kvpoll.runtime.pools.axes import AXES_MAX, Geometry
 from kvpoll.runtime.pools.page_list import are_below, page_list, shifted
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.statemachine.groups import PageGroup, Pages, partners, unmatched
+from kvpoll.statemachine.groups import PageGroup, Pages
 
 ELEMENT_BYTES: Final = {
     "float16": 2,
@@ -45,14 +44,19 @@ ELEMENT_BYTES: Final = {
 """Bytes of one element; the names are those of torch's dtypes."""
 
 LAYERS_MAX: Final = 4096
-COUNT_MAX: Final = 2**31 - 1  # pages travel as int32 in every engine
+COUNT_MAX: Final = 2**31 - 1  # Page numbers travel as int32 in every engine.
 BYTES_MAX: Final = 2**60
 MODEL_CHARS_MAX: Final = 256
 TRAITS_MAX: Final = 32
 GROUPS_MAX: Final = 1024
 SEGMENTS_MAX: Final = 1024
-ROW_BYTES: Final = 64  # of an aux row without a payload
+
+ROW_BYTES: Final = 64
+"""Size of an aux row without a payload."""
+
 PAYLOAD_BYTES: Final = 256
+"""Room for a payload that ``with_payload_room`` adds."""
+
 MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
@@ -138,6 +142,7 @@ class Layout:
       number. See ``PrefillTransfer.decode_block_pages``.
     """
 
+    # The order of these fields is released. The docstring groups them by purpose.
     layers: tuple[int, ...]
     pages: int
     page_tokens: int
@@ -171,7 +176,7 @@ class Layout:
     def __post_init__(self) -> None:
         if isinstance(self.layers, Integral):
             raise BadInput(f"KV layout: layers takes ids, such as range({self.layers})")
-        # also of a list, a range, an array
+        # A list or an array would make the layout unhashable.
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))
         object.__setattr__(self, "segments", tuple(map(int, self.segments)))
         problem = _contradiction(self)
@@ -224,15 +229,10 @@ class Layout:
 
     @property
     def page_shape(self) -> tuple[int, int, int]:
-        """Elements of one page of one plane: tokens, heads, head_dim, the first two in the layout's
-        order.
-        """
-        tokens, heads = self.page_tokens, self.local_heads
-        return (
-            (heads, tokens, self.head_dim)
-            if self.order == "HND"
-            else (tokens, heads, self.head_dim)
-        )
+        """The shape of one page of one plane, in elements and in the layout's order."""
+        if self.order == "HND":
+            return (self.local_heads, self.page_tokens, self.head_dim)
+        return (self.page_tokens, self.local_heads, self.head_dim)
 
     @property
     def geometry(self) -> Geometry:
@@ -264,16 +264,15 @@ class Layout:
         """For each group, this one first: its first page number, and its layout with the offsets
         filled in.
         """
-        found, page, at = (
-            [(0, replace(self, more=()))],
-            self.pages,
-            self.plane_bytes * len(self.planes),
-        )
-        for each in self.more:
-            placed = each.offsets or tuple(at + start for start in each.starts)
-            found.append((page, replace(each, offsets=placed)))
-            page, at = page + each.pages, at + each.kv_bytes
-        return tuple(found)
+        groups = [(0, replace(self, more=()))]
+        first_page = self.pages
+        first_byte = self.plane_bytes * len(self.planes)
+        for group in self.more:
+            offsets = group.offsets or tuple(first_byte + start for start in group.starts)
+            groups.append((first_page, replace(group, offsets=offsets)))
+            first_page += group.pages
+            first_byte += group.kv_bytes
+        return tuple(groups)
 
     @functools.cached_property
     def outline(self) -> tuple[PageGroup, ...]:
@@ -345,12 +344,10 @@ class Layout:
         where they were, and peers are still given that size. One that knows ``widened_to`` writes
         to the longer rows behind them.
         """
+        if not self.rows or self.row_bytes != ROW_BYTES:
+            return self
         size = ROW_BYTES + PAYLOAD_BYTES
-        return (
-            replace(self, row_bytes=size, widened_to=size)
-            if self.rows and self.row_bytes == ROW_BYTES
-            else self
-        )
+        return replace(self, row_bytes=size, widened_to=size)
 
     @functools.cached_property
     def total_bytes(self) -> int:
@@ -370,19 +367,15 @@ class Layout:
         """The byte offset of an aux row. Raises BadInput if there is no such row."""
         if not 0 <= row < self.rows:
             raise BadInput(f"KV layout: aux row {row} is outside the pool of {self.rows} rows")
-        return (
-            (self.rows_at if self.offsets else self.kv_bytes)
-            + self.short_rows_bytes
-            + row * self.row_bytes
-        )
+        aux_start = self.rows_at if self.offsets else self.kv_bytes
+        return aux_start + self.short_rows_bytes + row * self.row_bytes
 
     def to_bytes(self) -> bytes:
         """The layout as bytes for a peer, with a version."""
-        sent = (
-            replace(self, row_bytes=ROW_BYTES, widened_to=self.row_bytes)
-            if self.widened_to
-            else self
-        )
+        sent = self
+        if self.widened_to:
+            # A prefill of 0.1.0 would refuse the real size; see ``with_payload_room``.
+            sent = replace(self, row_bytes=ROW_BYTES, widened_to=self.row_bytes)
         return MAGIC + bytes([VERSION]) + msgspec.msgpack.encode(sent)
 
     @classmethod
@@ -406,22 +399,27 @@ _decode: Final[Callable[[bytes], Layout]] = msgspec.msgpack.Decoder(Layout, stri
 
 
 def _contradiction(layout: Layout) -> str | None:
-    """What is wrong with the numbers, or None."""
-    counts: dict[str, Any] = {
-        name: getattr(layout, name)
-        for name in ("pages", "page_tokens", "heads", "head_dim", "tp_size", "row_bytes")
-    }
-    for name, value in counts.items():
+    """Return what is wrong with a layout, or None. Each check relies on those before it."""
+    return (
+        _shape_contradiction(layout)
+        or _offset_contradiction(layout)
+        or _text_contradiction(layout)
+        or _group_contradiction(layout)
+        or _size_contradiction(layout)
+        or _total_contradiction(layout)
+    )
+
+
+def _shape_contradiction(layout: Layout) -> str | None:
+    for name in ("pages", "page_tokens", "heads", "head_dim", "tp_size", "row_bytes"):
+        value = getattr(layout, name)
         if not 0 < value <= COUNT_MAX:
             return f"{name} is {value}; it must be from 1 to {COUNT_MAX}"
     layers = layout.layers
     if not 0 < len(layers) <= LAYERS_MAX:
         return f"{len(layers)} layers; a rank holds from 1 to {LAYERS_MAX}"
-    if (
-        layers[0] < 0
-        or layers[-1] > COUNT_MAX
-        or any(a >= b for a, b in itertools.pairwise(layers))
-    ):
+    is_ascending = all(earlier < later for earlier, later in itertools.pairwise(layers))
+    if not is_ascending or layers[0] < 0 or layers[-1] > COUNT_MAX:
         return "layer ids must be ascending, from 0"
     if layout.dtype not in ELEMENT_BYTES:
         return f"unknown dtype {layout.dtype!r}{nearest(layout.dtype, ELEMENT_BYTES)}"
@@ -440,37 +438,34 @@ def _contradiction(layout: Layout) -> str | None:
             f"{layout.heads} KV heads cannot be laid over TP {layout.tp_size}; "
             "one must divide the other"
         )
+    return None
+
+
+def _offset_contradiction(layout: Layout) -> str | None:
     if layout.offsets and len(layout.offsets) != len(layout.planes):
         return f"{len(layout.offsets)} offsets for {len(layout.planes)} planes"
     places = (*layout.offsets, layout.stride, layout.rows_at)
     if not 0 <= min(places) <= max(places) <= BYTES_MAX or 0 < layout.stride < layout.page_bytes:
         return "offsets and stride are outside of any memory, or pages overlap"
+    return None
+
+
+def _text_contradiction(layout: Layout) -> str | None:
     if max(len(layout.model), len(layout.weights)) > MODEL_CHARS_MAX:
         return f"model and weights are said in {MODEL_CHARS_MAX} characters at most"
-    if len(layout.traits) > TRAITS_MAX or any(
-        len(text) > MODEL_CHARS_MAX for each in layout.traits for text in each
-    ):
+    has_long_trait = any(len(text) > MODEL_CHARS_MAX for trait in layout.traits for text in trait)
+    if len(layout.traits) > TRAITS_MAX or has_long_trait:
         return (
             f"a layout has at most {TRAITS_MAX} traits, "
             f"with names and values of up to {MODEL_CHARS_MAX} characters"
         )
-    if any(
-        each.more or each.tp_size != layout.tp_size or each.tp_rank != layout.tp_rank
-        for each in layout.more
-    ):
-        return "further groups are of the same TP rank, and have none of their own"
-    problem = _group_contradiction(layout) or _size_contradiction(layout)
-    if problem is not None:
-        return problem
-    planes = [plane for group in (layout, *layout.more) for plane in group.planes]
-    if len(set(planes)) < len(planes):
-        return "two groups have the same layer; give each cache of a layer a layer id of its own"
-    return (
-        f"{layout.total_bytes} bytes; that is no memory" if layout.total_bytes > BYTES_MAX else None
-    )
+    return None
 
 
 def _group_contradiction(layout: Layout) -> str | None:
+    for group in layout.more:
+        if group.more or group.tp_size != layout.tp_size or group.tp_rank != layout.tp_rank:
+            return "further groups are of the same TP rank, and have none of their own"
     names = [each.name for each in (layout, *layout.more) if each.name]
     if len(layout.more) >= GROUPS_MAX or len(layout.name) > MODEL_CHARS_MAX:
         return (
@@ -515,155 +510,10 @@ def _size_contradiction(layout: Layout) -> str | None:
     return None
 
 
-_MUST_AGREE: Final = (
-    ("kind", "attention kind", "serve the same model on both sides"),
-    (
-        "page_tokens",
-        "page size (tokens)",
-        "start both with the same --page-size (vLLM: --block-size)",
-    ),
-    ("dtype", "KV dtype", "start both with the same --kv-cache-dtype"),
-    ("order", "page order", "use an attention backend of the same KV layout on both sides"),
-    ("heads", "number of KV heads", "serve the same model on both sides"),
-    ("head_dim", "head dimension", "serve the same model on both sides"),
-    (
-        "model",
-        "model",
-        "serve the same one with the same version and options of the engine on both sides",
-    ),
-    ("weights", "weights of the model", "serve the same model on both sides"),
-)
-
-
-def mismatch(prefill: Layout, decode: Layout) -> str | None:
-    """Return why this prefill rank's pages cannot be copied to this decode rank, and the fix; or
-    None.
-
-    Dtypes are compared by name, as in SGLang: an equal size is not enough.
-    """
-    if prefill.stamped and decode.stamped:
-        prefill = _without_weights(prefill, prefill.stamped)
-    if (
-        problem := _differing_trait(prefill, decode)
-        or unmatched(prefill.outline, decode.outline, False)
-    ) is not None:
-        return problem
-    for (_, here), (_, there) in paired(prefill, decode):
-        if (problem := _group_mismatch(here, there)) is not None:
-            return (
-                f"cache group {here.name!r}: {problem}" if here.name and prefill.more else problem
-            )
-    if bool(prefill.rows) != bool(decode.rows):
-        return (
-            f"aux rows differ: prefill has {prefill.rows}, decode has {decode.rows}; "
-            "give both sides some, or neither"
-        )
+def _total_contradiction(layout: Layout) -> str | None:
+    planes = [plane for group in (layout, *layout.more) for plane in group.planes]
+    if len(set(planes)) < len(planes):
+        return "two groups have the same layer; give each cache of a layer a layer id of its own"
+    if layout.total_bytes > BYTES_MAX:
+        return f"{layout.total_bytes} bytes; that is no memory"
     return None
-
-
-def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tuple[int, Layout]]]:
-    """The groups that both ranks have, each as in ``Layout.groups``, but in common terms
-    (``_reconciled``).
-    """
-    found = []
-    for (here, ours), partner in zip(
-        prefill.groups, partners(prefill.outline, decode.outline), strict=True
-    ):
-        if partner is not None:
-            there, theirs = decode.groups[partner]
-            source, target = _reconciled(ours, theirs)
-            found.append(((here, source), (there, target)))
-    return found
-
-
-def _reconciled(prefill: Layout, decode: Layout) -> tuple[Layout, Layout]:
-    """Remove the differences between two groups that arise only because a rank has a single head.
-
-    Its pages are the same bytes in either order. If both ranks have one, the order may describe
-    opaque pages and stays.
-    """
-    heads = _distinct_heads(prefill)
-    if heads == _distinct_heads(decode) and not heads == prefill.heads == decode.heads:
-        prefill, decode = replace(prefill, heads=heads), replace(decode, heads=heads)
-    if prefill.order != decode.order and (prefill.local_heads == 1) != (decode.local_heads == 1):
-        order = decode.order if prefill.local_heads == 1 else prefill.order
-        prefill, decode = replace(prefill, order=order), replace(decode, order=order)
-    return prefill, decode
-
-
-def _distinct_heads(group: Layout) -> int:
-    """``DISTINCT_HEADS`` if the group has it and it leaves the size of a page as it is; otherwise
-    ``heads``.
-    """
-    given = dict(group.traits).get(DISTINCT_HEADS, "")
-    count = int(given) if given.isdecimal() else 0
-    has_one_head = group.local_heads == 1 and group.kind != "mla" and not group.segments
-    return count if has_one_head and count and group.tp_size % count == 0 else group.heads
-
-
-def is_resharded(prefill: Layout, decode: Layout) -> bool:
-    """Is this group copied segment by segment?"""
-    return bool(prefill.segments and decode.segments) and prefill.tp_size != decode.tp_size
-
-
-def _without_weights(layout: Layout, stamped: tuple[str, ...]) -> Layout:
-    traits = tuple(each for each in layout.traits if each[0] not in stamped)
-    more = tuple(_without_weights(each, stamped) for each in layout.more)
-    return replace(layout, weights="", traits=traits, more=more)
-
-
-def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
-    skipped = prefill.per_rank_traits if prefill.tp_size != decode.tp_size else ()
-    if prefill.block_pages and decode.block_pages:
-        skipped = (*skipped, BLOCK_SIZE)
-    traits = {
-        name: value for name, value in decode.traits if name not in (*skipped, DISTINCT_HEADS)
-    }
-    for name, value in prefill.traits:
-        if traits.get(name, value) != value:
-            return (
-                f"{name} differs: prefill has {value}, decode has {traits[name]}; "
-                "use the same on both sides"
-            )
-    return None
-
-
-def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
-    if (problem := _differing_trait(prefill, decode)) is not None:
-        return problem
-    may_differ = ["heads", "head_dim"] if is_resharded(prefill, decode) else []
-    if prefill.token_strips and prefill.token_strips == decode.token_strips:
-        may_differ.append("page_tokens")
-    for name, what, fix in _MUST_AGREE:
-        ours, theirs = getattr(prefill, name), getattr(decode, name)
-        if ours != theirs and "" not in (ours, theirs) and name not in may_differ:
-            return f"{what} differs: prefill has {ours}, decode has {theirs}; {fix}"
-    ratio, remainder = divmod(decode.page_tokens, prefill.page_tokens)
-    if remainder or ratio > PAGE_RATIO_MAX:
-        return (
-            f"page size (tokens) differs: prefill has {prefill.page_tokens}, decode has "
-            f"{decode.page_tokens}; give decode the same size (vLLM: --block-size), or a multiple "
-            f"of up to {PAGE_RATIO_MAX} times"
-        )
-    ours, theirs = ([size * each.tp_size for size in each.segments] for each in (prefill, decode))
-    if ours and theirs and ours != theirs:
-        text = (
-            f"state segments differ: over all TP ranks prefill has {ours} bytes, "
-            f"decode has {theirs}"
-        )
-        return f"{text}; serve the same model with the same TP size on both sides"
-    few, many = sorted((prefill.tp_size, decode.tp_size))
-    if many % few:
-        return (
-            f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; "
-            "one must divide the other"
-        )
-    lacking = ", ".join(
-        map(str, sorted({*prefill.layers} - {*decode.layers, *prefill.optional_layers}))
-    )
-    if lacking:
-        return (
-            f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, "
-            "or prefill's split"
-        )
-    return None if is_resharded(prefill, decode) else misreading(prefill.geometry, decode.geometry)

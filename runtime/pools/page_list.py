@@ -1,5 +1,6 @@
-"""Long lists of page numbers, kept as arrays from the engine to the transport. Short ones are
-faster as tuples.
+"""Long lists of page numbers, kept as arrays from the engine to the transport.
+
+Short lists are faster as tuples, so every function here takes both.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class PageList(CompactPages):
     __slots__ = ("_top", "array")
 
     def __init__(self, array: NDArray[np.int32]) -> None:
-        self.array, self._top = array, -1
+        self.array = array
+        self._top = -1  # It is computed at its first use.
 
     @property
     def top(self) -> int:
@@ -62,7 +64,9 @@ class PageList(CompactPages):
     @overload
     def __getitem__(self, place: slice) -> Pages: ...
     def __getitem__(self, place: int | slice) -> int | Pages:
-        return _of(self.array[place]) if isinstance(place, slice) else int(self.array[place])
+        return (
+            _from_array(self.array[place]) if isinstance(place, slice) else int(self.array[place])
+        )
 
     def join(self, parts: Sequence[Pages]) -> Pages:
         """Concatenate lists of either kind, of which this is one."""
@@ -71,32 +75,31 @@ class PageList(CompactPages):
         return PageList(np.concatenate([np.asarray(part, np.int32) for part in parts]))
 
     def split(self, firsts: Sequence[int]) -> list[Pages]:
-        """The pages of each cache group."""
-        parts, rest = [], self.array
+        """Return the pages of each cache group, given where all groups but the first begin."""
+        parts = []
+        rest = self.array
         for first in firsts:
             is_below = rest < first
-            parts.append(_of(rest[is_below]))
+            parts.append(_from_array(rest[is_below]))
             rest = rest[~is_below]
-        return [*parts, _of(rest)]
+        return [*parts, _from_array(rest)]
 
 
-def _of(array: NDArray[np.int32]) -> Pages:
+def _from_array(array: NDArray[np.int32]) -> Pages:
     return PageList(array) if len(array) > TUPLE_PAGES_MAX else tuple(array.tolist())
 
 
 def page_list(pages: Any) -> Pages:
-    """Copy an engine's list, range, array or tensor of pages. Raises TypeError for a list of
-    non-integers.
-    """
+    """Copy an engine's list, range, array or tensor of pages. Raises TypeError for non-integers."""
     if type(pages) is PageList:
         return pages
     if hasattr(pages, "__len__") and len(pages) > TUPLE_PAGES_MAX:
-        with suppress(ValueError):  # a ragged list, which gets its error below
+        with suppress(ValueError):  # A ragged list gets its error below.
             array = _as_array(pages)
             if array.ndim == 1 and array.dtype.kind in "iu" and _fits_int32(array):
-                return PageList(
-                    np.frombuffer(array.astype(np.int32, copy=False).tobytes(), np.int32)
-                )
+                # The engine may reuse its array, so the list gets a copy that nobody can change.
+                copied = array.astype(np.int32, copy=False).tobytes()
+                return PageList(np.frombuffer(copied, np.int32))
     return tuple(pages.tolist() if hasattr(pages, "tolist") else map(index, pages))
 
 
@@ -107,6 +110,7 @@ def _as_array(pages: Any) -> NDArray[Any]:
 
 
 def _fits_int32(array: NDArray[Any]) -> bool:
+    # One pass suffices: a negative or too large number leaves a high bit in the union of all.
     return array.dtype == np.int32 or 0 <= int(np.bitwise_or.reduce(array)) < 1 << 31
 
 
@@ -114,23 +118,22 @@ def shifted(pages: Pages, first: int) -> Pages:
     """The pages of a cache group that begins at ``first``, as the pool numbers them."""
     if not first:
         return pages
-    return (
-        PageList(pages.array + first)
-        if type(pages) is PageList
-        else tuple(map(partial(add, first), pages))
-    )
+    if type(pages) is PageList:
+        return PageList(pages.array + first)
+    return tuple(map(partial(add, first), pages))
 
 
 def are_below(pages: Pages, count: int) -> bool:
-    """Are all pages from 0 to ``count`` - 1?"""
+    """Return whether all pages are from 0 to ``count`` - 1."""
     if type(pages) is PageList:
         return pages.top < min(count, 1 << 31)
     return not pages or 0 <= min(pages) <= max(pages) < count
 
 
 def breaks_of(array: NDArray[np.int32]) -> NDArray[np.bool_]:
-    """For each page but the last: does a run of consecutive pages end there?"""
-    earlier, later = array[:-1], array[1:]
+    """Return for each page but the last whether a run of consecutive pages ends there."""
+    earlier = array[:-1]
+    later = array[1:]
     if len(later) <= BATCH_PAGES:
         return np.asarray(later - earlier != 1)
     return np.concatenate(
@@ -139,14 +142,16 @@ def breaks_of(array: NDArray[np.int32]) -> NDArray[np.bool_]:
 
 
 def are_distinct(pages: Pages) -> bool:
-    """Is no page listed twice? Allocators give runs of consecutive pages, so only the runs are
-    compared.
+    """Return whether no page is listed twice.
+
+    Allocators mostly give runs of consecutive pages, and sorting those is cheaper than all pages.
     """
     if type(pages) is not PageList:
         return len(set(pages)) == len(pages)
     array = pages.array
     is_break = breaks_of(array)
-    if np.count_nonzero(is_break) > len(array) // 4:
+    is_scattered = np.count_nonzero(is_break) > len(array) // 4
+    if is_scattered:
         firsts = lasts = np.sort(array)
     else:
         breaks = np.flatnonzero(is_break)
@@ -166,7 +171,7 @@ class PageMask:
         return bool(self._bytes[page])
 
     def isdisjoint(self, pages: Pages) -> bool:
-        """Is none of these pages in the set?"""
+        """Return whether none of these pages is in the set."""
         if type(pages) is PageList:
             return not self._array[pages.array].any()
         return pages == NO_PAGES or not any(map(self._bytes.__getitem__, pages))

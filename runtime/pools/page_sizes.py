@@ -20,17 +20,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.pools.layout import Layout, mismatch, paired
+from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.matching import mismatch, paired
 from kvpoll.runtime.pools.page_list import page_list
-from kvpoll.runtime.pools.share import Share
-from kvpoll.runtime.transports.interface import Offsets
+from kvpoll.runtime.pools.share import Pieces, Share
 from kvpoll.runtime.transports.plans.ranges import Integers
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.groups import Pages
 
 
 class SizeDifferences(NamedTuple):
-    """Lists the groups in which a decode rank's pages or blocks have another size than prefill's.
+    """The groups in which a decode rank's pages or blocks have another size than prefill's.
 
     * ratios: by the range of decode's page numbers, how many of prefill's pages fill one.
     * block_pages: by prefill's name of the group, how many of its pages fill a block of decode.
@@ -86,13 +86,8 @@ def without_repetitions(target_pages: Integers, ratio: int) -> Integers:
     return distinct
 
 
-def pieces(
-    source: Layout, target: Layout, part: Share, position: int
-) -> list[tuple[Offsets, Offsets, int]]:
-    """Return what a rank copies of the page that is at this position within decode's.
-
-    For each size of piece, the result has the offsets in both pages, and that size.
-    """
+def pieces(source: Layout, target: Layout, part: Share, position: int) -> list[Pieces]:
+    """Return what a rank copies of the page that is at this position within decode's."""
     shift = position * source.page_tokens
     find = _head_major_pieces if source.order == "HND" else _token_major_pieces
     by_size = defaultdict(list)
@@ -101,7 +96,7 @@ def pieces(
     found = []
     for nbytes, pairs in by_size.items():
         source_offsets, target_offsets = np.array(pairs, np.int64).T.copy()
-        found.append((source_offsets, target_offsets, nbytes))
+        found.append(Pieces(source=source_offsets, target=target_offsets, nbytes=nbytes))
     return found
 
 

@@ -36,7 +36,7 @@ Tensors: TypeAlias = """(
 _log = logging.getLogger("kvpoll.runtime")
 
 ALIGNMENT: Final = 64
-"""Bytes. Enough for every dtype, a cache line, and the vector loads of a copy kernel."""
+"""Alignment of a pool in bytes. It suits every dtype, cache lines, and a kernel's vector loads."""
 
 
 class KVPool:
@@ -60,28 +60,28 @@ class KVPool:
             for group in self._groups
             for plane, start in zip(group.planes, group.starts, strict=True)
         }
-        at = layout.row_offset(0) if layout.rows else 0
-        rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
-        short_bytes = layout.short_rows_bytes
-        self._short_rows = (
-            self._table(at - short_bytes, layout.rows, ROW_BYTES, ROW_BYTES)
-            if short_bytes
-            else None
-        )
-        # numpy is slow for 64 bytes
+        first_row = layout.row_offset(0) if layout.rows else 0
+        rows = self._table(first_row, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
+        # For the few bytes of a row, a memoryview is much faster than numpy.
         self._rows = rows.data if isinstance(rows, np.ndarray) else rows
+        self._short_rows = None  # Where a prefill of 0.1.0 writes (``Layout.with_payload_room``).
+        if layout.short_rows_bytes:
+            first_short_row = first_row - layout.short_rows_bytes
+            self._short_rows = self._table(first_short_row, layout.rows, ROW_BYTES, ROW_BYTES)
 
     def _table(self, start: int, count: int, stride: int, nbytes: int) -> Any:
-        """Pieces of memory, uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
-        place = int(np.searchsorted(self._starts, start, side="right")) - 1
-        block, at = self._blocks[place], start - int(self._starts[place])
-        if count and at + (count - 1) * stride + nbytes > self._regions[place].nbytes:
+        """View pages or rows as uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
+        index = int(np.searchsorted(self._starts, start, side="right")) - 1
+        region = self._regions[index]
+        block = self._blocks[index]
+        offset = start - int(self._starts[index])
+        if count and offset + (count - 1) * stride + nbytes > region.nbytes:
             raise BadInput(
                 f"KV pool: {count} pages or rows from offset {start} on reach beyond their region"
             )
-        if self._regions[place].kind == "cuda":
-            return block.as_strided((count, nbytes), (stride, 1), block.storage_offset() + at)
-        return np.lib.stride_tricks.as_strided(block[at:], (count, nbytes), (stride, 1))
+        if region.kind == "cuda":
+            return block.as_strided((count, nbytes), (stride, 1), block.storage_offset() + offset)
+        return np.lib.stride_tricks.as_strided(block[offset:], (count, nbytes), (stride, 1))
 
     @classmethod
     def on_host(cls, layout: Layout, region: Region | None = None) -> KVPool:
@@ -116,17 +116,9 @@ class KVPool:
             )
         tensors: dict[tuple[int, str], Any] = {}
         for _, group in layout.groups:
-            shape, dtype = (
-                (len(group.planes), group.pages, *group.page_shape),
-                getattr(torch, group.dtype),
-            )
-            tensors.update(
-                zip(
-                    group.planes,
-                    torch.zeros(shape, dtype=dtype, device=f"cuda:{device}"),
-                    strict=True,
-                )
-            )
+            shape = (len(group.planes), group.pages, *group.page_shape)
+            planes = torch.zeros(shape, dtype=getattr(torch, group.dtype), device=f"cuda:{device}")
+            tensors.update(zip(group.planes, planes, strict=True))
         pool = cls.adopt(layout, tensors)
         pool._finish_copies()
         return pool
@@ -191,7 +183,7 @@ class KVPool:
             for group, own in found
         ]
         for group in placed:
-            # no error: an engine that always transfers whole runs gets the right bytes
+            # This is no error, since an engine that always transfers whole runs gets right bytes.
             if run_of(group.geometry) > 1:
                 _log.warning("KV pool: %s", partial_pages(group.geometry))
         rows_at = sum(region.nbytes for region in regions)
@@ -200,15 +192,11 @@ class KVPool:
         return cls(replace(placed[0], more=tuple(placed[1:]), rows_at=rows_at), regions)
 
     def regions(self) -> tuple[Region, ...]:
-        """The memory, for ``Transport.register``. Laid end to end it has the offsets of
-        the layout.
-        """
+        """Return the memory, for ``Transport.register``. End to end it has the layout's offsets."""
         return self._regions
 
     def all_on_device(self) -> KVPool:
-        """The same pages with the aux rows on their GPU, for a transport that takes no
-        host memory.
-        """
+        """Return this pool with its aux rows on the GPU, for a transport without host memory."""
         *pages, rows = self._regions
         if self.kind == "host" or rows.kind == "cuda":
             return self
@@ -224,7 +212,7 @@ class KVPool:
 
     def put(self, layer: int, part: str, page: int, data: Bytes) -> None:
         """Overwrite one page of one plane."""
-        self._page(layer, part, page)[:] = self._like(data)
+        self._page(layer, part, page)[:] = self._from_host(data)
 
     def page_view(self, layer: int, part: str, page: int) -> Bytes:
         """A writable view of one page of one plane, uint8 [page_bytes]. Raises BadInput on CUDA."""
@@ -242,37 +230,38 @@ class KVPool:
         """Overwrite these pages, numbered through all groups, with those of another pool of this
         layout.
         """
-        first, numbers = 0, np.asarray(pages, np.int64)
-        for group in self._groups:
-            own = numbers[(numbers >= first) & (numbers < first + group.pages)] - first
-            first += group.pages
-            for plane in group.planes if len(own) else ():
-                table, new = self._planes[plane], self._like(to_host(other._planes[plane][own]))
+        numbers = np.asarray(pages, np.int64)
+        for first, group in self.layout.groups:
+            in_group = numbers[(numbers >= first) & (numbers < first + group.pages)] - first
+            if len(in_group) == 0:
+                continue
+            for plane in group.planes:
+                table = self._planes[plane]
+                values = self._from_host(to_host(other._planes[plane][in_group]))
                 if self.kind == "host":
-                    table[own] = new
+                    table[in_group] = values
                 elif _torch().are_deterministic_algorithms_enabled():
-                    scatter_as_rows(table, pages=own, values=new.to(table.device))
+                    # An indexed assignment would rewrite the pages of other requests too.
+                    scatter_as_rows(table, pages=in_group, values=values.to(table.device))
                 else:
-                    table[own] = new.to(table.device)
+                    table[in_group] = values.to(table.device)
         self._finish_copies()
 
     def beside_model(self) -> AbstractContextManager[None]:
-        """Run a ``with`` block's GPU work on the pool's own stream, and wait for that
-        stream only.
-        """
+        """Run a ``with`` block's GPU work on the pool's own stream, and wait only for that."""
         return self._side.until_done()
 
     def _finish_copies(self) -> None:
-        """Wait for this thread's copies on the GPU: the engine and the transport read on other
-        streams.
-        """
+        """Wait for this thread's GPU copies, since engine and transport read on other streams."""
         if self.kind == "cuda" and self._regions[0].keep.is_cuda:
             _torch().cuda.current_stream(self._regions[0].keep.device).synchronize()
 
     def get_row(self, row: int) -> bytes:
         """The bytes of an aux row, copied."""
         found = self._read(self._row(row))
-        if self._short_rows is not None and not found[0]:  # see ``Layout.with_payload_room``
+        # A written row begins with its magic. If this one is empty, an old prefill may have written
+        # the short row instead.
+        if self._short_rows is not None and not found[0]:
             short = self._read(self._short_rows[row])
             return short.ljust(len(found), b"\0") if short[0] else found
         return found
@@ -297,7 +286,7 @@ class KVPool:
             self._clear_short_row(row)
         else:
             with self._side.until_done():
-                self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
+                self._row(row)[:] = self._from_host(np.frombuffer(padded, dtype=np.uint8))
                 self._clear_short_row(row)
 
     def _clear_short_row(self, row: int) -> None:
@@ -316,14 +305,15 @@ class KVPool:
 
         Raises BadInput where torch is not installed.
         """
-        torch, found = _torch(), {}
+        torch = _torch()
+        found = {}
         for group in self._groups:
             for plane in group.planes:
                 table = self._planes[plane]
-                table = table if self.kind == "cuda" else torch.from_numpy(table)
-                found[plane] = table.view(getattr(torch, group.dtype)).unflatten(
-                    1, group.page_shape
-                )
+                if self.kind == "host":
+                    table = torch.from_numpy(table)
+                elements = table.view(getattr(torch, group.dtype))
+                found[plane] = elements.unflatten(1, group.page_shape)
         return found
 
     def _page(self, layer: int, part: str, page: int) -> Any:
@@ -335,10 +325,10 @@ class KVPool:
         return table[page]
 
     def _row(self, row: int) -> Any:
-        self.layout.row_offset(row)
+        self.layout.row_offset(row)  # This raises BadInput if there is no such row.
         return self._rows[row * self.layout.row_bytes : (row + 1) * self.layout.row_bytes]
 
-    def _like(self, data: Bytes) -> Any:
+    def _from_host(self, data: Bytes) -> Any:
         """Convert bytes to the array type of this pool."""
         return data if self.kind == "host" else _torch().from_numpy(np.array(data))
 
@@ -361,20 +351,23 @@ def zeros(nbytes: int) -> Region:
         raise BadInput(
             f"KV pool: this machine has no room for {nbytes} bytes; give fewer pages"
         ) from None
-    return Region(block.ctypes.data + -block.ctypes.data % ALIGNMENT, nbytes, "host", block)
+    padding = -block.ctypes.data % ALIGNMENT
+    return Region(block.ctypes.data + padding, nbytes, kind="host", keep=block)
 
 
 def bytes_of(region: Region) -> Any:
     """The region as bytes, an array or a tensor that keeps alive whatever owns the memory."""
     if region.kind == "host":
         return as_array(region)
-    torch, storage = _torch(), region.keep.untyped_storage()
-    with torch.inference_mode(False):  # or no other thread could write to it
+    torch = _torch()
+    storage = region.keep.untyped_storage()
+    # A view that is made in inference mode could not be written by threads outside that mode.
+    with torch.inference_mode(False):
         whole = torch.empty(0, dtype=torch.uint8, device=region.keep.device)
         return whole.set_(storage, region.address - storage.data_ptr(), (region.nbytes,))
 
 
-def _storages(tensors: list[Any]) -> list[Region]:
+def _storages(tensors: list[torch.Tensor]) -> list[Region]:
     """The memory of these tensors, each storage once."""
     found = {}
     for tensor in tensors:
@@ -388,11 +381,11 @@ def _storages(tensors: list[Any]) -> list[Region]:
 
 def _offset(address: int, regions: list[Region]) -> int:
     """Where an address lies in the regions, laid end to end. Raises BadInput when it is in none."""
-    at = 0
+    region_start = 0
     for region in regions:
         if region.address <= address < region.address + region.nbytes:
-            return at + address - region.address
-        at += region.nbytes
+            return region_start + address - region.address
+        region_start += region.nbytes
     raise BadInput("KV pool: a tensor lies in none of the regions that were given")
 
 

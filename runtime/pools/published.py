@@ -1,5 +1,7 @@
-"""The check that bytes go only to pages that decode has published, in memory proportional to the
-number of pages.
+"""Checks that bytes go only to the pages that decode has published.
+
+A list of all allowed ranges would have an entry for each page in each plane. So an offset is turned
+back into its page number, and that is looked up among the runs of published pages.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ _BEFORE_ALL_PAGES: Final = np.array([-2], np.int64)
 
 
 class _Band(NamedTuple):
-    """Planes of one group whose spans do not overlap. Page n of each is ``width`` bytes at
-    ``start + n * stride``.
+    """Planes of one group whose spans do not overlap, so that an offset lies in at most one.
+
+    Page n of each is ``width`` bytes at ``start + n * stride``.
     """
 
     group: int
@@ -33,48 +36,55 @@ class _Band(NamedTuple):
 
 @functools.lru_cache(maxsize=16)
 def _bands(layout: Layout) -> list[_Band]:
-    """All planes as few bands. Planes that lie side by side within a block count as one wider
-    plane.
-    """
-    found = []
+    """Return all planes of a layout, in as few bands as possible."""
+    bands = []
     for number, (_, group) in enumerate(layout.groups):
-        stride, joined = group.page_stride, list[list[int]]()
-        for start in sorted(set(group.starts)):
-            if joined and sum(joined[-1]) == start and joined[-1][1] + group.page_bytes <= stride:
-                joined[-1][1] += group.page_bytes
+        widths_and_starts: list[tuple[int, list[int]]] = []
+        for start, width in _joined_planes(group).items():
+            for band_width, starts in widths_and_starts:
+                if band_width == width and starts[-1] + group.plane_bytes <= start:
+                    starts.append(start)
+                    break
             else:
-                joined.append([start, group.page_bytes])
-        bands: list[tuple[int, list[int]]] = []
-        for start, width in joined:
-            free = (
-                starts
-                for its, starts in bands
-                if its == width and starts[-1] + group.plane_bytes <= start
-            )
-            if (starts := next(free, None)) is None:
-                bands.append((width, starts := []))
-            starts.append(start)
-        found += [_Band(number, np.array(starts), stride, width) for width, starts in bands]
-    return found
+                widths_and_starts.append((width, [start]))
+        bands += [
+            _Band(group=number, starts=np.array(starts), stride=group.page_stride, width=width)
+            for width, starts in widths_and_starts
+        ]
+    return bands
+
+
+def _joined_planes(group: Layout) -> dict[int, int]:
+    """Return each plane's page width by its start. Planes side by side in a block count as one."""
+    last, *others = sorted(set(group.starts))
+    widths = {last: group.page_bytes}
+    for start in others:
+        is_adjacent = last + widths[last] == start
+        if is_adjacent and widths[last] + group.page_bytes <= group.page_stride:
+            widths[last] += group.page_bytes
+        else:
+            widths[start] = group.page_bytes
+            last = start
+    return widths
 
 
 class Published:
-    """What a decode rank lets prefill write: these pages of every plane, and this aux row, where
-    the layout has any.
-    """
+    """What a decode rank lets prefill write: these pages of every plane, and this aux row."""
 
     def __init__(self, layout: Layout, pages: Sequence[int] | Integers, row: int) -> None:
-        self._layout, self._pages, self._row = layout, pages, row
+        self._layout = layout
+        self._pages = pages
+        self._row = row
 
     @functools.cached_property
     def _runs(self) -> list[tuple[Integers, Integers]]:
-        """For each group, the first page of each run of published pages, and the page behind its
-        last.
-        """
-        pages, found = np.sort(np.asarray(self._pages, np.int32)), []
+        """For each group, the first page of each published run, and the page behind its last."""
+        pages = np.sort(np.asarray(self._pages, np.int32))
+        found = []
         for first, group in self._layout.groups:
             begin, end = np.searchsorted(pages, np.array([first, first + group.pages], np.int32))
             own = pages[begin:end]
+            # The slice matters only for a group without pages, which has one edge and not two.
             is_edge = np.concatenate([[True], breaks_of(own), [True]])[: len(own) + 1]
             # These numbers are multiplied by a stride, which would overflow int32 at 2 GiB.
             firsts = np.concatenate([_BEFORE_ALL_PAGES, own[is_edge[:-1]] - first], dtype=np.int64)
@@ -83,8 +93,10 @@ class Published:
         return found
 
     def __call__(self, target: Offsets, nbytes: Offsets) -> bool:
-        """Do all of these ranges lie in it? What lies side by side may come as one: pages, planes,
-        and the row.
+        """Return whether all these ranges are published.
+
+        A writer may have merged adjacent pages, planes and the row into one range. So each range is
+        followed through one plane after the other.
         """
         ends = target + nbytes
         while len(target):
@@ -92,37 +104,40 @@ class Published:
             if (reach == target).any():
                 return False
             goes_on = reach < ends
-            target, ends = reach[goes_on], ends[goes_on]
+            target = reach[goes_on]
+            ends = ends[goes_on]
         return True
 
     def covers(self, target: Lattice, nbytes: int) -> bool:
-        """Do all ranges of a lattice lie in it? Its slices ascend, and none of its numbers is
-        negative.
-        """
-        planes, end = set(target.planes.tolist()), int(target.slices[-1]) + nbytes
-        return any(
-            (target.pages < ends[np.searchsorted(firsts, target.pages, side="right") - 1]).all()
-            for (_, group), (firsts, ends) in zip(self._layout.groups, self._runs, strict=True)
-            if target.stride == group.page_stride
-            and end <= group.page_bytes
-            and planes.issubset(group.starts)
-        )
+        """Return whether all ranges of a lattice are published. Its grid must be well formed."""
+        planes = set(target.planes.tolist())
+        end_in_page = int(target.slices[-1]) + nbytes
+        for (_, group), (firsts, ends) in zip(self._layout.groups, self._runs, strict=True):
+            fits_pages = target.stride == group.page_stride and end_in_page <= group.page_bytes
+            if fits_pages and planes.issubset(group.starts):
+                runs = np.searchsorted(firsts, target.pages, side="right") - 1
+                if (target.pages < ends[runs]).all():
+                    return True
+        return False
 
     def _reach(self, at: Offsets) -> Offsets:
-        """How far published memory extends from each offset within one plane; the offset itself if
-        it is outside.
+        """Return how far published memory extends from each offset, within one plane or row.
+
+        For an offset that is not published, that is the offset itself.
         """
-        layout, reach = self._layout, at
+        layout = self._layout
+        reach = at
         for band in _bands(layout):
             firsts, ends = self._runs[band.group]
-            start = band.starts[np.maximum(np.searchsorted(band.starts, at, side="right") - 1, 0)]
+            plane = np.maximum(np.searchsorted(band.starts, at, side="right") - 1, 0)
+            start = band.starts[plane]
             page = (at - start) // band.stride
             end = ends[np.searchsorted(firsts, page, side="right") - 1]
             is_published = (page >= 0) & (page < end)
-            last = end - 1 if band.width == band.stride else page
-            reach = np.where(
-                is_published, np.maximum(reach, start + last * band.stride + band.width), reach
-            )
+            # If there are gaps between pages, the memory extends only to the end of this page.
+            last_page = end - 1 if band.width == band.stride else page
+            end_offset = start + last_page * band.stride + band.width
+            reach = np.where(is_published, np.maximum(reach, end_offset), reach)
         if layout.rows:
             row = layout.row_offset(self._row)
             reach = np.where(at >= row, np.maximum(reach, row + layout.row_bytes), reach)

@@ -37,7 +37,7 @@ from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import internals, releases
 from kvpoll.runtime import Layout
 from kvpoll.runtime.operations.metrics_export import Exporter
-from kvpoll.runtime.pools.layout import mismatch
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.server import prompt

@@ -27,7 +27,7 @@ from sglang_pools import describe, hybrid, linear_states
 
 from kvpoll.engines.sglang import caches
 from kvpoll.engines.sglang import groups as sglang_groups
-from kvpoll.runtime.pools.layout import mismatch
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.testing import sglang_rank
 from kvpoll.testing.backend_cluster import Process, until

@@ -289,7 +289,7 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     one piece. Some of it divides vLLM's blocks, or has another axis in place of the heads; some
     layers have two caches, or another's.
     """
-    from kvpoll.runtime.pools.layout import mismatch
+    from kvpoll.runtime.pools.matching import mismatch
 
     model, caches = gpu_caches()
 

@@ -13,7 +13,7 @@ import pytest
 from kvpoll.engines import identity, options
 from kvpoll.engines.vllm import timeouts
 from kvpoll.runtime import KVPool, Layout
-from kvpoll.runtime.pools.layout import mismatch
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes

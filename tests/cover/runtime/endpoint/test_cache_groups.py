@@ -22,7 +22,7 @@ from kvpoll.runtime import (
     Settings,
     Sizes,
 )
-from kvpoll.runtime.pools.layout import mismatch
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.spec.source import BadInput
 

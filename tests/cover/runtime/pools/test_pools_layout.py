@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvpoll.runtime.pools.layout import MAGIC, Layout, Plane, mismatch
+from kvpoll.runtime.pools.layout import MAGIC, Layout, Plane
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.spec.source import BadInput
 
 STAGE = Layout(

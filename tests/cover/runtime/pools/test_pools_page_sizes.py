@@ -9,7 +9,8 @@ from support.endpoint_stage import LIMIT_S, Stage
 
 from kvpoll.runtime import KVPoll, Layout
 from kvpoll.runtime.pools import page_sizes
-from kvpoll.runtime.pools.layout import BLOCK_SIZE, mismatch
+from kvpoll.runtime.pools.layout import BLOCK_SIZE
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.spec.source import BadInput
 

@@ -7,7 +7,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvpoll.runtime.pools.layout import DISTINCT_HEADS, Layout, mismatch
+from kvpoll.runtime.pools.layout import DISTINCT_HEADS, Layout
+from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 
 WHOLE = Layout((0,), pages=1, page_tokens=4, heads=2, head_dim=1, dtype="uint8", kind="kv")
