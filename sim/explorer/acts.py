@@ -1,5 +1,7 @@
-"""The events that can happen to one process. Each function applies one by running the
-shipped code.
+"""The *acts*: each applies one event to a thawed process, by running the shipped code.
+
+``Host.step`` caches their results, so an act must depend only on its arguments, and those must be
+hashable.
 """
 
 from __future__ import annotations
@@ -7,7 +9,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.explorer.host import SURVIVOR, Process, Write
+from kvpoll.sim.explorer.host import SURVIVOR
+from kvpoll.sim.explorer.process import Process, Queue, Timer, Write, WriteState
+from kvpoll.sim.explorer.system import Channel, channel_name
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.ordered import GAP, Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
@@ -21,30 +25,31 @@ from kvpoll.statemachine.ranks.rank import Rank
 # -- pending calls
 
 
-def go_on(process: Process, place: int, when: str = "soon") -> None:
-    """Run the pending call at index ``place`` of the ``Process`` queue ``when``: "soon", "later",
-    "again" or "last".
-    """
-    getattr(process, when).pop(place)()
+def run_pending(process: Process, index: int, queue: Queue = "soon") -> None:
+    """Run one of the process's pending calls."""
+    pending = getattr(process, queue).pop(index)
+    pending()
 
 
 def take_turns(process: Process) -> None:
     """Run every pending scheduler turn of the process's ranks."""
-    for call in [call for call in process.soon if call.func.__name__ == "begin_turn"]:
-        process.soon.remove(call)
-        call()
+    turns = [each for each in process.soon if each.func.__name__ == "begin_turn"]
+    for turn in turns:
+        process.soon.remove(turn)
+        turn()
         process.body.host.finish()
 
 
-def ring(process: Process, place: int, timer: Any) -> None:
-    """Fire a timer."""
-    process.timers[place].running.discard(timer)
-    process.timers[place].fire(*timer)
+def fire_timer(process: Process, rank_index: int, timer: Timer) -> None:
+    """Fire a timer of one of the process's ranks."""
+    timers = process.timers[rank_index]
+    timers.running.discard(timer)
+    timers.fire(*timer)
 
 
-def affect(process: Process, news: tuple[tuple[Any, ...], ...]) -> None:
+def apply_effects(process: Process, effects: tuple[tuple[Any, ...], ...]) -> None:
     """Apply the effects of other processes' steps. Each is an act with its arguments."""
-    for act, *arguments in news:
+    for act, *arguments in effects:
         act(process, *arguments)
         process.body.host.finish()
 
@@ -55,41 +60,52 @@ LINK_RESTORED: Final = "link restored"
 """The first message on a link that has recovered. Its argument is the engine at the other end."""
 
 
-def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> None:
-    """Deliver a message from another rank, or a link's recovery. begins: also begin the turn that
-    consumes it.
+def deliver(process: Process, to: str, message: tuple[str, Any], begins_turn: bool) -> None:
+    """Deliver a message from another rank, the gap that a lost one leaves, or a link's recovery.
+
+    begins_turn: also run the scheduler's turn that consumes the message.
     """
     worker = process.body.workers[to]
-    if message[0] == GAP:
-        _see_gap(process, worker.rank, message[1])
-    elif message[0] != LINK_RESTORED:
-        worker.receive(message[1])
-        if begins:
+    name, content = message
+    if name == GAP:
+        _see_gap(process, worker.rank, sender=content)
+    elif name == LINK_RESTORED:
+        if not worker.rank.stopped:
+            worker.rank.restored(content)
+    else:
+        worker.receive(content)
+        if begins_turn:
             _begin_turn(process, worker)
-    elif not worker.rank.stopped:
-        worker.rank.restored(message[1])
 
 
 def _see_gap(process: Process, rank: Rank, sender: str) -> None:
-    """The heartbeat after a lost message arrives. Serials are not part of the state: only their
-    difference counts, and whether the lost message may have been the first.
+    """Deliver the heartbeat that follows a lost message.
+
+    Serial numbers would make every state distinct, so they are made up here. Only the gap matters,
+    and whether the lost message may have been the first.
     """
-    serials, is_known = Serials(1), bool(rank.peers.instances(sender))
-    if is_known:
-        serials.accept(sender, 0, 1, 1, 0.0)
-    if serials.accept(sender, 0, 2 + is_known, 1, 0.0) and not rank.stopped:
-        if process.body.host.alive[engine_of(sender)]:
-            process.body.host.sent.append(
-                (f"{rank.node} > {sender}", (LINK_RESTORED, engine_of(rank.node)))
-            )
-        rank.restored(engine_of(sender))
+    serials = Serials(1)
+    lost_serial = 1
+    if rank.peers.instances(sender):
+        serials.accept(sender, epoch=0, serial=1, count=1, now_s=0.0)
+        lost_serial = 2
+    missing = serials.accept(sender, epoch=0, serial=lost_serial + 1, count=1, now_s=0.0)
+    if not missing or rank.stopped:
+        return
+    host = process.body.host
+    if host.alive[engine_of(sender)]:
+        notice = (LINK_RESTORED, engine_of(rank.node))
+        host.sent.append((channel_name(rank.node, sender), notice))
+    rank.restored(engine_of(sender))
 
 
-def obey(process: Process, commands: tuple[Any, ...], begins: bool) -> None:
-    """Deliver commands from the router. begins: also begin the turn that consumes them."""
+def deliver_commands(process: Process, commands: Channel, begins_turn: bool) -> None:
+    """Deliver the router's commands, and with ``begins_turn`` run the turns that consume them."""
     for command in commands:
         process.body.accept(*command)
-    for worker in list(process.body.workers.values()) if begins else ():
+    if not begins_turn:
+        return
+    for worker in list(process.body.workers.values()):
         if getattr(worker, "commands", None):
             _begin_turn(process, worker)
 
@@ -103,32 +119,30 @@ def _begin_turn(process: Process, worker: Any) -> None:
         turn()
 
 
-def tell(process: Process, what: str, *arguments: Any) -> None:
-    """Call the process's method ``what``, such as "leg_answered" or "client_leaves"."""
-    getattr(process.body, what)(*arguments)
+def call_method(process: Process, name: str, *arguments: object) -> None:
+    """Call a method of the process's body, such as "leg_answered" or "client_leaves"."""
+    getattr(process.body, name)(*arguments)
 
 
-def serve(process: Process, route: str, detail: Any) -> None:
+def serve(process: Process, route: str, detail: object) -> None:
     """Let the bootstrap server handle a request. The response is the only thing that it sends."""
     status, body = process.body.serve(route, detail)
-    process.body.world.sent.append(
-        ("answer", (status, tuple(body.items()) if isinstance(body, dict) else None))
-    )
+    hashable_body = tuple(body.items()) if isinstance(body, dict) else None
+    process.body.world.sent.append(("answer", (status, hashable_body)))
 
 
-def answer(process: Process, place: int, status: int | str, body: tuple[Any, ...] | None) -> None:
-    """An HTTP request is answered."""
-    *_, reply = process.calls.pop(place)
+def answer(process: Process, index: int, status: int | str, body: tuple[Any, ...] | None) -> None:
+    """Deliver the response to one of the process's HTTP requests."""
+    *_, reply = process.calls.pop(index)
     reply(status, None if body is None else dict(body))
 
 
 def disturb(process: Process, target: str) -> None:
-    """Notify the process that ``target`` has started or stopped. Pending HTTP calls to it will be
-    refused.
-    """
-    process.calls = [
-        (target, None, *call[2:]) if call[0] == target else call for call in process.calls
-    ]
+    """Notify the process that ``target`` has started or stopped."""
+    for index, (server, _epoch, caller, route, detail, reply) in enumerate(process.calls):
+        if server == target:
+            # Without an epoch, the request will be refused.
+            process.calls[index] = (server, None, caller, route, detail, reply)
     process.body.disturb(target)
 
 
@@ -143,7 +157,7 @@ def suspect_falsely(process: Process, target: str) -> None:
 
 
 def dispatch(process: Process, ask: Ask, shift: int = 0) -> None:
-    """A client's request arrives."""
+    """Hand a client's request to the router, ``shift`` DP ranks away from its usual one."""
     submit(process.body, ask, shift)
 
 
@@ -153,7 +167,7 @@ def abort_stage(process: Process, node: str, request: Request, cause: str) -> No
 
 
 def call(process: Process, node: str, name: str) -> None:
-    """A direct engine makes a call that is legal but not due."""
+    """Let a direct engine make a call that is legal but not due."""
     process.body.workers[node].call(name)
 
 
@@ -161,25 +175,23 @@ def call(process: Process, node: str, name: str) -> None:
 
 
 def end_write(process: Process, number: int, outcome: WriteOutcome) -> None:
-    """Report a write as "completed", or a failed one as "settled". None of its bytes moves
-    afterwards.
-    """
+    """Report a write as "completed", or a failed one as "settled"."""
     process.end_write(number, outcome)
 
 
-def mark_write(process: Process, number: int, state: str, is_told: bool) -> None:
-    """Change the state of a write. is_told: also report it to the writer as failed."""
+def mark_write(process: Process, number: int, state: WriteState, reports_failure: bool) -> None:
+    """Change the state of a write, and perhaps report it to its writer as failed."""
     write = process.writes[number]
-    if is_told and frees_source(write.destination.is_read, may_move=True):
+    if reports_failure and frees_source(write.destination.is_read, may_move=True):
         process.end_offer(number, may_land=state in ("failed", "unconfirmed"))
         return
     process.writes[number] = write._replace(state=state)
-    if is_told:
+    if reports_failure:
         process.writer_of(write).write_ended(write.own, "failed")
 
 
 def drop_write(process: Process, number: int) -> None:
-    """The writer destroys the agent of a failed write. Bytes that have not landed yet still can."""
+    """Destroy the agent of a failed write. Bytes that have not landed yet still can."""
     write = process.writes[number]
     process.end_write(number, "dropped")
     if write.state == "unconfirmed":
@@ -187,79 +199,78 @@ def drop_write(process: Process, number: int) -> None:
 
 
 def forget_write(process: Process, number: int) -> None:
-    """The last bytes of a dropped write have landed, or are lost."""
+    """Remove a dropped write, whose last bytes have landed or are lost."""
     del process.writes[number]
 
 
-def place(process: Process, write: Write) -> None:
+def place_write(process: Process, write: Write) -> None:
     """Place the bytes of a write, regardless of who owns the pages now."""
     worker = process.body.workers[write.destination.node]
     if write.destination.is_read and write.state == "dropped":
         worker.read_late(write.destination, write.source, write.pages, write.last)
         return
-    memory, pair = worker.kv, worker.tag_for(write.destination.incarnation, write.request)
+    memory = worker.kv
+    pair = worker.tag_for(write.destination.incarnation, write.request)
     memory.place(write.source, pair, write.chunk, write.first, write.pages)
     if write.last:
         memory.place_row(write.destination.row, pair, write.source)
 
 
-def starve(process: Process, place: int) -> None:
+def run_without_memory(process: Process, index: int) -> None:
     """Run a pending call while every page allocation fails."""
     with without_memory(process.body.workers.values()):
-        go_on(process, place)
+        run_pending(process, index)
         process.body.host.finish()
 
 
 # -- starting and stopping
+
+_HALF_TICK: Final = 0.5
+"""Puts a process's end after all earlier events, and before all later ones (``host.time_of``)."""
 
 
 def die(process: Process) -> None:
     """Kill the process, and drop everything that it was waiting for."""
     body = process.body
     if isinstance(body, BootstrapServer):
-        body.world.now += 0.5
+        body.world.now += _HALF_TICK
         body.stop()
     else:
-        body.host.now += 0.5
+        body.host.now += _HALF_TICK
         body.crash()
     process.forget()
 
 
 def leave(process: Process) -> None:
-    """The process of a drained engine exits."""
+    """Let a process of a drained engine exit."""
     if isinstance(process.body, BootstrapServer):
         die(process)
     else:
-        process.body.host.now += 0.5
+        process.body.host.now += _HALF_TICK
         process.body.exit()
         process.forget()
 
 
 def pause_for_good(process: Process) -> None:
-    """The process is paused and its place is free for a successor. Its writes can still land."""
-    writes = {
-        number: write
-        if write.destination.is_read and write.state == "dropped"
-        else write._replace(state="orphan")
-        for number, write in process.writes.items()
-    }
+    """Pause the process, and free its name for a successor. Its writes can still land."""
+    writes = {}
+    for number, write in process.writes.items():
+        is_withdrawn_offer = write.destination.is_read and write.state == "dropped"
+        writes[number] = write if is_withdrawn_offer else write._replace(state="orphan")
     body = process.body
     die(process)
     if not isinstance(body, BootstrapServer):
         process.writes = writes
-        body.host.alive[SURVIVOR + body.name], body.host.epochs[SURVIVOR + body.name] = (
-            True,
-            body.epoch,
-        )
+        body.host.alive[SURVIVOR + body.name] = True
+        body.host.epochs[SURVIVOR + body.name] = body.epoch
 
 
 def resume_write(process: Process, number: int, lands: bool) -> None:
-    """A write of the replaced process ends. If it was the whole prompt, that process reports
-    Success.
-    """
-    write, host = process.writes.pop(number), process.body.host
-    host.emit(WriteSettled(0.0, write.source, number, lands))
-    if lands and write.last and not write.first:
+    """End a write of the replaced process, which reports Success if that was the whole prompt."""
+    write = process.writes.pop(number)
+    host = process.body.host
+    host.emit(WriteSettled(t=0.0, node=write.source, write=number, ok=lands))
+    if lands and write.last and write.first == 0:
         index = process.body.ranks[write.source].unique_index
         host.send(
             write.source,
@@ -269,12 +280,12 @@ def resume_write(process: Process, number: int, lands: bool) -> None:
 
 
 def stop(process: Process, amnesia: bool) -> None:
-    """A bootstrap server stops listening, and will start again."""
+    """Stop a bootstrap server, which will start again."""
     die(process)
     process.soon.append(partial(process.body.start, amnesia))
 
 
 def set_back(process: Process) -> None:
-    """The wall clock jumps back."""
+    """Set the wall clock back."""
     for timers in process.timers:
         timers.jump(-1e9)

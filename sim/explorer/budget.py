@@ -40,7 +40,9 @@ def spend(left: Budget, kind: str) -> Budget | None:
         return None
     if counts["total"] == 1:
         return SPENT
-    return tuple(sorted({**counts, kind: counts[kind] - 1, "total": counts["total"] - 1}.items()))
+    counts[kind] -= 1
+    counts["total"] -= 1
+    return tuple(sorted(counts.items()))
 
 
 def is_spent(left: Budget) -> bool:
@@ -51,8 +53,9 @@ def is_spent(left: Budget) -> bool:
 def fault(
     name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]
 ) -> Move:
-    """A move that costs one fault of its kind. ``act`` sees the scope without the budget, which is
-    written last.
+    """Return a move that costs one fault of its kind.
+
+    The budget becomes the last cell of its scope, which ``act`` neither gets nor returns.
     """
 
     def spending(*values: object) -> Iterable[Outcome]:
@@ -61,11 +64,18 @@ def fault(
             return
         for outcome in act(*values[:-1]):
             events = outcome.events
-            # else the act has named its victim itself
-            if not events or type(events[0]) is not FaultBegan:
-                events = (FaultBegan(0.0, scope[0], kind, kind, ()), *events)
+            has_named_victim = events and type(events[0]) is FaultBegan
+            if not has_named_victim:
+                began = FaultBegan(t=0.0, node=scope[0], fault=kind, kind=kind, severs=())
+                events = (began, *events)
             yield outcome._replace(
                 after=(*outcome.after, rest), events=events, marks=(*outcome.marks, f"fault {kind}")
             )
 
-    return Move(name, "fault", (*scope, CELL), spending, needs=(CELL, partial(spend, kind=kind)))
+    return Move(
+        name=name,
+        kind="fault",
+        scope=(*scope, CELL),
+        act=spending,
+        needs=(CELL, partial(spend, kind=kind)),
+    )

@@ -12,13 +12,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.explorer.host import POLL_MAX_S, Host, Lives, Process, Timers
+from kvpoll.sim.explorer.host import Host, Members
+from kvpoll.sim.explorer.process import POLL_MAX_S, Process, Timers
 from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 
 LINKS: Final = "links"
-"""The entry of ``Lives`` that is down during a partition."""
+"""The entry of ``Members`` that is down during a partition."""
 
 
 class ClockedProcess(Process):
@@ -46,14 +47,14 @@ class ClockedHost(Host):
     process: ClockedProcess
     tick_s: float
 
-    def time_in(self, lives: Lives) -> float:
+    def time_in(self, members: Members) -> float:
         return self.process.now_s
 
     def due_s(self, delay_s: float) -> float:
-        """When a delay that starts now is over."""
-        return round(
-            self.process.now_s + math.ceil(round(delay_s / self.tick_s, 6)) * self.tick_s, 6
-        )
+        """Return when a delay that starts now is over."""
+        # Without rounding, floating-point errors would add ticks and make equal states differ.
+        ticks = math.ceil(round(delay_s / self.tick_s, 6))
+        return round(self.process.now_s + ticks * self.tick_s, 6)
 
     def is_silent(self, node: str, other: str) -> bool:
         return not self.alive.get(LINKS, True) and not NodeName.parse(other).is_bootstrap
@@ -83,8 +84,10 @@ class ClockedHost(Host):
 
 
 class ClockedTimers(Timers):
-    """The timers of one rank. due: when each running one fires. repeated: the names of its periodic
-    calls.
+    """The timers of one rank.
+
+    due: when each running one fires.
+    repeated: the names of its periodic calls.
     """
 
     host: ClockedHost
@@ -118,7 +121,8 @@ class ClockedTimers(Timers):
         return self.host.process.now_s
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        name, call = name_of(function), partial(self._repeat, interval_s, function)
+        name = name_of(function)
+        call = partial(self._repeat, interval_s, function)
         if interval_s <= POLL_MAX_S:
             super().repeat(interval_s, function)
         elif name not in self.repeated:
@@ -133,9 +137,10 @@ class ClockedTimers(Timers):
 # -- what can happen to such a process, as in ``acts.py``
 
 
-def wake(process: ClockedProcess, place: int) -> None:
+def wake(process: ClockedProcess, index: int) -> None:
     """Make a delayed call."""
-    process.due.pop(place)[2]()
+    _, _, call = process.due.pop(index)
+    call()
 
 
 def set_time(process: ClockedProcess, now_s: float) -> None:

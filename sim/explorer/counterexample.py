@@ -1,6 +1,4 @@
-"""Turns a path that the explorer found into a scenario, so that the simulator confirms it
-independently.
-"""
+"""Turns a path of the explorer into a scenario, which the simulator confirms independently."""
 
 from __future__ import annotations
 
@@ -28,9 +26,7 @@ def _line(taken: Taken) -> str:
 
 
 def ordered(explored: Explored, broken: Broken) -> Scenario:
-    """The explored scenario with the violating path as its ``order``, and without
-    any randomness.
-    """
+    """Return the explored scenario with the violating path as its ``order``, and no randomness."""
     scenario = explored.scenario
     requests = scenario.requests or ()
     asked = [
@@ -49,13 +45,9 @@ def ordered(explored: Explored, broken: Broken) -> Scenario:
 
 
 def write(protocol: Protocol, explored: Explored, broken: Broken, repeat: str = "") -> str | None:
-    """The text of a scenario in which the invariant breaks, or None if it does not when the
-    simulator plays it.
-    """
-    run, invariant = (
-        Run(protocol, ordered(explored, broken), explored.profile),
-        protocol.invariants[broken.invariant],
-    )
+    """Return a scenario file that violates the invariant, or None if the simulator disagrees."""
+    run = Run(protocol, ordered(explored, broken), explored.profile)
+    invariant = protocol.invariants[broken.invariant]
     try:
         outcome = run()
     except Missing:

@@ -14,7 +14,7 @@ from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
-from kvpoll.sim.explorer.properties import broken_promises
+from kvpoll.sim.explorer.properties import liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
@@ -96,8 +96,9 @@ def explore(
     progress: Callable[[Progress, Search], None] = lambda progress, search: None,
     reductions: frozenset[str] = ALL,
 ) -> Explored:
-    """Search every interleaving. ``progress`` may set ``search.stop``. Raises BadInput for an
-    unsupported scenario.
+    """Search every interleaving. Raises BadInput for an unsupported scenario.
+
+    progress: is called from time to time, and may set ``search.stop``.
     """
     profile = scenario.tuned(profile)
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
@@ -109,57 +110,65 @@ def explore(
         )
         raise scenario.source.error(("workload", "kind"), problem)
     asks = asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
-    kind, has_clock = _kind_of(scenario, profile), scenario.timing.tick_s > 0
+    make_cluster = _cluster_class(scenario, profile)
+    has_clock = scenario.timing.tick_s > 0
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
-    shares = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
-    bounds = protocol.bounds_of(profile)._replace(reuses_rooms=shares, has_clock=has_clock)
+    shares_rooms = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
+    bounds = protocol.bounds_of(profile)._replace(reuses_rooms=shares_rooms, has_clock=has_clock)
     if has_clock:
-        bounds, reductions = scenario.topology.bounds(bounds), reductions & WITH_CLOCK
-    judged = judges(bounds, tuple(wanted), known)
-    if known.keys() - INVARIANTS.keys():  # a user's invariant may depend on the cause
+        bounds = scenario.topology.bounds(bounds)
+        reductions = reductions & WITH_CLOCK
+    checkers = judges(bounds, tuple(wanted), known)
+    if known.keys() - INVARIANTS.keys():
+        # A user's invariant may tell the causes apart that this reduction merges.
         reductions -= {"causes"}
     began = time.monotonic()
 
     def search_with(chosen: frozenset[str]) -> Search:
-        cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), chosen)
+        cluster = make_cluster(
+            protocol, profile, scenario.topology, asks, dict(scenario.budget), chosen
+        )
         offers.add_moves(cluster)
         system = replace(cluster.system(scenario.name, add_faults), has_clock=has_clock)
-        return Search(system, judged, limits.liveness, limits.memory_bytes)
+        return Search(
+            system, checkers, keep_graph=limits.liveness, memory_bytes=limits.memory_bytes
+        )
 
     search = search_with(reductions - OF_PROOFS)
-    reached, stopped, broken, seen = _searched(
-        search, lambda: search_with(reductions), limits, progress
-    )
-    coverage = {each.invariant: each.coverage for each in judged}
-    idle = {name: why for name, why in unchecked(coverage).items() if name not in broken}
-    heard = seen.kinds | set(map(type, search.system.start))
-    unjudged = _unjudged(heard, idle, limits.liveness and not stopped, known)
+    result = _run_searches(search, lambda: search_with(reductions), limits, progress)
+
+    coverage = {each.invariant: each.coverage for each in checkers}
+    idle = {name: why for name, why in unchecked(coverage).items() if name not in result.broken}
+    emitted = result.witnessed.kinds | set(map(type, search.system.start))
+    has_checked_liveness = limits.liveness and not result.stopped
+    unjudged = _unjudged(emitted, idle, has_checked_liveness, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
-    fired = {
-        "total",
-        *AT_START,
-        *ALWAYS_TRIED,
-        *(mark.removeprefix("fault ") for mark in seen.marks),
-    }
     return Explored(
-        scenario,
-        profile,
-        reached.states,
-        reached.edges,
-        reached.depth,
-        time.monotonic() - began,
-        reached.bytes,
-        stopped,
-        broken,
-        unjudged,
-        tuple(sorted(scenario.budget.keys() - fired)),
-        frozenset(seen.marks),
-        coverage,
+        scenario=scenario,
+        profile=profile,
+        states=result.reached.states,
+        edges=result.reached.edges,
+        depth=result.reached.depth,
+        seconds=time.monotonic() - began,
+        bytes=result.reached.bytes,
+        stopped=result.stopped,
+        broken=result.broken,
+        unjudged=unjudged,
+        unfired=_unfired(scenario, result.witnessed),
+        marks=frozenset(result.witnessed.marks),
+        coverage=coverage,
     )
 
 
-def _kind_of(scenario: Scenario, profile: Profile) -> Callable[..., Cluster]:
+def _unfired(scenario: Scenario, witnessed: Witnessed) -> tuple[str, ...]:
+    """Return the scenario's fault kinds that have moves, of which none was ever taken."""
+    fired = {mark.removeprefix("fault ") for mark in witnessed.marks}
+    without_moves = {"total", *AT_START, *ALWAYS_TRIED}
+    return tuple(sorted(scenario.budget.keys() - fired - without_moves))
+
+
+def _cluster_class(scenario: Scenario, profile: Profile) -> Callable[..., Cluster]:
     if scenario.timing.tick_s:
         check_clock(scenario, profile)
         return partial(ClockedCluster, scenario)
@@ -176,7 +185,7 @@ class _Searched(NamedTuple):
     witnessed: Witnessed
 
 
-def _searched(
+def _run_searches(
     search: Search,
     reduced: Callable[[], Search],
     limits: Limits,
@@ -189,11 +198,8 @@ def _searched(
     limit, the breadth-first search resumes, to find the shortest counterexamples.
     """
     deep = None
-    if (
-        native.compiled is not None
-        and limits.depth == math.inf
-        and limits.breadth_first < limits.states
-    ):
+    can_go_deep = native.compiled is not None and limits.depth == math.inf
+    if can_go_deep and limits.breadth_first < limits.states:
         search.run(lambda now: progress(now, search), limits.breadth_first, until_first=True)
         if search.stopped == "limit" and not search.found and search.visited.count < limits.states:
             deep = proof.Proof(reduced(), progress, limits.states)
@@ -201,45 +207,54 @@ def _searched(
             if deep.stopped not in (proof.FOUND, "limit"):
                 return _Searched(deep.reached, deep.stopped, {}, deep.witnessed)
             if not deep.found:
+                # A limit that was raised for the depth-first search would exhaust the memory here.
                 limits = replace(limits, states=min(limits.states, Limits.states))
     if search.stopped in ("", "limit", "depth"):
         search.run(lambda now: progress(now, search), limits.states, limits.depth, limits.first)
-    promises = (
-        broken_promises(search, limits.only) if limits.liveness and not search.stopped else {}
-    )
+    broken = dict(search.found)
+    if limits.liveness and not search.stopped:
+        broken |= liveness_violations(search, limits.only)
     reached = Progress(
-        search.visited.count, search.edge_count, search.depth, 0, search.seconds, search.bytes()
+        states=search.visited.count,
+        edges=search.edge_count,
+        depth=search.depth,
+        frontier=0,
+        seconds=search.seconds,
+        bytes=search.bytes(),
     )
-    broken = search.found | promises
-    # any violation is too deep for breadth first
     if deep is not None and search.stopped and not broken:
-        broken, reached = deep.found, max(reached, deep.reached)
+        # If there is a violation, it is too deep for breadth first. A long path has to do.
+        broken = deep.found
+        reached = max(reached, deep.reached)
     return _Searched(reached, search.stopped, broken, search.witnessed())
 
 
 def _unjudged(
-    heard: set[type[Any]], idle: Mapping[str, str], is_whole: bool, known: Mapping[str, Invariant]
+    emitted: set[type[Any]],
+    idle: Mapping[str, str],
+    has_checked_liveness: bool,
+    known: Mapping[str, Invariant],
 ) -> dict[str, str]:
     """The invariants that this search could not check, with the reason.
 
-    heard: the types of all emitted events. idle: the invariants that have counted nothing, with the
-    reason.
+    emitted: the types of all emitted events.
+    idle: the invariants that have counted nothing, with the reason.
     """
     reasons: dict[str, str] = {}
     for name, invariant in known.items():
         if invariant.monitor is None:
             reasons[name] = f"not judged yet: it waits for {invariant.waits_for}"
             continue
-        listens = frozenset(invariant.monitor.handles)
-        wanted = listens - COMMONPLACE or listens
+        handled = frozenset(invariant.monitor.handles)
+        wanted = (handled - COMMONPLACE) or handled
         if name in NOT_JUDGED:
             reasons[name] = NOT_JUDGED[name]
-        elif not heard & wanted and name not in INVARIANTS:
+        elif not emitted & wanted and name not in INVARIANTS:
             reasons[name] = (
                 "nothing that it judges happens here "
                 f"({', '.join(sorted(e.__name__ for e in wanted))})"
             )
-        elif invariant.klass == "liveness" and not is_whole:
+        elif invariant.klass == "liveness" and not has_checked_liveness:
             reasons[name] = UNENDED
         elif name in idle:
             reasons[name] = idle[name]

@@ -12,10 +12,12 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
-from kvpoll.sim.explorer import acts, budget
-from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Lives, State
-from kvpoll.sim.explorer.moves import LIVES, Cluster, Room
-from kvpoll.sim.explorer.system import Move, Outcome, has_news
+from kvpoll.sim.explorer import acts
+from kvpoll.sim.explorer.builder import MEMBERS, Refused, are_opposite, restored_channel
+from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Members
+from kvpoll.sim.explorer.moves import Cluster
+from kvpoll.sim.explorer.process import State, WriteState
+from kvpoll.sim.explorer.system import Channel, Move, Outcome, channel_name, has_messages
 from kvpoll.sim.schedulers.simulated import is_refused
 from kvpoll.sim.simulator.ordered import GAP, write_name
 from kvpoll.spec.fault_traits import kinds_with
@@ -25,9 +27,7 @@ from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
 ALWAYS_TRIED: Final = kinds_with("always_tried")
-"""Fault kinds that need no move, because the search delivers messages and writes in every
-interleaving anyway.
-"""
+"""Fault kinds that need no move, because the search tries every order of delivery anyway."""
 
 AT_START: Final = kinds_with("at_start")
 """Fault kinds that are part of the initial state instead of being moves."""
@@ -39,30 +39,28 @@ def _slow(kind: str, cluster: Cluster) -> None:
     A paused process needs no move of its own, because its pending work is already delayed in some
     interleaving.
     """
-    for part in cluster.parts:
-        cluster.add(
-            f"a deadline of {part} passes early",
-            kind,
-            part,
-            partial(cluster.ring, False, is_early=True),
-        )
+    act = partial(cluster.fire_timers, expiries=False, is_early=True)
+    for process in cluster.processes:
+        cluster.add(f"a deadline of {process} passes early", kind, process, act)
 
 
 def client_abort(cluster: Cluster) -> None:
     """A client closes its connection."""
 
-    def act(router: State, lives: Lives) -> Iterator[Outcome]:
+    def act(router: State, members: Members) -> Iterator[Outcome]:
         for request in router.active:
-            yield cluster.outcome(cluster.client_leaves(router, lives, request.rid), request.rid)
+            yield cluster.outcome(cluster.client_leaves(router, members, request.rid), request.rid)
 
     cluster.add("a client leaves", "client_abort", "R", act)
 
 
 def _abort(kind: str, side: str | None, cluster: Cluster) -> None:
-    def act(router: State, lives: Lives) -> Iterator[Outcome]:
+    """One side aborts a request, or both do."""
+
+    def act(router: State, members: Members) -> Iterator[Outcome]:
         for request in router.active:
             step = cluster.host.step(
-                router, lives, acts.tell, "cancel", request, side, cluster.cause(kind)
+                router, members, acts.call_method, "cancel", request, side, cluster.cause(kind)
             )
             yield cluster.outcome(step, request.rid)
 
@@ -72,145 +70,136 @@ def _abort(kind: str, side: str | None, cluster: Cluster) -> None:
 def pp_abort(cluster: Cluster) -> None:
     """One pipeline stage aborts a request that the other stages still run."""
 
-    def act(state: State, lives: Lives) -> Iterator[Outcome]:
-        for worker in state.thaw().body.workers.values() if state.up else ():
+    def act(state: State, members: Members) -> Iterator[Outcome]:
+        if not state.up:
+            return
+        for worker in state.thaw().body.workers.values():
             for job in worker.jobs.values():
                 if job.entry.rejected is None:
                     cause = cluster.cause("stage_abort")
                     step = cluster.host.step(
-                        state, lives, acts.abort_stage, worker.node, job.request, cause
+                        state, members, acts.abort_stage, worker.node, job.request, cause
                     )
                     yield cluster.outcome(step, f"{worker.node} {job.request.rid}")
 
-    for part in cluster.parts:
-        if NodeName.parse(part).is_prefill:
-            cluster.add(f"a stage of {part} gives up", "pp_abort", part, act)
+    for process in cluster.prefill_processes:
+        cluster.add(f"a stage of {process} gives up", "pp_abort", process, act)
 
 
 def allocation_failure(cluster: Cluster) -> None:
     """A turn in which an allocation fails."""
 
-    def act(state: State, lives: Lives) -> Iterator[Outcome]:
-        for place, name in enumerate(state.soon if state.up else ()):
-            step = cluster.fault_step(state, lives, acts.starve, place)
+    def act(state: State, members: Members) -> Iterator[Outcome]:
+        if not state.up:
+            return
+        for index, name in enumerate(state.soon):
+            step = cluster.fault_step(state, members, acts.run_without_memory, index)
             if "allocation_failed" in step.marks:
                 yield cluster.outcome(step, name)
 
-    for part in cluster.parts:
-        cluster.add(f"{part} has no memory", "allocation_failure", part, act)
+    for process in cluster.processes:
+        cluster.add(f"{process} has no memory", "allocation_failure", process, act)
 
 
 def clock_offset(cluster: Cluster) -> None:
-    """Set the wall clock back, so that timers which follow it never fire. A jump forward is like a
-    slow rank.
+    """The wall clock jumps back, so timers that follow it never fire.
+
+    A jump forward needs no move, because it acts like a slow rank.
     """
+    if not follows_wall_clock(cluster.host.profile):
+        return
 
-    def act(state: State, lives: Lives) -> Iterator[Outcome]:
+    def act(state: State, members: Members) -> Iterator[Outcome]:
         if state.timers:
-            yield cluster.outcome(cluster.host.step(state, lives, acts.set_back), "")
+            yield cluster.outcome(cluster.host.step(state, members, acts.set_back), "")
 
-    for part in cluster.parts if follows_wall_clock(cluster.host.profile) else ():
-        cluster.add(f"the clock of {part} is set back", "clock_offset", part, act)
+    for process in cluster.processes:
+        cluster.add(f"the clock of {process} is set back", "clock_offset", process, act)
 
 
 def message_duplicate(cluster: Cluster) -> None:
     """A message is delivered but stays on its channel, so it is delivered again."""
 
-    def act(to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
-        for outcome in cluster.hear(to, state, lives, channel):
+    def act(to: str, state: State, members: Members, channel: Channel) -> Iterator[Outcome]:
+        for outcome in cluster.deliver(to, state, members, channel):
             yield outcome._replace(after=(*outcome.after[:-1], channel))
 
-    for left, right in cluster.links():
-        if NodeName.parse(left).role != NodeName.parse(right).role:
-            name, channel = f"{right} hears {left} twice", f"{left} > {right}"
-            cluster.add(
-                name,
-                "message_duplicate",
-                cluster.host.process_of[right],
-                partial(act, right),
-                channel,
-            )
+    for sender, receiver in cluster.links_between_sides():
+        name = f"{receiver} hears {sender} twice"
+        process = cluster.host.process_of[receiver]
+        channel = channel_name(sender, receiver)
+        cluster.add(name, "message_duplicate", process, partial(act, receiver), channel)
 
 
 def message_loss(cluster: Cluster) -> None:
     """One message is lost. In its place its receiver later sees a gap in the serials."""
 
-    def act(sender: str, channel: tuple[Any, ...]) -> Iterator[Outcome]:
-        if has_news(channel) and channel[0][0] not in (acts.LINK_RESTORED, GAP):
-            yield Outcome((((GAP, sender), *channel[1:]),), str(channel[0][0]))
+    def act(sender: str, channel: Channel) -> Iterator[Outcome]:
+        if not has_messages(channel):
+            return
+        name, _ = channel[0]
+        if name not in (acts.LINK_RESTORED, GAP):
+            with_gap = ((GAP, sender), *channel[1:])
+            yield Outcome(after=(with_gap,), label=str(name))
 
-    for left, right in cluster.links() if cluster.faults.get("message_loss", 0) else ():
-        if NodeName.parse(left).role != NodeName.parse(right).role:
-            name = f"the link from {left} to {right} loses"
-            cluster.moves.append(
-                budget.fault(name, "message_loss", (f"{left} > {right}",), partial(act, left))
-            )
+    for sender, receiver in cluster.links_between_sides():
+        name = f"the link from {sender} to {receiver} loses"
+        scope = (channel_name(sender, receiver),)
+        cluster.add_fault(name, "message_loss", scope, partial(act, sender))
 
 
 def _link_breaks(kind: str, cluster: Cluster) -> None:
     """A link breaks, loses the messages in flight in both directions, and recovers."""
 
-    def act(
-        left: str, right: str, there: tuple[Any, ...], back: tuple[Any, ...]
-    ) -> Iterator[Outcome]:
+    def act(left: str, right: str, there: Channel, back: Channel) -> Iterator[Outcome]:
         if there or back:
-            yield Outcome(
-                (
-                    ((acts.LINK_RESTORED, engine_of(left)),),
-                    ((acts.LINK_RESTORED, engine_of(right)),),
-                ),
-                "",
-            )
+            yield Outcome(after=(restored_channel(left), restored_channel(right)), label="")
 
-    for left, right in cluster.links():
-        is_to_decode = NodeName.parse(left).is_prefill and NodeName.parse(right).is_decode
-        if is_to_decode and cluster.faults.get(kind, 0):
-            scope = (f"{left} > {right}", f"{right} > {left}")
+    for left, right in cluster.links_between_sides():
+        if NodeName.parse(left).is_prefill:
+            scope = (channel_name(left, right), channel_name(right, left))
             name = f"{left} and {right} are cut off"
-            cluster.moves.append(budget.fault(name, kind, scope, partial(act, left, right)))
+            cluster.add_fault(name, kind, scope, partial(act, left, right))
 
 
-def _write(kind: str, state_after: str, cluster: Cluster) -> None:
-    """Add the moves that put a posted write into another state. "failed": its bytes may still land
-    before it is over;
-    "over": they never will; "late": it is blocked for longer than any deadline, and the writer is
-        not notified;
-    "unconfirmed": as "failed", and its end is confirmed late or never.
-    """
-    is_told = state_after != "late"
+def _write(kind: str, state_after: WriteState, cluster: Cluster) -> None:
+    """A posted write fails or is blocked. ``process.Write`` explains the states."""
+    reports_failure = state_after != "late"
     how = {"late": "stands still", "unconfirmed": "fails unconfirmed"}.get(state_after, "fails")
 
-    def act(state: State, lives: Lives) -> Iterator[Outcome]:
-        for number, name in cluster.posted(state, lives):
-            # a read fails on decode, see ``offers.py``
-            if is_told and dict(state.writes)[number].has_arrived:
+    def act(state: State, members: Members) -> Iterator[Outcome]:
+        for number, write in state.writes:
+            if write.state != "posted" or not cluster.is_target_up(write, members):
                 continue
-            step = cluster.host.step(state, lives, acts.mark_write, number, state_after, is_told)
-            yield cluster.outcome(step, name)
+            if reports_failure and write.has_arrived:
+                continue  # It is a read by now, and fails on decode (``offers.py``).
+            step = cluster.host.step(
+                state, members, acts.mark_write, number, state_after, reports_failure
+            )
+            yield cluster.outcome(step, write_name(write))
 
-    for part in cluster.parts:
-        if NodeName.parse(part).is_prefill:
-            cluster.add(f"a write of {part} {how}", kind, part, act)
+    for process in cluster.prefill_processes:
+        cluster.add(f"a write of {process} {how}", kind, process, act)
 
 
 def rank_crash(cluster: Cluster) -> None:
     """Kill an engine. It may restart at the same address at any later point."""
     for engine in cluster.engines:
-        cluster.add(f"{engine} dies", "rank_crash", *cluster.of_engine(engine, cluster.die))
+        cluster.add_for_engine(f"{engine} dies", "rank_crash", engine, cluster.die)
 
 
 def quick_restart(cluster: Cluster) -> None:
     """Kill and restart an engine before any peer has noticed."""
 
-    def act(state: State, lives: Lives, *servers: State) -> Iterator[Outcome]:
-        for dead in cluster.die(state, lives, *servers):
+    def act(state: State, members: Members, *servers: State) -> Iterator[Outcome]:
+        for dead in cluster.die(state, members, *servers):
             for back in cluster.start(*dead.after):
                 yield back._replace(
                     label="and is back", effects=dead.effects, events=(*dead.events, *back.events)
                 )
 
     for engine in cluster.engines:
-        cluster.add(f"{engine} restarts", "quick_restart", *cluster.of_engine(engine, act))
+        cluster.add_for_engine(f"{engine} restarts", "quick_restart", engine, act)
 
 
 def connection_refused(cluster: Cluster) -> None:
@@ -222,128 +211,151 @@ def connection_refused(cluster: Cluster) -> None:
 
 
 def false_suspicion(cluster: Cluster, kind: str = "false_suspicion") -> None:
-    """The ranks of a process consider a live engine lost. Their next heartbeat is
-    answered again.
-    """
+    """A process's ranks consider a live engine lost. Their next heartbeat is answered again."""
 
-    def act(target: str, state: State, lives: Lives) -> Iterator[Outcome]:
-        step = cluster.host.step(state, lives, acts.suspect_falsely, target)
+    def act(target: str, state: State, members: Members) -> Iterator[Outcome]:
+        step = cluster.host.step(state, members, acts.suspect_falsely, target)
         if "peer_suspected" in step.marks:
             yield cluster.outcome(step, "")
 
-    for part in cluster.parts:
-        for engine in [
-            each
-            for each in cluster.engines
-            if NodeName.parse(each).role != NodeName.parse(part).role
-        ]:
-            cluster.add(f"{part} falsely suspects {engine}", kind, part, partial(act, engine))
+    for process in cluster.processes:
+        for engine in cluster.engines:
+            if are_opposite(process, engine):
+                cluster.add(
+                    f"{process} falsely suspects {engine}", kind, process, partial(act, engine)
+                )
 
 
 def stale_resume(cluster: Cluster) -> None:
-    """A prefill engine is paused and replaced. The old process ends its writes at any time, and
-    then exits.
-    """
+    """A prefill engine is paused and replaced. The old process ends its writes, and then exits."""
+    if not cluster.faults["stale_resume"]:
+        return
+    replace = partial(_replace_paused, cluster)
+    resume = partial(_end_orphans, cluster)
+    leave = partial(_exit_replaced, cluster)
+    for engine, _server in cluster.host.prefill:
+        cluster.add_for_engine(f"{engine} is paused and replaced", "stale_resume", engine, replace)
+        cluster.add_for_engine(f"the former {engine} exits", "late", engine, leave)
+        for process in cluster.processes:
+            if engine_of(process) == engine:
+                name = f"a write of the former {process} ends"
+                cluster.add(name, "late", process, resume, REFUSED, waits="writes")
 
-    def replace(state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        if state.up and not any(up and name == SURVIVOR + state.name for name, up, _ in lives):
-            paused = cluster.turn_over((acts.pause_for_good,), state, lives, *others)
-            for back in cluster.start(*paused.after):
-                yield back._replace(effects=paused.effects, events=(*paused.events, *back.events))
 
-    def resume(state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
-        for number, write in [each for each in state.writes if each[1].state == "orphan"]:
-            if write.destination.is_read:  # see ``offers.py``
-                continue
-            lands = cluster.is_there(write, lives) and not is_refused(write.destination, refused)
-            step = cluster.host.step(state, lives, acts.resume_write, number, lands)
+def _replace_paused(
+    cluster: Cluster, state: State, members: Members, *others: State
+) -> Iterator[Outcome]:
+    if state.up and not _is_up(SURVIVOR + state.name, members):
+        paused = cluster.apply_to_engine((acts.pause_for_good,), state, members, *others)
+        for back in cluster.start(*paused.after):
+            yield back._replace(effects=paused.effects, events=(*paused.events, *back.events))
+
+
+def _end_orphans(
+    cluster: Cluster, state: State, members: Members, refused: Refused
+) -> Iterator[Outcome]:
+    for number, write in state.writes:
+        if write.state == "orphan" and not write.destination.is_read:  # ``offers.py`` has reads.
+            lands = cluster.is_target_up(write, members) and not is_refused(
+                write.destination, refused
+            )
+            step = cluster.host.step(state, members, acts.resume_write, number, lands)
             outcome = cluster.outcome(step, write_name(write), refused)
             yield cluster.landed(outcome, number, write) if lands else outcome
 
-    def leave(state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        after = tuple(
-            (name, up and name != SURVIVOR + state.name, epoch) for name, up, epoch in lives
-        )
-        if after != lives and not any(
-            write.state == "orphan" for each in (state, *others) for _, write in each.writes
-        ):
-            yield cluster.with_news(Outcome((state, after, *others), ""), lives, state.name)
 
-    for engine in (
-        [each for each in cluster.engines if NodeName.parse(each).is_prefill]
-        if cluster.faults["stale_resume"]
-        else ()
-    ):
-        cluster.add(
-            f"{engine} is paused and replaced", "stale_resume", *cluster.of_engine(engine, replace)
-        )
-        cluster.add(f"the former {engine} exits", "late", *cluster.of_engine(engine, leave))
-        for part in [each for each in cluster.parts if engine_of(each) == engine]:
-            cluster.add(
-                f"a write of the former {part} ends", "late", part, resume, REFUSED, waits="writes"
-            )
+def _exit_replaced(
+    cluster: Cluster, state: State, members: Members, *others: State
+) -> Iterator[Outcome]:
+    survivor = SURVIVOR + state.name
+    if not _is_up(survivor, members):
+        return
+    if any(write.state == "orphan" for each in (state, *others) for _, write in each.writes):
+        return
+    after = tuple((name, is_up and name != survivor, epoch) for name, is_up, epoch in members)
+    yield cluster.with_notices(Outcome((state, after, *others), label=""), members, state.name)
+
+
+def _is_up(name: str, members: Members) -> bool:
+    return any(is_up and member == name for member, is_up, _ in members)
 
 
 def drain(cluster: Cluster) -> None:
     """The router drains an engine, which exits when it is done and its messages have arrived."""
-
-    def begin(engine: str, router: State, lives: Lives) -> Iterator[Outcome]:
-        if not router.draining and any(up and name == engine for name, up, _ in lives):
-            outcome = cluster.outcome(
-                cluster.host.step(router, lives, acts.tell, "drain", engine), ""
-            )
-            yield outcome._replace(
-                events=(FaultBegan(0.0, engine, "drain", "drain", ()), *outcome.events)
-            )
-
-    def leave(
-        count: int, cells: list[str], state: State, lives: Lives, *rest: Any
-    ) -> Iterator[Outcome]:
-        others, channels = rest[:count], rest[count:]
-        if all(each.is_drained for each in (state, *others) if each.nodes) and not any(
-            map(has_news, channels)
-        ):
-            outcome = cluster.turn_over((acts.leave,), state, lives, *others)
-            sent = [
-                tuple([message for to, message in outcome.effects if to == cell]) for cell in cells
-            ]
-            goodbyes = [before + now for before, now in zip(channels, sent, strict=True)]
-            effects = tuple([each for each in outcome.effects if each[0] not in cells])
-            yield outcome._replace(after=(*outcome.after, *goodbyes), effects=effects)
-
-    for engine in cluster.engines if cluster.faults["drain"] else ():
-        cluster.add(f"R drains {engine}", "drain", "R", partial(begin, engine))
-        first, _, *others = cluster.of_engine(engine, leave)
-        ends = {
-            cell: [engine_of(node) for node in cell.split(" > ")] for cell in cluster.channels()
-        }
-        cells = [cell for cell, (left, right) in ends.items() if left == engine != right]
-        act = partial(leave, len(others), cells)
-        scope = (first, LIVES, *others, *cells)
+    if not cluster.faults["drain"]:
+        return
+    for engine in cluster.engines:
+        cluster.add(f"R drains {engine}", "drain", "R", partial(_begin_drain, cluster, engine))
+        first, *others = cluster.cells_of(engine)
+        outgoing = [
+            channel
+            for channel, (sender, receiver) in cluster.channels.items()
+            if engine_of(sender) == engine and engine_of(receiver) != engine
+        ]
         cluster.moves.append(
             Move(
-                f"{engine} has drained", "step", scope, act, needs=(first, attrgetter("is_drained"))
+                name=f"{engine} has drained",
+                kind="step",
+                scope=(first, MEMBERS, *others, *outgoing),
+                act=partial(_exit_drained, cluster, outgoing),
+                needs=(first, attrgetter("is_drained")),
             )
         )
+
+
+def _begin_drain(
+    cluster: Cluster, engine: str, router: State, members: Members
+) -> Iterator[Outcome]:
+    if not router.draining and _is_up(engine, members):
+        step = cluster.host.step(router, members, acts.call_method, "drain", engine)
+        outcome = cluster.outcome(step, "")
+        began = FaultBegan(t=0.0, node=engine, fault="drain", kind="drain", severs=())
+        yield outcome._replace(events=(began, *outcome.events))
+
+
+def _exit_drained(
+    cluster: Cluster, outgoing: list[str], state: State, members: Members, *rest: Any
+) -> Iterator[Outcome]:
+    """Let an engine exit. ``rest`` has its other processes, and then its ``outgoing`` channels."""
+    others = rest[: -len(outgoing)]
+    channels = dict(zip(outgoing, rest[-len(outgoing) :], strict=True))
+    is_drained = all(each.is_drained for each in (state, *others) if each.nodes)
+    if not is_drained or any(map(has_messages, channels.values())):
+        return
+    outcome = cluster.apply_to_engine((acts.leave,), state, members, *others)
+    # A move can have no effect on a cell of its own scope, so the goodbyes are appended here.
+    effects = []
+    for cell, operation in outcome.effects:
+        if cell in channels:
+            channels[cell] += (operation,)
+        else:
+            effects.append((cell, operation))
+    yield outcome._replace(after=(*outcome.after, *channels.values()), effects=tuple(effects))
 
 
 def engine_call(cluster: Cluster) -> None:
     """A direct engine makes any call that is legal now, although it is not due."""
 
-    def act(state: State, lives: Lives) -> Iterator[Outcome]:
-        for node, worker in state.thaw().body.workers.items() if state.up else ():
+    def act(state: State, members: Members) -> Iterator[Outcome]:
+        if not state.up:
+            return
+        for node, worker in state.thaw().body.workers.items():
             for name in worker.legal_calls():
-                yield cluster.outcome(cluster.host.step(state, lives, acts.call, node, name), name)
+                yield cluster.outcome(
+                    cluster.host.step(state, members, acts.call, node, name), name
+                )
 
-    for part in cluster.parts:
-        cluster.add(f"the engine of {part} calls", "engine_call", part, act)
+    for process in cluster.processes:
+        cluster.add(f"the engine of {process} calls", "engine_call", process, act)
 
 
 def _server_stops(kind: str, amnesia: bool, cluster: Cluster) -> None:
-    def act(server: State, lives: Lives) -> Iterator[Outcome]:
+    """A bootstrap server stops. With ``amnesia``, it comes back without its registrations."""
+
+    def act(server: State, members: Members) -> Iterator[Outcome]:
         if server.up:
-            outcome = cluster.outcome(cluster.host.step(server, lives, acts.stop, amnesia), "")
-            yield cluster.with_news(outcome, lives, "")
+            outcome = cluster.outcome(cluster.host.step(server, members, acts.stop, amnesia), "")
+            yield cluster.with_notices(outcome, members)
 
     for server in cluster.servers:
         how = "and forgets" if amnesia else "and remembers"
@@ -353,18 +365,18 @@ def _server_stops(kind: str, amnesia: bool, cluster: Cluster) -> None:
 def _server_fails(kind: str, error: int | str, how: str, cluster: Cluster) -> None:
     """One request is answered with an error, or it is served and the answer comes too late."""
     for server in cluster.servers:
-        for part in cluster.parts:
+        for process in cluster.processes:
             act = partial(cluster.answer, server, error=error)
-            cluster.add(f"{server} answers {part} {how}", kind, part, act, server)
+            cluster.add(f"{server} answers {process} {how}", kind, process, act, server)
 
 
 def dp_override(cluster: Cluster) -> None:
     """The router sends a request to another DP rank than room mod dp."""
 
-    def act(router: State, lives: Lives) -> Iterator[Outcome]:
+    def act(router: State, members: Members) -> Iterator[Outcome]:
         for shift in range(1, cluster.topology.prefill.sizes.dp):
             for ask in cluster.next_asks(router):
-                step = cluster.host.step(router, lives, acts.dispatch, ask, shift)
+                step = cluster.host.step(router, members, acts.dispatch, ask, shift)
                 yield cluster.outcome(step, f"{ask.rid} by {shift}")
 
     cluster.add("R dispatches astray", "dp_override", "R", act)
@@ -373,11 +385,11 @@ def dp_override(cluster: Cluster) -> None:
 def room_reuse(cluster: Cluster) -> None:
     """A request gets the room number of the previous request, whether or not that one has ended."""
 
-    def act(router: State, lives: Lives) -> Iterator[Outcome]:
+    def act(router: State, members: Members) -> Iterator[Outcome]:
         for ask in cluster.next_asks(router):
             if router.admitted:
                 again = ask._replace(room=cluster.asks[router.admitted - 1].room)
-                step = cluster.host.step(router, lives, acts.dispatch, again)
+                step = cluster.host.step(router, members, acts.dispatch, again)
                 yield cluster.outcome(step, f"{ask.rid} in {again.room}")
 
     cluster.add("R reuses a room", "room_reuse", "R", act)
@@ -425,7 +437,7 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
 
 
 def add_faults(cluster: Cluster) -> None:
-    """The moves of every kind that the budget names."""
+    """Add the moves of every kind that the budget names."""
     for kind in sorted(cluster.faults.keys() - {"total"}):
         if kind not in ALWAYS_TRIED and not cluster.add_own_fault(kind):
             FAULTS[kind](cluster)

@@ -1,5 +1,4 @@
-"""The invariants of ``spec/`` as cells of the global state: the same monitors, checking every
-interleaving.
+"""Runs the monitors of ``spec/`` as cells of the global state, to check every interleaving.
 
 A monitor folds events into a state of its own, so it is one more local state machine: its cell
 holds what it has seen, an operation on the cell is one event. A monitor's response to an event in a
@@ -15,7 +14,7 @@ finds a deadline passed. What it would report if time went by for ever without a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer.frozen import Frozen
@@ -34,7 +33,8 @@ NOT_JUDGED: Final = {
 }
 """The invariants that need a clock, with the reason. Only the simulator checks them."""
 
-_OWN: Final = ("bounds", "_report", "_wake", "due")
+_NOT_STATE: Final = ("bounds", "_report", "_wake", "due")
+"""The attributes of a monitor that are no part of its state."""
 
 
 class TimePassed(NamedTuple):
@@ -43,7 +43,7 @@ class TimePassed(NamedTuple):
     t: float
 
 
-class Judged(Frozen):
+class MonitorState(Frozen):
     """The frozen state of one monitor.
 
     * violated: the violation that it has reported, if any. After that it ignores all events.
@@ -53,15 +53,16 @@ class Judged(Frozen):
     __slots__ = ("pending", "violated")
 
     def __init__(self, monitor: Monitor | None, violated: Violated | None = None) -> None:
-        state = vars(monitor).items() if monitor else ()
-        known = monitor and {
-            name: value
-            for name, value in state
-            if name not in _OWN and not isinstance(value, Tally)
-        }
-        super().__init__(known, orderless=object)
+        state = None
+        if monitor is not None:
+            state = {
+                name: value
+                for name, value in vars(monitor).items()
+                if name not in _NOT_STATE and not isinstance(value, Tally)
+            }
+        super().__init__(state, orderless=object)
         self.violated = violated
-        self.pending: dict[Any, Violated] = {}
+        self.pending: dict[Hashable, Violated] = {}
 
 
 class Judge:
@@ -84,13 +85,11 @@ class Judge:
 
     def hears(self, event: Any) -> bool:
         """Whether the monitor handles this event."""
-        return (
-            self._class.advance is not Monitor.advance
-            if type(event) is TimePassed
-            else self._class.hears(event)
-        )
+        if type(event) is TimePassed:
+            return self._class.advance is not Monitor.advance
+        return self._class.hears(event)
 
-    def hear(self, events: Iterable[Any], seen: Judged | None = None) -> Judged:
+    def hear(self, events: Iterable[Any], seen: MonitorState | None = None) -> MonitorState:
         """The monitor's state after these events, starting from ``seen``."""
         if seen is not None and seen.violated is not None:
             return seen
@@ -103,51 +102,54 @@ class Judge:
                 monitor.advance(event.t)
             elif self.hears(event):
                 self._calls += 1
-                getattr(monitor, monitor.handles[type(event)])(event)
+                handler = getattr(monitor, monitor.handles[type(event)])
+                handler(event)
             if found:
                 break
         if self.tally:
             self.tally.end_step()
         if found:
-            return Judged(None, found[0])
-        judged = Judged(monitor)
-        return self._with_pending(judged) if getattr(monitor, "_deadlines", ()) else judged
+            return MonitorState(None, found[0])
+        state = MonitorState(monitor)
+        return self._with_pending(state) if getattr(monitor, "_deadlines", ()) else state
 
-    def _monitor(self, seen: Judged | None, found: list[Violated]) -> Any:
+    def _monitor(self, seen: MonitorState | None, found: list[Violated]) -> Any:
         monitor = self._class(self._bounds, found.append, lambda due: None)
         if seen is not None:
             vars(monitor).update(seen.thaw())
         return monitor
 
-    def _with_pending(self, judged: Judged) -> Judged:
-        """Fill in ``pending`` with what the monitor would report if every deadline passed. Drops
-        settled deadlines.
+    def _with_pending(self, state: MonitorState) -> MonitorState:
+        """Fill in ``pending`` with what the monitor would report if every deadline passed.
+
+        It also drops the deadlines that would report nothing. They never lapse without a clock, and
+        would make otherwise equal states differ.
         """
         found: list[Violated] = []
-        trial, kept = self._monitor(judged, found), list[int]()
-        deadlines, pending = list(trial._deadlines), dict[Any, Violated]()
-        for place, deadline in enumerate(deadlines):
+        trial = self._monitor(state, found)
+        deadlines = list(trial._deadlines)
+        kept: list[int] = []
+        pending: dict[Hashable, Violated] = {}
+        for index, deadline in enumerate(deadlines):
             trial.lapse(*deadline)
             trial._deadlines.clear()
             trial.finish(deadline[0])
-            if found and deadline not in deadlines[:place]:
-                kept.append(place)
+            if found and deadline not in deadlines[:index]:
+                kept.append(index)
             pending |= {(violated.pair, violated.node): violated for violated in found}
             found.clear()
         if len(kept) < len(deadlines):
-            monitor = self._monitor(judged, found)
-            monitor._deadlines = deque([monitor._deadlines[place] for place in kept])
-            judged = Judged(monitor)
-        judged.pending = pending
-        return judged
+            monitor = self._monitor(state, found)
+            monitor._deadlines = deque([monitor._deadlines[index] for index in kept])
+            state = MonitorState(monitor)
+        state.pending = pending
+        return state
 
 
 def judges(
     bounds: Bounds, only: tuple[str, ...] | None = None, known: Mapping[str, Invariant] = INVARIANTS
 ) -> list[Judge]:
-    """A ``Judge`` for every invariant that can be checked without a clock, or for those in
-    ``only``.
-    """
+    """Return a ``Judge`` for each invariant that needs no clock, or for those in ``only``."""
     return [
         Judge(invariant.monitor, bounds)
         for name, invariant in known.items()

@@ -48,7 +48,7 @@ class Graph(NamedTuple):
     """For each move, its weak-fairness class; -1 for a move that need never happen, such as a
     fault.
     """
-    hasty: Ints = np.zeros(0, np.int64)
+    single_step: Ints = np.zeros(0, np.int64)
     """States of which only one step was explored, since all others stay enabled after it. They
     disable no class.
     """
@@ -56,7 +56,7 @@ class Graph(NamedTuple):
     """For each move, its level (``search.PATIENCE``), if any. It was not tried where a lower-level
     move is enabled.
     """
-    hurries: Flags = np.zeros(0, np.bool_)
+    is_waited_for: Flags = np.zeros(0, np.bool_)
     """For each move, whether moves of higher levels wait for it."""
 
 
@@ -75,7 +75,7 @@ class Lasso(NamedTuple):
 
     @property
     def knot(self) -> int:
-        """The state where the prefix ends and the cycle, if there is one, begins and ends."""
+        """The state where the prefix ends, and where the cycle, if any, begins and ends."""
         return self.prefix[-1][2] if self.prefix else self.start
 
 
@@ -109,9 +109,9 @@ class FairGraph:
     """
 
     def __init__(self, graph: Graph) -> None:
-        source, target, move = (
-            np.asarray(column) for column in (graph.source, graph.target, graph.move)
-        )
+        source = np.asarray(graph.source)
+        target = np.asarray(graph.target)
+        move = np.asarray(graph.move)
         if bool((source == target).any()):
             raise ValueError(
                 "an edge leads back to its own state; "
@@ -119,12 +119,16 @@ class FairGraph:
             )
         if bool((source[1:] < source[:-1]).any()):
             order = np.argsort(source, kind="stable")
-            source, target, move = source[order], target[order], move[order]
+            source = source[order]
+            target = target[order]
+            move = move[order]
         self.graph = graph._replace(source=source, target=target, move=move)
+        # The edges of state s are those from ``bounds[s]`` up to ``bounds[s + 1]``.
         self.bounds = np.concatenate([[0], np.cumsum(np.bincount(source, minlength=graph.states))])
         self.classes = int(graph.fair_class.max(initial=-1)) + 1
+        # ``enabled[word, state]`` has a bit for each class that can take a step in that state.
         self.enabled = _classes_by_row(move, self.bounds, self._bits)
-        self.enabled[:, graph.hasty] = ~np.uint64(0)
+        self.enabled[:, graph.single_step] = ~np.uint64(0)
 
     @cached_property
     def _bits(self) -> Words:
@@ -153,6 +157,7 @@ class FairGraph:
         lasso = self._lasso_within(premise, ~np.asarray(goal), allowed)
         if lasso is None or not lasso.cycle or not self.graph.patience.any():
             return lasso
+        # The cycle may look fair only because moves of higher levels were not tried on it.
         levels = range(int(self.graph.patience.max()) + 1)
         lassos = [
             self._up_to(level)._lasso_within(premise, ~np.asarray(goal), allowed, level)
@@ -163,11 +168,12 @@ class FairGraph:
     @cached_property
     def _levels(self) -> Ints:
         """For each state the highest level of moves that was tried in it."""
-        graph, top = self.graph, self.graph.patience.max()
+        graph = self.graph
+        top = self.graph.patience.max()
         levels = np.full(graph.states, top)
-        np.minimum.at(
-            levels, graph.source, np.where(graph.hurries, graph.patience, top)[graph.move]
-        )
+        # A move that others wait for limits its state to its own level.
+        limit_by_move = np.where(graph.is_waited_for, graph.patience, top)
+        np.minimum.at(levels, graph.source, limit_by_move[graph.move])
         return levels
 
     def _up_to(self, level: int) -> FairGraph:
@@ -177,12 +183,12 @@ class FairGraph:
         it was not tried. Otherwise one rank that retries for ever would excuse all other timers
         from firing. Classes of higher levels never run, and count as disabled.
         """
-        graph, other = self.graph, copy.copy(self)
+        graph = self.graph
+        other = copy.copy(self)
         other.enabled = self.enabled.copy()
         for each in range(1, int(graph.patience.max()) + 1):
-            words = np.bitwise_or.reduce(self._bits[:, graph.patience == each], axis=1, initial=0)[
-                :, None
-            ]
+            bits_of_level = self._bits[:, graph.patience == each]
+            words = np.bitwise_or.reduce(bits_of_level, axis=1, initial=0)[:, None]
             if each <= level:
                 other.enabled[:, self._levels < each] |= words
             else:
@@ -192,16 +198,18 @@ class FairGraph:
     def _lasso_within(
         self, premise: Flags, outside: Flags, allowed: Flags | None, level: int | None = None
     ) -> Lasso | None:
-        """Find a fair lasso that avoids the goal. outside: the non-goal states. level: the cycle's
-        highest level.
+        """Find a fair lasso that avoids the goal.
+
+        outside: the states that are not goals.
+        level: the highest level of a state on the cycle.
         """
         moves = self._moves_of(allowed)
         opened = np.flatnonzero((self.from_start.depth >= 0) & premise & outside)
         tree = self._tree(opened, self.from_start.depth[opened], outside, moves)
         is_member = tree.depth >= 0
-        region = self._region(
-            is_member if level is None else is_member & (self._levels <= level), moves
-        )
+        if level is not None:
+            is_member &= self._levels <= level
+        region = self._region(is_member, moves)
         obliged = self._obliged(allowed)
         fair = self._fair_components(region, obliged)[region.labels]
         if not fair.any():
@@ -211,14 +219,13 @@ class FairGraph:
         component = region.labels[np.searchsorted(region.members, knot)]
         inside = np.zeros(self.graph.states, np.bool_)
         inside[region.members[region.labels == component]] = True
-        return self._lasso(knot, tree, _Loop(self, inside, moves).around(knot, obliged))
+        cycle = _CycleBuilder(self, inside, moves).around(knot, obliged)
+        return self._lasso(knot, tree, cycle)
 
     def _moves_of(self, allowed: Flags | None) -> Flags:
-        return (
-            np.ones(len(self.graph.fair_class), np.bool_)
-            if allowed is None
-            else np.asarray(allowed)
-        )
+        if allowed is None:
+            return np.ones(len(self.graph.fair_class), np.bool_)
+        return np.asarray(allowed)
 
     def _obliged(self, allowed: Flags | None) -> Flags:
         """For each class, whether fairness applies to it. The extra last entry is for -1, the moves
@@ -238,24 +245,29 @@ class FairGraph:
         bounds = np.concatenate([[0], np.cumsum(count)])
         return np.arange(bounds[-1]) + np.repeat(first - bounds[:-1], count), bounds
 
-    def _tree(self, roots: Ints, ready: Ints, inside: Flags, moves: Flags) -> Tree:
-        """Shortest paths within the states ``inside``, from roots that each join at their depth in
-        ``ready``.
+    def _tree(self, roots: Ints, root_depths: Ints, inside: Flags, moves: Flags) -> Tree:
+        """Return shortest paths within the states ``inside``, from roots at the given depths.
 
         A premise state joins at its distance from the start, so the depths found are lengths of
         whole prefixes.
         """
         tree = Tree(
-            np.full(self.graph.states, -1, np.int32), np.full(self.graph.states, -1, np.int64)
+            depth=np.full(self.graph.states, -1, np.int32),
+            edge=np.full(self.graph.states, -1, np.int64),
         )
-        order = np.argsort(ready, kind="stable")
-        roots, ready = roots[order], ready[order]
-        frontier, used, level = roots[:0], 0, 0
+        order = np.argsort(root_depths, kind="stable")
+        roots = roots[order]
+        root_depths = root_depths[order]
+        frontier = roots[:0]
+        used = 0  # How many roots have had their turn to join.
+        level = 0
         while frontier.size or used < len(roots):
-            level = level if frontier.size else int(ready[used])
-            until = int(np.searchsorted(ready, level, side="right"))
+            if not frontier.size:
+                level = int(root_depths[used])
+            until = int(np.searchsorted(root_depths, level, side="right"))
             joined = roots[used:until]
-            joined, used = joined[tree.depth[joined] < 0], until
+            joined = joined[tree.depth[joined] < 0]
+            used = until
             tree.depth[joined] = level
             edges, _ = self.edges_of(np.concatenate([frontier, joined]))
             target = self.graph.target[edges]
@@ -292,9 +304,12 @@ class FairGraph:
         first = np.concatenate([[0], np.cumsum(np.bincount(region.labels))[:-1]])
         fair = np.ones(len(first), np.bool_)
         for word, wanted in enumerate(_words(obliged)):
-            always = np.bitwise_and.reduceat(self.enabled[word, region.members[order]], first)
-            sometimes = np.bitwise_or.reduceat(taken[word, order], first)
-            fair &= (always & ~sometimes & wanted) == 0
+            always_enabled = np.bitwise_and.reduceat(
+                self.enabled[word, region.members[order]], first
+            )
+            ever_taken = np.bitwise_or.reduceat(taken[word, order], first)
+            starved = always_enabled & ~ever_taken & wanted
+            fair &= starved == 0
         return fair
 
     def _lasso(self, knot: int, tree: Tree, cycle: list[int]) -> Lasso:
@@ -305,7 +320,8 @@ class FairGraph:
         opened = int(self.graph.source[after[0]]) if after else knot
         before = self.way_back(opened, self.from_start.edge)
         prefix = self.steps(before + after)
-        return Lasso(prefix, self.steps(cycle), prefix[0][0] if prefix else knot, len(before))
+        start = prefix[0][0] if prefix else knot
+        return Lasso(prefix=prefix, cycle=self.steps(cycle), start=start, since=len(before))
 
     def way_back(self, state: int, last: Ints) -> list[int]:
         """The edges from a root to ``state``. last: for each state, the edge by which it was
@@ -319,74 +335,76 @@ class FairGraph:
 
     def steps(self, edges: list[int]) -> list[Step]:
         """The edges as steps of (state before, move, state after)."""
-        source, target, move = self.graph.source, self.graph.target, self.graph.move
+        source = self.graph.source
+        target = self.graph.target
+        move = self.graph.move
         return [(int(source[edge]), int(move[edge]), int(target[edge])) for edge in edges]
 
 
-class _Loop:
+class _CycleBuilder:
     """Builds a short fair cycle in one component.
 
     It goes to the nearest edge that takes or disables a pending class until none is left, and then
     back to its start.
     """
 
-    def __init__(self, ready: FairGraph, inside: Flags, moves: Flags) -> None:
-        self.ready = ready
+    def __init__(self, fair_graph: FairGraph, inside: Flags, moves: Flags) -> None:
+        self.fair_graph = fair_graph
         self.inside = inside
         self.moves = moves
 
     def around(self, knot: int, obliged: Flags) -> list[int]:
         """The edges of the cycle; none if every obliged class is disabled at ``knot`` itself."""
-        graph = self.ready.graph
+        graph = self.fair_graph.graph
         pending = obliged.copy()
         pending[:-1] &= ~self._disabled(knot)
         cycle: list[int] = []
         here = knot
         while pending.any():
-            part = self._nearest(here, self._settling(pending))
+            part = self._nearest(here, self._satisfying(pending))
             for edge in part:
                 here = int(graph.target[edge])
                 pending[graph.fair_class[graph.move[edge]]] = False
                 pending[:-1] &= ~self._disabled(here)
             cycle += part
-        return (
-            cycle
-            if here == knot
-            else cycle + self._nearest(here, lambda edges: graph.target[edges] == knot)
-        )
+        if here != knot:
+            cycle += self._nearest(here, lambda edges: graph.target[edges] == knot)
+        return cycle
 
     def _disabled(self, state: int) -> Flags:
         """Which classes a state has disabled, one flag for each."""
-        numbers = np.arange(self.ready.classes, dtype=np.uint64)
-        words = self.ready.enabled[numbers // WORD_BITS, state]
+        numbers = np.arange(self.fair_graph.classes, dtype=np.uint64)
+        words = self.fair_graph.enabled[numbers // WORD_BITS, state]
         return np.asarray((words >> (numbers % WORD_BITS)) & np.uint64(1) == 0)
 
-    def _settling(self, pending: Flags) -> Callable[[Ints], Flags]:
+    def _satisfying(self, pending: Flags) -> Callable[[Ints], Flags]:
         """A test for the edges that belong to a pending class, or lead to a state in which one is
         disabled.
         """
-        graph = self.ready.graph
+        graph = self.fair_graph.graph
         wanted = _words(pending)[:, None]
 
-        def settles(edges: Ints) -> Flags:
-            disabled = ((~self.ready.enabled[:, graph.target[edges]] & wanted) != 0).any(axis=0)
+        def satisfies(edges: Ints) -> Flags:
+            disabled = ((~self.fair_graph.enabled[:, graph.target[edges]] & wanted) != 0).any(
+                axis=0
+            )
             return np.asarray(disabled | pending[graph.fair_class[graph.move[edges]]])
 
-        return settles
+        return satisfies
 
     def _nearest(self, start: int, wanted: Callable[[Ints], Flags]) -> list[int]:
         """The shortest path inside the component that ends with a wanted edge."""
-        graph = self.ready.graph
+        graph = self.fair_graph.graph
         last = np.full(graph.states, -1, np.int64)
         seen = np.zeros(graph.states, np.bool_)
         seen[start] = True
         frontier = np.array([start])
         while frontier.size:
-            edges, _ = self.ready.edges_of(frontier)
+            edges, _ = self.fair_graph.edges_of(frontier)
             edges = edges[self.inside[graph.target[edges]] & self.moves[graph.move[edges]]]
             hits = edges[wanted(edges)]
             if hits.size:
-                return [*self.ready.way_back(int(graph.source[hits[0]]), last), int(hits[0])]
+                return [*self.fair_graph.way_back(int(graph.source[hits[0]]), last), int(hits[0])]
             edges = edges[~seen[graph.target[edges]]]
             frontier = _claim(last, edges, graph.target[edges])
             seen[frontier] = True

@@ -1,8 +1,11 @@
-"""The cells and moves of a cluster: its state, and what may happen next.
+"""The cells of a cluster, and its moves without faults: calls, timers, messages and restarts.
 
-There is one cell for each process, one for each ordered channel between two of them, one for which
-processes are up, and one for the remaining faults. Each move applies one event to one process
-(``acts.py``). *Patient* moves wait until nothing else can happen: deadlines, retries, and expiries.
+There is one cell for each process, and one for each ordered channel between two of them. Three more
+hold which processes are up, the remaining faults, and the rooms that take no more writes. Most
+moves apply one act to one process (``acts.py``). ``builder.py`` says how they are declared.
+
+Retries, deadlines and expiries wait until nothing else can happen (``search.PATIENCE``), because
+they take much longer than a message does. A deadline that passes early is a fault.
 """
 
 from __future__ import annotations
@@ -10,140 +13,73 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
-from operator import attrgetter
 from typing import Any, ClassVar, Final
 
-from kvpoll.sim.explorer import acts, budget
-from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Host, Lives, State, Step, Write, time_of
+from kvpoll.sim.explorer import acts, budget, writes
+from kvpoll.sim.explorer.builder import MEMBERS, MoveBuilder
+from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Members, Step, time_of
+from kvpoll.sim.explorer.process import Queue, State
 from kvpoll.sim.explorer.reductions import (
-    ALL,
     INJECTED,
-    OF_PROOFS,
-    applicable,
     injected,
     is_receipt,
     is_relayed,
-    tidying,
-    with_hidden_steps,
     with_injected_aborts,
 )
 from kvpoll.sim.explorer.system import (
     AT_ONCE,
-    CLEAR,
     CLOSED,
-    OWED,
     Cell,
-    Move,
+    Channel,
     Outcome,
     System,
-    has_news,
+    channel_name,
     send,
 )
-from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.sim.schedulers.router import Router
-from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEngine
-from kvpoll.sim.simulator.ordered import GAP, Ask, call_name, write_name
+from kvpoll.sim.simulator.ordered import GAP, Ask, call_name
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.trace import FaultBegan, Healed
 from kvpoll.statemachine.ranks.engine import MEMORIES
-from kvpoll.statemachine.ranks.host import engine_of
 
 HEAL: Final = "the faults are over"
-"""The name of the move that ends the fault phase. All processes are then up, and the probes are
-sent.
-"""
+"""The name of the move that ends the fault phase, after which the probes are sent."""
 
 STOPPING: Final = kinds_with("stops_engine")
 """Faults after which an engine is down."""
 
-LIVES: Final = "lives"
-Act = Callable[..., Iterator[Outcome]]
-Room = tuple[str, Incarnation]
-"""A rank, and its room."""
 
+class Cluster(MoveBuilder):
+    """Builds the ``System`` of one cluster under one profile."""
 
-def _at_once(outcome: Outcome) -> Outcome:
-    return outcome._replace(marks=(*outcome.marks, AT_ONCE))
-
-
-class Cluster:
-    """Builds the ``System`` of one cluster under one profile. faults: the fault budget by kind, and
-    its "total".
-    """
-
-    HOST: ClassVar[type[Host]] = Host
-    CLOCKS: ClassVar[Lives] = ()
-
-    def __init__(
-        self,
-        protocol: Protocol,
-        profile: Profile,
-        topology: Topology,
-        asks: list[Ask],
-        faults: dict[str, int],
-        reductions: frozenset[str] = ALL - OF_PROOFS,
-    ) -> None:
-        reductions = applicable(reductions, profile, asks, faults)
-        self.host = self.HOST(protocol, profile, topology)
-        self.host.tidying = tidying(reductions, len(asks))
-        self.topology = topology
-        self.asks = asks
-        self.faults = faults
-        self.reductions = reductions
-        self.moves: list[Move] = []
-        self.engines = [each.name for each in (*self.host.prefill, *self.host.decode)]
-        self.parts = list(self.host.parts)
-        self.leaders = [part for part, (_, (_, stage)) in self.host.parts.items() if stage == 0]
-        self.servers = [each.server for each in self.host.prefill]
+    CLOCKS: ClassVar[Members] = ()
+    """Further entries of ``Members``, in which a subclass keeps what every process can see."""
 
     def system(self, name: str, add_faults: Callable[[Cluster], None]) -> System:
-        """The system in its initial state: up, registered and idle or, if bootstrap servers may be
-        late, not yet started.
-        """
-        states, events, lives = self._boot()
-        cells = [Cell(node, state, self._affect) for node, state in states.items()]
-        cells += [Cell(LIVES, lives), Cell(budget.CELL, budget.budget(self.faults))]
-        cells += [Cell(REFUSED, frozenset[Room](), frozenset.union)]
-        cells += [Cell(channel, (), self._post) for channel in self.channels()]
-        self._of_the_router()
+        """Return the system, with all its moves and its initial state."""
+        states, events, members = self._boot()
+        cells = [Cell(node, state, self._apply_effects) for node, state in states.items()]
+        cells += [Cell(MEMBERS, members), Cell(budget.CELL, budget.budget(self.faults))]
+        cells += [Cell(REFUSED, frozenset(), frozenset.union)]
+        cells += [Cell(channel, (), self._append_messages) for channel in self.channels]
+        self._add_router_moves()
         for server in self.servers:
-            self._of_any(server)
-        for part in self.parts:
-            self._of_any(part)
-            self._of_a_part(part)
-            self.of_transfers(part)
-        for engine in self.engines if any(self.faults.get(kind, 0) for kind in STOPPING) else ():
-            self.add(f"{engine} starts again", "step", *self.of_engine(engine, self.start))
-        for left, right in self.links():
-            heard = partial(self.hear, right), f"{left} > {right}"
-            self.add(f"{right} hears {left}", "step", self.host.process_of[right], *heard)
+            self._add_pending_calls(server)
+        for process in self.processes:
+            self._add_pending_calls(process)
+            self.add_timer_moves(process)
+            self._add_commands_and_responses(process)
+            self.add_transfer_moves(process)
+        self._add_restarts()
+        self._add_deliveries()
         add_faults(self)
-        return System(name, cells, self.moves, events, self._survey)
+        return System(name=name, cells=cells, moves=self.moves, start=events, survey=self._survey)
 
-    def links(self) -> Iterator[tuple[str, str]]:
-        """Ranks that send messages to each other: those of two engines, and those of
-        one pipeline.
-        """
-        for left, own in self.host.process_of.items():
-            for right, other in self.host.process_of.items():
-                is_pipeline = (
-                    NodeName.parse(left).is_prefill
-                    and own != other
-                    and engine_of(left) == engine_of(right)
-                )
-                if NodeName.parse(left).role != NodeName.parse(right).role or is_pipeline:
-                    yield left, right
-
-    def channels(self) -> list[str]:
-        """The cells of all channels."""
-        with_router = [pair for part in self.leaders for pair in (("R", part), (part, "R"))]
-        return [f"{left} > {right}" for left, right in (*with_router, *self.links())]
+    # -- what a cluster with a clock does differently
 
     def make_engine(self, engine: str, place: Place) -> Engine:
         """Create the process that runs the engine's ranks at ``place``."""
@@ -151,501 +87,304 @@ class Cluster:
         engine_class = PrefillEngine if name.is_prefill else DecodeEngine
         return engine_class(self.host, name.engine_number, place)
 
-    def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Lives]:
-        host, states = self.host, dict[str, State]()
-        lives: Lives = (
-            tuple((name, False, -1) for name in (*self.servers, *self.engines)) + self.CLOCKS
-        )
-        if self.faults.get("stale_resume", 0):
-            lives += tuple((SURVIVOR + each.name, False, -1) for each in host.prefill)
-        makers: dict[str, Callable[[], Any]] = {"R": partial(Router, host, host.fleet)}
-        makers |= {name: partial(BootstrapServer, host, name) for name in self.servers}  # type: ignore[arg-type]
-        for name, (engine, place) in host.parts.items():
-            makers[name] = partial(self.make_engine, engine, place)
-        late = self.servers if self.faults.get("bootstrap_late", 0) else []
-        events: list[Any] = [
-            FaultBegan(0.0, server, "bootstrap_late", "bootstrap_late", ()) for server in late
-        ]
-        for name, make in makers.items():
-            step = host.begin(make, lives, name in late)
-            states[name], lives = step.state, step.lives
-            events += step.events
-        while not late and (
-            busy := next((name for name, each in states.items() if each.soon or each.calls), None)
-        ):
-            if states[busy].soon:
-                step = host.step(states[busy], lives, acts.go_on, 0)
-            else:
-                server = states[busy].calls[0][0]
-                states[server], step = self._ask(states[busy], lives, 0, states[server])
-            states[busy] = step.state
-            events += step.events
-        return states, tuple(events), lives
+    def next_asks(self, router: State) -> list[Ask]:
+        """Return the next request to dispatch, as a list of at most one."""
+        return self.asks[router.admitted : router.admitted + 1]
 
-    # -- adding moves
+    def add_timer_moves(self, process: str) -> None:
+        """Add the moves in which the timers of a process fire."""
+        deadlines = partial(self.fire_timers, expiries=False)
+        expiries = partial(self.fire_timers, expiries=True)
+        self.add(f"a deadline of {process} passes", "deadline", process, deadlines, waits="timers")
+        self.add(f"a memory of {process} ends", "memory", process, expiries, waits="timers")
 
-    def add(
-        self,
-        name: str,
-        kind: str,
-        node: str,
-        act: Act,
-        *others: str,
-        waits: str = "",
-        optional: bool = False,
-    ) -> None:
-        """Add a move of one process. kind: one of ``system.OWED``, or the fault kind that it
-        spends.
-
-        A move that is no fault is tried only if its last cell, when that is a channel, holds a
-        message; or else if the ``State`` attribute named by ``waits`` is not empty.
-        """
-        scope = (node, LIVES, *others)
-        if kind in OWED:
-            hears = " > " in scope[-1]
-            needs = (scope[-1], has_news) if hears else (node, attrgetter(waits)) if waits else None
-            self.moves.append(Move(name, kind, scope, act, optional, hears, needs))  # type: ignore[arg-type]
-        elif self.faults.get(kind, 0):
-            self.moves.append(budget.fault(name, kind, scope, act))
+    def add_transfer_moves(self, process: str) -> None:
+        """Add the moves of the transfers that a process starts."""
+        if process in self.prefill_processes:
+            writes.add_moves(self, process)
 
     def add_own_fault(self, kind: str) -> bool:
-        """Add the moves of a fault that acts differently in this kind of cluster. Returns whether
-        it is one.
-        """
+        """Add a fault's moves and return True, if they differ from those in ``faults.py``."""
         return False
 
-    def cause(self, name: str) -> str:
-        """The cause with which a fault of this name ends a request."""
-        return INJECTED if "causes" in self.reductions else name
+    # -- the initial state
 
-    def fault_step(self, state: State, lives: Lives, *act: Any) -> Step:
-        """A step of an engine in which a fault makes a request fail."""
-        return self.host.step(
-            state, lives, *((injected, *act) if "causes" in self.reductions else act)
-        )
+    def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Members]:
+        """Start all processes. Returns their states, the events so far, and who is up.
 
-    def client_leaves(self, router: State, lives: Lives, rid: str) -> Step:
-        """The step of the router in which a client closes its connection."""
-        step = self.host.step(router, lives, acts.tell, "client_leaves", rid)
-        return with_injected_aborts(step) if "causes" in self.reductions else step
-
-    def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
-        """Convert a process's step to an ``Outcome``. others: the new values of the remaining cells
-        in the scope.
+        The search begins with a registered, idle cluster, unless bootstrap servers may be late.
         """
-        step, then = with_hidden_steps(self.host, step, self.reductions)
-        label = " + ".join([label, *then]) if then else label
-        return tuple.__new__(
-            Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks)
-        )
+        members: Members = tuple((name, False, -1) for name in (*self.servers, *self.engines))
+        members += self.CLOCKS
+        if self.faults.get("stale_resume", 0):
+            members += tuple((SURVIVOR + each.name, False, -1) for each in self.host.prefill)
+        late = self.servers if self.faults.get("bootstrap_late", 0) else []
+        events: list[Any] = [
+            FaultBegan(t=0.0, node=server, fault="bootstrap_late", kind="bootstrap_late", severs=())
+            for server in late
+        ]
+        states = {}
+        for name, make in self._constructors().items():
+            step = self.host.begin(make, members, is_late=name in late)
+            states[name] = step.state
+            members = step.members
+            events += step.events
+        if not late:
+            events += self._run_until_idle(states, members)
+        return states, tuple(events), members
 
-    def with_news(
-        self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False
-    ) -> Outcome:
-        """Add to an outcome the effects of processes that started or stopped in it.
+    def _constructors(self) -> dict[str, Callable[[], object]]:
+        """Return the function that creates the body of each process."""
+        host = self.host
+        constructors: dict[str, Callable[[], object]] = {"R": partial(Router, host, host.fleet)}
+        for name in self.servers:
+            constructors[name] = partial(BootstrapServer, host, name)  # type: ignore[arg-type]
+        for name, (engine, place) in host.processes.items():
+            constructors[name] = partial(self.make_engine, engine, place)
+        return constructors
 
-        Their watchers are notified, and messages to a dead engine are dropped. own: the engine that
-        the move itself acts on. is_planned: that engine has drained, so no request waits for it.
-        """
-        if outcome.after[1] == before:
-            return outcome
-        news: list[tuple[str, Any]] = []
-        for (name, was_up, _), (_, is_up, _) in zip(before, outcome.after[1], strict=True):
-            if was_up != is_up:
-                news += [
-                    (part, (acts.disturb, name.removeprefix(SURVIVOR)))
-                    for part in self.parts
-                    if engine_of(part) != own
-                ]
-            if was_up and not is_up and name in self.engines:
-                news.append(
-                    ("R", (acts.tell, "engine_drained" if is_planned else "engine_crashed", name))
-                )
-                news += [
-                    (each, CLEAR)
-                    for each in self.channels()
-                    if engine_of(each.split(" ")[2]) == name
-                ]
-        return outcome._replace(effects=(*outcome.effects, *news)) if news else outcome
+    def _run_until_idle(self, states: dict[str, State], members: Members) -> list[object]:
+        """Run all pending calls and requests. Updates ``states``, and returns the events."""
+        events: list[object] = []
+        while busy := [name for name, state in states.items() if state.soon or state.calls]:
+            name = busy[0]
+            state = states[name]
+            if state.soon:
+                step = self.host.step(state, members, acts.run_pending, 0)
+            else:
+                server, *_ = state.calls[0]
+                states[server], step = self._serve_request(state, members, 0, states[server])
+            states[name] = step.state
+            events += step.events
+        return events
 
     # -- the router
 
-    def _of_the_router(self) -> None:
+    def _add_router_moves(self) -> None:
         self.add("R dispatches", "step", "R", self._dispatch, budget.CELL)
-        self.add("R goes on", "step", "R", partial(self._go_on, "soon"), waits="soon")
+        self.add("R goes on", "step", "R", partial(self._run_pending, "soon"), waits="soon")
         if any(ask.probe for ask in self.asks):
             self.add(HEAL, "memory", "R", self._heal, budget.CELL)
-        for part in self.leaders:
-            self.add(f"R hears {part}", "step", "R", partial(self._hear_leg, part), f"{part} > R")
+        for process in self.leaders:
+            act = partial(self._deliver_response, process)
+            self.add(f"R hears {process}", "step", "R", act, channel_name(process, "R"))
 
-    def next_asks(self, router: State) -> list[Ask]:
-        """The next request to dispatch, as a list of at most one."""
-        return self.asks[router.admitted : router.admitted + 1]
-
-    def _dispatch(self, router: State, lives: Lives, left: budget.Budget) -> Iterator[Outcome]:
-        for ask in self.next_asks(router):
-            if not ask.probe or left == budget.HEALED:
-                yield self.outcome(self.host.step(router, lives, acts.dispatch, ask), ask.rid, left)
-
-    def _heal(self, router: State, lives: Lives, left: budget.Budget) -> Iterator[Outcome]:
-        """End the fault phase, once every process is up and all requests except the probes are
-        dispatched.
-        """
-        is_up = all(up != (SURVIVOR in name) for name, up, _ in lives) and not router.draining
-        if left != budget.HEALED and is_up and all(ask.probe for ask in self.next_asks(router)):
-            yield Outcome((router, lives, budget.HEALED), "", events=(Healed(time_of(lives), "R"),))
-
-    def _hear_leg(
-        self, own: str, router: State, lives: Lives, channel: tuple[Any, ...]
+    def _dispatch(
+        self, router: State, members: Members, faults_left: budget.Budget
     ) -> Iterator[Outcome]:
-        request, _, cause = channel[0]
-        step = self.host.step(router, lives, acts.tell, "leg_answered", *channel[0])
-        outcome = self.outcome(step, f"{cause or 'first token'} of {request.rid}", channel[1:])
-        if "receipts" in self.reductions and all(request.rid != each.rid for each in router.active):
-            outcome = _at_once(outcome)
-        yield self._answered(outcome, own) if "answered" in self.reductions else outcome
+        for ask in self.next_asks(router):
+            if not ask.probe or faults_left == budget.HEALED:
+                step = self.host.step(router, members, acts.dispatch, ask)
+                yield self.outcome(step, ask.rid, faults_left)
 
-    def _answered(self, outcome: Outcome, own: str) -> Outcome:
-        """The reduction ``answered``: a router that has answered all its clients ignores further
-        responses, because their requests are gone. So its channels are closed.
+    def _heal(
+        self, router: State, members: Members, faults_left: budget.Budget
+    ) -> Iterator[Outcome]:
+        """End the fault phase, once the cluster is whole and only probes are left to dispatch."""
+        if faults_left == budget.HEALED or router.draining:
+            return
+        for name, is_up, _ in members:
+            should_be_up = not name.startswith(SURVIVOR)
+            if is_up != should_be_up:
+                return
+        if all(ask.probe for ask in self.next_asks(router)):
+            healed = Healed(time_of(members), "R")
+            yield Outcome(after=(router, members, budget.HEALED), label="", events=(healed,))
+
+    def _deliver_response(
+        self, sender: str, router: State, members: Members, channel: Channel
+    ) -> Iterator[Outcome]:
+        """Deliver an engine's response to its leg of a request."""
+        request, side, cause = channel[0]
+        step = self.host.step(
+            router, members, acts.call_method, "leg_answered", request, side, cause
+        )
+        outcome = self.outcome(step, f"{cause or 'first token'} of {request.rid}", channel[1:])
+        if "receipts" in self.reductions:
+            is_answered = all(request.rid != each.rid for each in router.active)
+            if is_answered:
+                outcome = _at_once(outcome)
+        if "answered" in self.reductions:
+            outcome = self._close_if_answered(outcome, sender)
+        yield outcome
+
+    def _close_if_answered(self, outcome: Outcome, sender: str) -> Outcome:
+        """The reduction ``answered``: close the router's channels after its last client's answer.
+
+        It would ignore all further responses, because their requests are gone.
         """
-        router, lives, _ = outcome.after
+        router, members, _ = outcome.after
         if router.active or router.admitted < len(self.asks):
             return outcome
-        others = [f"{part} > R" for part in self.leaders if part != own]
-        closed = tuple((name, CLOSED) for name in others)
-        return outcome._replace(after=(router, lives, CLOSED), effects=(*outcome.effects, *closed))
-
-    # -- processes
-
-    def _of_any(self, name: str) -> None:
-        self.add(f"{name} goes on", "step", name, partial(self._go_on, "soon"), waits="soon")
-        self.add(
-            f"{name} goes on later", "retry", name, partial(self._go_on, "later"), waits="later"
+        closed = [(channel_name(each, "R"), CLOSED) for each in self.leaders if each != sender]
+        return outcome._replace(
+            after=(router, members, CLOSED), effects=(*outcome.effects, *closed)
         )
-        self.add(
-            f"{name} tries again", "deadline", name, partial(self._go_on, "again"), waits="again"
-        )
-        self.add(f"{name} forgets", "memory", name, partial(self._go_on, "last"), waits="last")
 
-    def _go_on(self, when: str, state: State, lives: Lives) -> Iterator[Outcome]:
-        names = getattr(state, when)
-        for number, name in enumerate(names):
-            earlier = names[:number].count(name)
+    # -- pending calls and timers
+
+    def _add_pending_calls(self, process: str) -> None:
+        moves: list[tuple[str, str, Queue]] = [
+            ("goes on", "step", "soon"),
+            ("goes on later", "retry", "later"),
+            ("tries again", "deadline", "again"),
+            ("forgets", "memory", "last"),
+        ]
+        for words, kind, queue in moves:
+            act = partial(self._run_pending, queue)
+            self.add(f"{process} {words}", kind, process, act, waits=queue)
+
+    def _run_pending(self, queue: Queue, state: State, members: Members) -> Iterator[Outcome]:
+        """Run any one call of a queue."""
+        names = getattr(state, queue)
+        for index, name in enumerate(names):
+            earlier = names[:index].count(name)
             label = f"{name} #{earlier + 1}" if earlier else name
-            outcome = self.outcome(self.host.step(state, lives, acts.go_on, number, when), label)
-            yield self.with_news(outcome, lives, "")
+            step = self.host.step(state, members, acts.run_pending, index, queue)
+            # The call may be the start of a bootstrap server.
+            yield self.with_notices(self.outcome(step, label), members)
 
-    def of_timers(self, part: str) -> None:
-        """Add the moves in which the timers of a process fire."""
-        self.add(
-            f"a deadline of {part} passes",
-            "deadline",
-            part,
-            partial(self.ring, False),
-            waits="timers",
-        )
-        self.add(
-            f"a memory of {part} ends", "memory", part, partial(self.ring, True), waits="timers"
-        )
-
-    def _of_a_part(self, part: str) -> None:
-        self.of_timers(part)
-        if part in self.leaders:
-            self.add(f"{part} hears R", "step", part, self._obey, f"R > {part}")
-        for server in self.servers:
-            self.add(
-                f"{server} answers {part}",
-                "step",
-                part,
-                partial(self.answer, server),
-                server,
-                waits="calls",
-            )
-
-    def ring(
-        self, memories: bool, state: State, lives: Lives, is_early: bool = False
+    def fire_timers(
+        self, state: State, members: Members, *, expiries: bool, is_early: bool = False
     ) -> Iterator[Outcome]:
-        """Fire one running timer: an expiry if ``memories`` is set, else a deadline."""
-        step = self.fault_step if is_early else self.host.step
-        for number, timer in state.timers:
-            if (timer[1] in MEMORIES) == memories:
-                label = f"{timer[1]} of room {timer[0].room}/{timer[0].attempt}"
-                yield self.outcome(step(state, lives, acts.ring, number, timer), label)
+        """Fire any one running timer, of the expiries or else of the deadlines.
 
-    def _obey(self, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
+        is_early: a fault makes it fire.
+        """
+        take_step = self.fault_step if is_early else self.host.step
+        for rank_index, timer in state.timers:
+            own, name = timer
+            is_expiry = name in MEMORIES
+            if is_expiry == expiries:
+                step = take_step(state, members, acts.fire_timer, rank_index, timer)
+                yield self.outcome(step, f"{name} of room {own.room}/{own.attempt}")
+
+    # -- the router's commands, and the bootstrap servers' responses
+
+    def _add_commands_and_responses(self, process: str) -> None:
+        if process in self.leaders:
+            channel = channel_name("R", process)
+            self.add(f"{process} hears R", "step", process, self._deliver_commands, channel)
+        for server in self.servers:
+            act = partial(self.answer, server)
+            self.add(f"{server} answers {process}", "step", process, act, server, waits="calls")
+
+    def _deliver_commands(
+        self, state: State, members: Members, channel: Channel
+    ) -> Iterator[Outcome]:
         """Deliver the router's commands.
 
         The reduction ``commands`` delivers any number at once, just before the turn that reads
         them. Until then they lie in a private queue of the process, so the time of their arrival
         cannot be observed.
         """
-        most = len(channel) if "commands" in self.reductions else min(1, len(channel))
-        for count in range(1, 1 + most):
+        is_batched = "commands" in self.reductions
+        count_max = len(channel) if is_batched else min(1, len(channel))
+        for count in range(1, count_max + 1):
             taken = channel[:count]
             label = ", ".join(f"{command[0]} {request.rid}" for request, command in taken)
-            step = self.host.step(state, lives, acts.obey, taken, "commands" in self.reductions)
+            step = self.host.step(state, members, acts.deliver_commands, taken, is_batched)
             outcome = self.outcome(step, label, channel[count:])
             rooms = {(node, request.pair[0]) for request, _ in taken for node in state.nodes}
-            if rooms <= state.ended and "relays" in self.reductions and is_relayed(state, outcome):
-                outcome = _at_once(outcome)
-            yield self._unheeded(outcome, state) if rooms <= state.ended else outcome
+            if rooms <= state.ended:
+                if "relays" in self.reductions and is_relayed(state, outcome):
+                    outcome = _at_once(outcome)
+                outcome = self._at_once_if_ignored(outcome, state)
+            yield outcome
 
-    def _unheeded(self, outcome: Outcome, before: State) -> Outcome:
-        """The reduction ``unheeded``: a message about an ended room that changes nothing is
-        delivered before all else.
+    def answer(
+        self,
+        name: str,
+        state: State,
+        members: Members,
+        server: State,
+        error: int | str | None = None,
+    ) -> Iterator[Outcome]:
+        """Let the bootstrap server ``name`` answer any one pending request of a process.
 
-        An ended room stays ended, so the message could never do more. This needs that no later
-        request has the same room.
+        error: the status that replaces the answer of a live server.
         """
-        if (
-            "unheeded" in self.reductions
-            and outcome.after[0] == before
-            and not outcome.effects
-            and not outcome.events
-        ):
-            return _at_once(outcome)
-        return outcome
+        labels: list[str] = []
+        for index, (asked, epoch, caller, route, detail) in enumerate(state.calls):
+            if asked != name:
+                continue
+            label = call_name(caller, route, detail)
+            earlier = labels.count(label)
+            labels.append(label)
+            is_listening = (name, True, epoch) in members
+            if error is None or is_listening:
+                server_after, step = self._serve_request(state, members, index, server, error)
+                numbered_label = f"{label} #{earlier + 1}" if earlier else label
+                yield self.outcome(step, numbered_label, server_after)
 
-    def hear(
-        self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]
+    def _serve_request(
+        self,
+        state: State,
+        members: Members,
+        index: int,
+        server: State,
+        error: int | str | None = None,
+    ) -> tuple[State, Step]:
+        """Serve a request and deliver the response. Returns the server, and the caller's step."""
+        name, epoch, _caller, route, detail = state.calls[index]
+        response: tuple[int | str, object] = ("refused", None)
+        served = Step(server, members, sent=(), events=(), marks=())
+        is_listening = (name, True, epoch) in members
+        # A request that times out has still had its effect. One that gets a 500 has not.
+        if is_listening and error != 500:
+            served = self.host.step(server, members, acts.serve, route, detail)
+            [(_, response)] = served.sent
+        if error is not None:
+            response = (error, None)
+        step = self.host.step(state, members, acts.answer, index, *response)
+        events = (*served.events, *step.events)
+        marks = (*served.marks, *step.marks)
+        return served.state, step._replace(events=events, marks=marks)
+
+    # -- messages between ranks
+
+    def _add_deliveries(self) -> None:
+        for sender, receiver in self.links():
+            process = self.host.process_of[receiver]
+            act = partial(self.deliver, receiver)
+            channel = channel_name(sender, receiver)
+            self.add(f"{receiver} hears {sender}", "step", process, act, channel)
+
+    def deliver(
+        self, to: str, state: State, members: Members, channel: Channel
     ) -> Iterator[Outcome]:
         """Deliver the first message on a channel.
 
         The reduction ``steps`` delivers a message that is only queued just before the turn that
         reads it. The queue is private, so the time of its arrival cannot be observed.
         """
-        if channel:
-            message = channel[0]
-            begins = "steps" in self.reductions and message[0] in TAKEN_BY_TURNS
-            step = self.host.step(state, lives, acts.hear, to, message, begins)
-            outcome = self.outcome(step, str(message[0]), channel[1:])
-            if begins and "relays" in self.reductions and is_relayed(state, outcome):
-                outcome = _at_once(outcome)
-            if (
-                message[0] not in (acts.LINK_RESTORED, GAP)
-                and (to, room := message[1].addressed.room) in state.ended
-            ):
-                is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, room)
-                outcome = _at_once(outcome) if is_noted else self._unheeded(outcome, state)
-            yield outcome
-
-    def answer(
-        self, name: str, state: State, lives: Lives, server: State, error: int | str | None = None
-    ) -> Iterator[Outcome]:
-        """Let a bootstrap server answer a pending request. error: the status that replaces the
-        answer of a live server.
-        """
-        for number, (asked, epoch, *call) in enumerate(state.calls):
-            if asked == name and (error is None or (name, True, epoch) in lives):
-                after, step = self._ask(state, lives, number, server, error)
-                label = call_name(*call)
-                earlier = sum(
-                    each[0] == name and call_name(*each[2:]) == label
-                    for each in state.calls[:number]
-                )
-                yield self.outcome(step, f"{label} #{earlier + 1}" if earlier else label, after)
-
-    def _ask(
-        self, state: State, lives: Lives, number: int, server: State, error: int | str | None = None
-    ) -> tuple[State, Step]:
-        """Serve a request, unless it fails at once (500), and deliver the response. Returns the
-        server and the step.
-        """
-        (name, epoch, _, route, detail), status, body = state.calls[number], "refused", None
-        served = Step(server, lives, (), (), ())
-        if (name, True, epoch) in lives and error != 500:
-            served = self.host.step(server, lives, acts.serve, route, detail)
-            ((_, (status, body)),) = served.sent
-        answer = (status, body) if error is None else (error, None)
-        step = self.host.step(state, lives, acts.answer, number, *answer)
-        return served.state, step._replace(
-            events=(*served.events, *step.events), marks=(*served.marks, *step.marks)
-        )
-
-    # -- starting and stopping
-
-    def of_engine(self, engine: str, act: Act) -> tuple[Any, ...]:
-        """The arguments of ``add`` for a move on a whole engine: its first process, the act, its
-        server, the others.
-        """
-        first, *others = [part for part in self.parts if engine_of(part) == engine]
-        servers = (
-            [NodeName.parse(engine).bootstrap_server] if NodeName.parse(engine).is_prefill else []
-        )
-        return first, act, *servers, *others
-
-    def die(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        """An engine dies, and its bootstrap server with it."""
-        if state.up:
-            yield self.turn_over((acts.die,), state, lives, *others)
-
-    def start(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        """Restart a dead engine and its bootstrap server."""
-        if not state.up:
-            yield self.turn_over((acts.tell, "start"), state, lives, *others)
-
-    def turn_over(self, act: tuple[Any, ...], state: State, lives: Lives, *rest: State) -> Outcome:
-        """Apply an act to every process of an engine, and notify those that watch it."""
-        before, others, events, sent = lives, list[State](), list[Any](), list[Any]()
-        for each in rest:
-            step = self.host.step(each, lives, *act)
-            others.append(step.state)
-            lives, events, sent = step.lives, [*events, *step.events], [*sent, *step.sent]
-        step = self.host.step(state, lives, *act)
-        outcome = self.outcome(
-            step._replace(events=(*events, *step.events), sent=(*sent, *step.sent)), "", *others
-        )
-        return self.with_news(outcome, before, state.name, is_planned=act[0] is acts.leave)
-
-    # -- writes
-
-    def of_transfers(self, engine: str) -> None:
-        """Add the moves of the writes that a process posts."""
-        if not NodeName.parse(engine).is_prefill:
+        if not channel:
             return
-        for name, kind, which in (("a write", "step", "posted"), ("a late write", "late", "late")):
-            ends = partial(self._end_writes, which)
-            self.add(f"{name} of {engine} ends", kind, engine, ends, REFUSED, waits="writes")
-        failed = f"a failed write of {engine}"
-        self.add(
-            f"{failed} lands",
-            "step",
-            engine,
-            self._land_failed,
-            REFUSED,
-            waits="writes",
-            optional=True,
-        )
-        self.add(
-            f"{failed} is over",
-            "step",
-            engine,
-            partial(self._settle_writes, ("failed", "over")),
-            waits="writes",
-        )
-        if self.topology.settles_writes and self.faults.get("write_unsettled", 0):
-            settles = partial(self._settle_writes, ("unconfirmed", "cut"))
-            self.add(
-                f"an unconfirmed write of {engine} is over", "late", engine, settles, waits="writes"
-            )
-        if self.topology.fences_writes:
-            fenced = f"a fenced write of {engine} is over"
-            self.add(fenced, "step", engine, self._settle_fenced, REFUSED, waits="writes")
-        if self.topology.drops_writes:
-            self.add(
-                f"a write of {engine} is dropped", "late", engine, self._drop_writes, waits="writes"
-            )
-            self.add(
-                f"a dropped write of {engine} is lost",
-                "late",
-                engine,
-                self._lose_dropped,
-                waits="writes",
-            )
-
-    def is_there(self, write: Write, lives: Lives) -> bool:
-        """Whether the process instance that a write targets is still up."""
-        target = write.destination
-        return (engine_of(target.node), True, target.incarnation.epoch) in lives
-
-    def posted(self, state: State, lives: Lives) -> list[tuple[int, str]]:
-        """Numbers and names of the writes that are under way to a living process."""
-        writes = [
-            each
-            for each in state.writes
-            if each[1].state == "posted" and self.is_there(each[1], lives)
-        ]
-        return [(number, write_name(write)) for number, write in writes]
-
-    def _end_writes(
-        self, which: str, state: State, lives: Lives, refused: frozenset[Room]
-    ) -> Iterator[Outcome]:
-        """A write lands and completes; where its target has died, or refuses it, it is cut."""
-        for number, write in state.writes:
-            if write.state != which or write.destination.is_read:
-                continue
-            if self.is_there(write, lives) and not is_refused(write.destination, refused):
-                step = self.host.step(state, lives, acts.end_write, number, "completed")
-                yield self.landed(self.outcome(step, write_name(write), refused), number, write)
-            else:
-                step = self.host.step(
-                    state,
-                    lives,
-                    acts.mark_write,
-                    number,
-                    "over" if self.topology.settles_writes else "cut",
-                    True,
+        name, content = channel[0]
+        begins_turn = "steps" in self.reductions and name in TAKEN_BY_TURNS
+        step = self.host.step(state, members, acts.deliver, to, channel[0], begins_turn)
+        outcome = self.outcome(step, str(name), channel[1:])
+        if begins_turn and "relays" in self.reductions and is_relayed(state, outcome):
+            outcome = _at_once(outcome)
+        if name not in (acts.LINK_RESTORED, GAP):
+            room = content.addressed.room
+            if (to, room) in state.ended:
+                is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, room)
+                outcome = (
+                    _at_once(outcome) if is_noted else self._at_once_if_ignored(outcome, state)
                 )
-                yield self.outcome(step, write_name(write), refused)
+        yield outcome
 
-    def _land_failed(
-        self, state: State, lives: Lives, refused: frozenset[Room]
-    ) -> Iterator[Outcome]:
-        for number, write in state.writes:
-            after = {"failed": "over", "unconfirmed": "cut", "dropped": ""}.get(write.state)
-            if write.destination.is_read:  # see ``offers.py``
-                continue
-            if (
-                after is not None
-                and self.is_there(write, lives)
-                and not is_refused(write.destination, refused)
-            ):
-                act = (
-                    (acts.mark_write, number, after, False)
-                    if after
-                    else (acts.forget_write, number)
-                )
-                step = self.host.step(state, lives, *act)
-                yield self.landed(self.outcome(step, write_name(write), refused), number, write)
+    def _at_once_if_ignored(self, outcome: Outcome, before: State) -> Outcome:
+        """The reduction ``unheeded``: deliver a message first if its ended room ignores it.
 
-    def _settle_writes(
-        self, which: tuple[str, ...], state: State, lives: Lives
-    ) -> Iterator[Outcome]:
-        for number, write in state.writes:
-            if write.state in which:
-                step = self.host.step(state, lives, acts.end_write, number, "settled")
-                yield self.outcome(step, write_name(write))
-
-    def _drop_writes(self, state: State, lives: Lives) -> Iterator[Outcome]:
-        for number, write in state.writes:
-            if write.state in ("unconfirmed", "cut"):
-                yield self.outcome(
-                    self.host.step(state, lives, acts.drop_write, number), write_name(write)
-                )
-
-    def _lose_dropped(self, state: State, lives: Lives) -> Iterator[Outcome]:
-        for number, write in state.writes:
-            if write.state == "dropped":
-                yield self.outcome(
-                    self.host.step(state, lives, acts.forget_write, number), write_name(write)
-                )
-
-    def _settle_fenced(
-        self, state: State, lives: Lives, refused: frozenset[Room]
-    ) -> Iterator[Outcome]:
-        """The writer learns from a living decode rank that the generation of an unconfirmed write
-        is closed.
+        An ended room stays ended, so the message could never do more. This needs that no later
+        request has the same room.
         """
-        for number, write in state.writes:
-            is_closed = self.is_there(write, lives) and is_fenced(write.destination, refused)
-            if is_closed and write.state in ("unconfirmed", "cut"):
-                step = self.host.step(state, lives, acts.end_write, number, "settled")
-                yield self.outcome(step, write_name(write), refused)
+        is_ignored = outcome.after[0] is before and not outcome.effects and not outcome.events
+        return _at_once(outcome) if is_ignored and "unheeded" in self.reductions else outcome
 
-    def landed(self, outcome: Outcome, number: int, write: Write) -> Outcome:
-        """Add to an outcome that the bytes of the write have landed."""
-        target = write.destination
-        event = WriteLanded(0.0, target.node, number, target.incarnation, write.pages)
-        effect = (self.host.process_of[target.node], (acts.place, write))
-        marks = ("late_landing",) * (write.state != "posted")
-        return outcome._replace(
-            effects=(effect, *outcome.effects), events=(event, *outcome.events), marks=marks
-        )
-
-    # -- effects on other cells, and idle nodes
-
-    def _post(self, channel: tuple[Any, ...], messages: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _append_messages(self, channel: Channel, messages: Channel) -> Channel:
         """Append messages to a channel, under two reductions.
 
         ``statuses``: a status replaces an earlier one that is still in flight. A receiver that
@@ -659,15 +398,79 @@ class Cluster:
             if "repeats" in self.reductions and message in channel:
                 continue
             if "statuses" in self.reductions and message[0] in REPLACED_BY_LATER:
-                channel = tuple([each for each in channel if each[1][:-1] != message[1][:-1]])
+                # The last field is the status itself. The others say what it is about.
+                subject = message[1][:-1]
+                channel = tuple([each for each in channel if each[1][:-1] != subject])
             channel = send(channel, message)
         return channel
 
-    def _affect(self, state: State, news: tuple[tuple[Any, ...], ...]) -> State:
-        return self.host.step(state, (), acts.affect, news).state
+    # -- starting and stopping
 
-    def _survey(self, cell: str, value: Any) -> Iterator[Any]:
-        if cell in self.parts:
-            for worker in value.thaw().body.workers.values():
-                worker.rank.numbers.expire(math.inf)  # the last expiry of all
+    def _add_restarts(self) -> None:
+        if any(self.faults.get(kind, 0) for kind in STOPPING):
+            for engine in self.engines:
+                self.add_for_engine(f"{engine} starts again", "step", engine, self.start)
+
+    def die(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
+        """Kill an engine and its bootstrap server."""
+        if state.up:
+            yield self.apply_to_engine((acts.die,), state, members, *others)
+
+    def start(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
+        """Restart a dead engine and its bootstrap server."""
+        if not state.up:
+            yield self.apply_to_engine((acts.call_method, "start"), state, members, *others)
+
+    def apply_to_engine(
+        self, act: tuple[Any, ...], state: State, members: Members, *rest: State
+    ) -> Outcome:
+        """Apply an act, with its arguments, to all ``cells_of`` an engine. Its peers notice."""
+        before = members
+        others = []
+        events: list[object] = []
+        sent: list[tuple[str, object]] = []
+        for each in rest:
+            step = self.host.step(each, members, *act)
+            others.append(step.state)
+            members = step.members
+            events += step.events
+            sent += step.sent
+        step = self.host.step(state, members, *act)
+        step = step._replace(events=(*events, *step.events), sent=(*sent, *step.sent))
+        outcome = self.outcome(step, "", *others)
+        return self.with_notices(outcome, before, state.name, is_planned=act[0] is acts.leave)
+
+    # -- the steps of faults, under the reduction ``causes``
+
+    def cause(self, name: str) -> str:
+        """Return the cause with which a fault of this name ends a request."""
+        return INJECTED if "causes" in self.reductions else name
+
+    def fault_step(self, state: State, members: Members, *act: Any) -> Step:
+        """Take a step of an engine in which a fault makes a request fail."""
+        if "causes" in self.reductions:
+            return self.host.step(state, members, injected, *act)
+        return self.host.step(state, members, *act)
+
+    def client_leaves(self, router: State, members: Members, rid: str) -> Step:
+        """Take the router's step in which a client closes its connection."""
+        step = self.host.step(router, members, acts.call_method, "client_leaves", rid)
+        return with_injected_aborts(step) if "causes" in self.reductions else step
+
+    # -- callbacks of the search
+
+    def _apply_effects(self, state: State, effects: tuple[object, ...]) -> State:
+        return self.host.step(state, (), acts.apply_effects, effects).state
+
+    def _survey(self, cell: str, state: State) -> Iterator[object]:
+        """Yield what each rank of an idle process still holds."""
+        if cell in self.processes:
+            for worker in state.thaw().body.workers.values():
+                # No move expires the attempt counts, which would otherwise be reported as a leak.
+                worker.rank.numbers.expire(math.inf)
                 yield worker.survey()
+
+
+def _at_once(outcome: Outcome) -> Outcome:
+    """Mark an outcome as one that the search may take without trying the state's other moves."""
+    return outcome._replace(marks=(*outcome.marks, AT_ONCE))

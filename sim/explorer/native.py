@@ -1,5 +1,4 @@
-"""The Python side of ``_search.c``, which computes successors from its own tables and calls back
-here on a miss.
+"""The Python side of ``_search.c``, which caches successors and calls back here on a miss.
 
 Without a compiler the breadth-first search uses the numpy tables of ``tables.py``, and there is no
 depth-first search.
@@ -16,15 +15,18 @@ import numpy as np
 
 from kvpoll.sim.explorer import budget
 from kvpoll.sim.explorer.system import AT_ONCE, Move, Outcome
-from kvpoll.sim.explorer.tables import Effects, Group, Learned, Orders
+from kvpoll.sim.explorer.tables import EffectEncoder, Effects, Group, Ints, Learned, Rows
 
 try:
     compiled: Any = import_module("kvpoll.sim.explorer._search")
 except ImportError:
     compiled = None
 
-OWED, WAITED_FOR, STEP, HASTY = 1, 2, 4, 8
-"""The flags of outcomes and states, as in ``_search.c``."""
+# The flags of an outcome, as in ``_search.c``. A state has the flags of its outcomes.
+OWED: Final = 1  # The move is fair.
+WAITED_FOR: Final = 2  # Moves of higher levels wait for it.
+STEP: Final = 4  # It is fair, and of the kind "step".
+SINGLE_STEP: Final = 8  # It is marked ``AT_ONCE``. Of a state: no other outcome was taken.
 
 _CHANGE: Final = (0, 0)
 """The part of an outcome that the C code fills in."""
@@ -33,24 +35,26 @@ _CHANGE: Final = (0, 0)
 class Model(ABC):
     """The callbacks by which the C code queries a system.
 
-    levels: the groups of moves, by patience. tables: the C code's cache of the answers.
+    levels: the groups of moves, by patience.
+    tables: the C code's cache of the answers.
     """
 
     def __init__(
-        self, levels: Sequence[Sequence[Group]], effects: Sequence[Effects], orders: Orders
+        self, levels: Sequence[Sequence[Group]], effects: Sequence[Effects], encoder: EffectEncoder
     ) -> None:
         self.groups = [group for level in levels for group in level]
-        self.effects, self.orders = effects, orders
+        self.effects = effects
+        self.encoder = encoder
         self.cells = [each.values for each in effects]
         self._flags = {
             number: _flags_of(move) for group in self.groups for number, move in group.moves
         }
-        self._budget = orders.places[budget.CELL]
-        layout = list[int]()
+        self._budget = encoder.places[budget.CELL]
+        layout: list[int] = []
         for patience, level in enumerate(levels):
             for group in level:
                 needed = -1 if group.needed is None else group.needed
-                layout += [patience, needed, group.hears, len(group.scope), *group.scope]
+                layout += [patience, needed, group.delivers, len(group.scope), *group.scope]
         self.tables = compiled.tables(
             np.array(layout, np.int32).tobytes(), len(effects), self._budget
         )
@@ -65,26 +69,32 @@ class Model(ABC):
         return self.groups[number].is_possible(value)
 
     def outcomes(self, number: int, combination: tuple[int, ...]) -> list[int]:
-        """The outcomes of a group's moves for these cell values: their count, then each in
-        ``_search.c``'s layout.
+        """Return a group's outcomes for these value numbers: their count, and a row for each.
+
+        ``_search.c`` declares the fields of a row.
         """
-        group, cells, numbers = self.groups[number], self.cells, [0]
+        group = self.groups[number]
+        cells = self.cells
         values = [
-            cells[cell].values[part] for cell, part in zip(group.scope, combination, strict=True)
+            cells[cell].values[value] for cell, value in zip(group.scope, combination, strict=True)
         ]
+        count = 0
+        rows: list[int] = []
         for move_number, move in group.moves:
             for index, outcome in enumerate(move.act(*values)):
-                writes = list[int]()
+                writes: list[int] = []
                 for cell, before, after in zip(group.scope, values, outcome.after, strict=True):
                     if after is not before:
                         writes += (cell, cells[cell].number(after))
-                effects = self.orders.of(outcome, group.scope)
-                flags = self._flags[move_number] | HASTY * (AT_ONCE in outcome.marks)
+                effects = self.encoder.of(outcome, group.scope)
+                flags = self._flags[move_number]
+                if AT_ONCE in outcome.marks:
+                    flags |= SINGLE_STEP
                 witness = self.witness(move_number, outcome)
-                numbers += (move_number, index, flags, witness, len(writes) // 2, len(effects) // 2)
-                numbers += (*_CHANGE, *writes, *effects)
-                numbers[0] += 1
-        return numbers
+                rows += (move_number, index, flags, witness, len(writes) // 2, len(effects) // 2)
+                rows += (*_CHANGE, *writes, *effects)
+                count += 1
+        return [count, *rows]
 
     @abstractmethod
     def witness(self, move: int, outcome: Outcome) -> int:
@@ -98,20 +108,26 @@ class Model(ABC):
 
 
 def _flags_of(move: Move) -> int:
-    return (
-        OWED * move.fair
-        | WAITED_FOR * move.is_waited_for
-        | STEP * (move.fair and move.kind == "step")
-    )
+    if not move.fair:
+        return 0
+    flags = OWED
+    if move.is_waited_for:
+        flags |= WAITED_FOR
+    if move.kind == "step":
+        flags |= STEP
+    return flags
 
 
 class Expander(Model):
-    """The successors of many states at a time, for the breadth-first search. learned: the outcomes
-    of all groups.
+    """Computes the successors of many states at a time, for the breadth-first search.
+
+    learned: the outcomes of all groups.
     """
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(
+        self, levels: Sequence[Sequence[Group]], effects: Sequence[Effects], encoder: EffectEncoder
+    ) -> None:
+        super().__init__(levels, effects, encoder)
         self.learned = Learned()
         self._closed: set[int] = set()
         self._moves: list[int] = []
@@ -124,18 +140,17 @@ class Expander(Model):
     def applied(self, cell: int, value: int, operation: int) -> int:
         return value if cell in self._closed else self.effects[cell].after(value, operation)
 
-    def expand(self, block: Any, closed: set[int]) -> tuple[Any, Any, Any, Any]:
-        """The parent, outcome and row of each successor, in the order of their groups, and the
-        flags of each state.
+    def expand(self, block: Rows, closed: set[int]) -> tuple[Ints, Ints, Rows, Ints]:
+        """Return the parent, outcome and row of each successor, and the flags of each state.
 
         closed: the cells of monitors that receive no more events.
         """
-        has_closed, self._closed = closed != self._closed, set(closed)
-        links, rows, flags = (
-            np.frombuffer(each, np.int32)
-            for each in compiled.expand(self.tables, self, block.tobytes(), has_closed)
-        )
+        is_cache_stale = closed != self._closed
+        self._closed = set(closed)
+        buffers = compiled.expand(self.tables, self, block.tobytes(), is_cache_stale)
+        links, rows, flags = (np.frombuffer(buffer, np.int32) for buffer in buffers)
         self.learned.move.extend(self._moves[self.learned.move.size :])
         parent, outcome, group = links.reshape(-1, 3).T.astype(np.int64)
-        order = np.lexsort((group, flags[parent] & HASTY == 0))
+        # This is the order of the search in numpy, so that both find the same counterexamples.
+        order = np.lexsort((group, flags[parent] & SINGLE_STEP == 0))
         return parent[order], outcome[order], rows.reshape(-1, block.shape[1])[order], flags

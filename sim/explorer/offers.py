@@ -11,14 +11,14 @@ from functools import partial
 from typing import Final
 
 from kvpoll.sim.explorer import acts
-from kvpoll.sim.explorer.host import Lives, Process, State, Step, Write
+from kvpoll.sim.explorer.host import Members, Step
 from kvpoll.sim.explorer.moves import Cluster
+from kvpoll.sim.explorer.process import Process, State, Write
 from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.inputs.faults import table
 from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner, offer_name
 from kvpoll.sim.simulator.ordered import write_name
 from kvpoll.spec.fault_traits import kinds_with
-from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import WriteLanded
 
 FAILURES: Final = {
@@ -30,15 +30,15 @@ FAILURES: Final = {
 """
 
 Event = Callable[[Process, int, Write], Answer]
+"""What happens to a read on decode. It returns the answer for prefill, or "" for none."""
 
 
 def add_moves(cluster: Cluster) -> None:
     """Add the moves of the offers between each two processes, if decode reads."""
-    for prefill in [
-        each
-        for each in cluster.parts
-        if NodeName.parse(each).is_prefill and cluster.topology.mapped
-    ]:
+    if not cluster.topology.mapped:
+        return
+    for prefill in cluster.prefill_processes:
+        # Each move has a name, a kind, an event, and the states of the offers that it applies to.
         moves: list[tuple[str, str, Event, tuple[str, ...]]] = [
             (f"{prefill} goes on", "step", _arrive, ("posted",)),
             (f"{prefill} goes on later", "late", _arrive, ("late", "dropped", "orphan")),
@@ -46,21 +46,13 @@ def add_moves(cluster: Cluster) -> None:
             (f"a late write of {prefill} ends", "late", _land, ("late",)),
             (f"a failed write of {prefill} lands", "late", _land, ("dropped",)),
             (f"a write of the former {prefill} ends", "late", _land, ("orphan",)),
-            *(
-                (f"a read from {prefill} {how}", kind, _fail, ("posted",))
-                for kind, how in FAILURES.items()
-            ),
         ]
-        for decode in [each for each in cluster.parts if NodeName.parse(each).is_decode]:
+        for kind, how in FAILURES.items():
+            moves.append((f"a read from {prefill} {how}", kind, _fail, ("posted",)))
+        for decode in cluster.decode_processes:
             for name, kind, event, states in moves:
-                cluster.add(
-                    name,
-                    kind,
-                    prefill,
-                    partial(_move, cluster, event, states),
-                    decode,
-                    waits="writes",
-                )
+                act = partial(_move, cluster, event, states)
+                cluster.add(name, kind, prefill, act, decode, waits="writes")
 
 
 def _move(
@@ -68,31 +60,32 @@ def _move(
     event: Event,
     states: tuple[str, ...],
     prefill: State,
-    lives: Lives,
+    members: Members,
     decode: State,
 ) -> Iterator[Outcome]:
+    """Apply an event to any one offer on decode, and deliver the answer to prefill."""
+    is_arrival = event is _arrive
     for number, write in prefill.writes:
-        target, is_arrival = write.destination, event is _arrive
-        if (
-            target.is_read
-            and target.node in decode.nodes
-            and write.state in states
-            and write.has_arrived != is_arrival
-        ):
-            there = Step(decode, lives, (("answer", ""),), (), ())
-            if cluster.is_there(write, lives):
-                there = cluster.host.step(decode, lives, _on_decode, event, number, write)
-            ((_, answer),) = there.sent
-            step = cluster.host.step(prefill, lives, _on_prefill, event, number, answer)
-            step = step._replace(
-                events=(*there.events, *step.events), marks=(*there.marks, *step.marks)
-            )
-            label = (
-                f"{offer_name(write.source, write.chunk, target)} arrives"
-                if is_arrival
-                else write_name(write)
-            )
-            yield cluster.outcome(step, label, there.state)
+        target = write.destination
+        is_offer_to_decode = target.is_read and target.node in decode.nodes
+        is_next = not write.has_arrived if is_arrival else write.has_arrived
+        if not (is_offer_to_decode and is_next and write.state in states):
+            continue
+        if cluster.is_target_up(write, members):
+            on_decode = cluster.host.step(decode, members, _on_decode, event, number, write)
+            [(_, answer)] = on_decode.sent
+        else:
+            on_decode = Step(decode, members, sent=(), events=(), marks=())
+            answer = ""
+        step = cluster.host.step(prefill, members, _on_prefill, event, number, answer)
+        step = step._replace(
+            events=(*on_decode.events, *step.events), marks=(*on_decode.marks, *step.marks)
+        )
+        if is_arrival:
+            label = f"{offer_name(write.source, write.chunk, target)} arrives"
+        else:
+            label = write_name(write)
+        yield cluster.outcome(step, label, on_decode.state)
 
 
 def _on_decode(process: Process, event: Event, number: int, write: Write) -> None:
@@ -100,23 +93,26 @@ def _on_decode(process: Process, event: Event, number: int, write: Write) -> Non
 
 
 def _on_prefill(process: Process, event: Event, number: int, answer: Answer) -> None:
-    """A read that is over without an answer was cancelled, or its decode has died."""
-    write = process.writes[number] = process.writes[number]._replace(has_arrived=True)
+    """Deliver decode's answer. A read that ends without one was cancelled, or decode has died."""
+    write = process.writes[number]._replace(has_arrived=True)
+    process.writes[number] = write
+    is_completed = answer == "completed"
     if write.state == "orphan":
         if event is _land:
-            acts.resume_write(process, number, answer == "completed")
-    elif answer or event is not _arrive:
-        may_land = event is _fail or (event is _arrive and answer == "completed")
-        if write.state != "dropped":
-            process.end_offer(number, answer == "completed", may_land)
-        elif not may_land:
-            del process.writes[number]
+            acts.resume_write(process, number, lands=is_completed)
+        return
+    if event is _arrive and not answer:
+        return  # A later move ends the read.
+    # A failed read may still place bytes, and so may one that was wrongly answered on arrival.
+    may_land = event is _fail or (event is _arrive and is_completed)
+    if write.state != "dropped":
+        process.end_offer(number, is_completed, may_land)
+    elif not may_land:
+        del process.writes[number]
 
 
 def _read(write: Write) -> Read:
-    """A write's number is reused as soon as prefill has forgotten it, so it cannot name
-    the read.
-    """
+    # A write's number is reused as soon as prefill has forgotten it, so it cannot name the read.
     name = write.source, write.own, write.chunk, write.pages
     return Read(write.destination.incarnation, write.destination.generation, name)
 
@@ -135,11 +131,12 @@ def _fail(process: Process, number: int, write: Write) -> Answer:
 
 
 def _land(process: Process, number: int, write: Write) -> Answer:
-    host, target = process.body.host, write.destination
+    host = process.body.host
+    target = write.destination
     reader = _reader(process, write)
     if _read(write) in reader.running:
         host.emit(WriteLanded(0.0, target.node, number, target.incarnation, write.pages))
-        acts.place(process, write)
+        acts.place_write(process, write)
         if write.state != "posted":
             host.mark(target.node, "late_landing")
     return reader.landed(_read(write))

@@ -26,11 +26,18 @@ from kvpoll.sim.simulator.collector import collecting_rarely
 FOUND: Final = "found"
 """Why the C code stops at a state that breaks an invariant, or that it was asked to find."""
 
+NO_STATE: Final = 1
+"""A hash that no state has in the C code, because it is odd."""
+
 
 class Pass(NamedTuple):
-    """What one call of the C code returns. path: (row, move, which of its outcomes) of each step to
-    where it stopped.
-    witnessed: a flag for each ``Witnessed``. rows, flagged, links: the core, as arrays.
+    """What one call of the C code returns.
+
+    * ended: why it has stopped early, or "".
+    * held: the bytes of its memory.
+    * path: (row, move, which of its outcomes) of each step to where it has stopped.
+    * witnessed: for each number that ``Proof.witness`` has given, whether it was taken.
+    * rows, flagged, links: the core's states, their (hash, flags), and their edges.
     """
 
     ended: str
@@ -57,23 +64,25 @@ class Proof(native.Model):
     def __init__(
         self, search: Search, progress: Callable[[Progress, Search], None], max_states: float
     ) -> None:
-        super().__init__(search.levels, search.effects, search.orders)
+        super().__init__(search.levels, search.effects, search.encoder)
         self.search = search
         self.found: dict[str, Broken] = {}
         self.stopped = ""
         self.reached = Progress(0, 0, 0, 0, 0.0, 0)
         self.witnessed = Witnessed()
-        self._progress, self._max_states, self._began = progress, max_states, time.monotonic()
+        self._progress = progress
+        self._max_states = max_states
+        self._began = time.monotonic()
         self._witnesses: dict[tuple[Any, ...], int] = {}
 
     @collecting_rarely()
     def run(self, only: tuple[str, ...] | None = None) -> None:
-        """Search, then check idle nodes and liveness. only: the invariants to check; None
-        is all.
-        """
+        """Search, then check idle nodes and liveness: all invariants, or those in ``only``."""
         done = self._pass()
         self.stopped = self.stopped or done.ended
-        self.reached = Progress(done.states, done.edges, done.depth, 0, 0.0, done.held)
+        self.reached = Progress(
+            done.states, done.edges, done.depth, frontier=0, seconds=0.0, bytes=done.held
+        )
         for (marks, kinds), is_seen in zip(self._witnesses, done.witnessed, strict=False):
             if is_seen:
                 self.witnessed.add(marks, kinds)
@@ -82,23 +91,19 @@ class Proof(native.Model):
         elif not done.ended:
             self._check_core(done, only)
 
-    def _pass(self, wanted: int = 1) -> Pass:
-        """Run the C search once. wanted: the hash of a state at which to stop; the default matches
-        none, as it is odd.
-        """
+    def _pass(self, wanted: int = NO_STATE) -> Pass:
+        """Run the C search once, up to the state with the hash ``wanted``."""
         search = self.search
-        return Pass(
-            *native.compiled.search(
-                self.tables, self, search.keep_graph, search.memory_bytes, wanted
-            )
+        fields = native.compiled.search(
+            self.tables, self, search.keep_graph, search.memory_bytes, wanted
         )
+        return Pass(*fields)
 
     # -- callbacks of the C code
 
     def witness(self, move: int, outcome: Outcome) -> int:
-        return self._witnesses.setdefault(
-            (outcome.marks, tuple(map(type, outcome.events))), len(self._witnesses)
-        )
+        key = (outcome.marks, tuple(map(type, outcome.events)))
+        return self._witnesses.setdefault(key, len(self._witnesses))
 
     def applied(self, cell: int, value: int, operation: int) -> int:
         after = self.effects[cell].after(value, operation)
@@ -106,14 +111,18 @@ class Proof(native.Model):
 
     def goes_on(self, states: int, edges: int, depth: int, held: int) -> bool:
         """Report progress, and check the limits."""
-        if not self.reached.states:
-            self._progress(
-                Progress(states, edges, depth, 0, time.monotonic() - self._began, held), self.search
-            )
-            self.stopped = (
-                "interrupted" if self.search.stop else "limit" if states >= self._max_states else ""
-            )
-            self.stopped = self.stopped or "memory" * (held > self.search.memory_bytes)
+        # A later pass only finds the path to a known state, and must not be cut short.
+        is_first_pass = self.reached.states == 0
+        if is_first_pass:
+            seconds = time.monotonic() - self._began
+            progress = Progress(states, edges, depth, frontier=0, seconds=seconds, bytes=held)
+            self._progress(progress, self.search)
+            if self.search.stop:
+                self.stopped = "interrupted"
+            elif states >= self._max_states:
+                self.stopped = "limit"
+            elif held > self.search.memory_bytes:
+                self.stopped = "memory"
         return not self.stopped
 
     # -- the core
@@ -124,18 +133,18 @@ class Proof(native.Model):
         hashes, flags = np.frombuffer(done.flagged, np.uint64).reshape(-1, 2).T
 
         def path_to(state: int) -> list[Taken]:
+            # No paths were kept, so the search is repeated up to that state.
             return self._steps(self._pass(int(hashes[state])))
 
-        self.found = search.broken_when_idle(
-            rows, np.flatnonzero(flags & np.uint64(native.OWED) == 0), path_to
-        )
+        quiet = np.flatnonzero(flags & np.uint64(native.OWED) == 0)
+        self.found = search.broken_when_idle(rows, quiet, path_to)
         if search.keep_graph and len(rows):
             source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T
-            # one extra state for all outside the core
+            # One extra state stands for all those outside the core.
             target = np.where(target < 0, len(rows), target)
-            hasty = np.flatnonzero(flags & np.uint64(native.HASTY))
+            single_step = np.flatnonzero(flags & np.uint64(native.SINGLE_STEP))
             graph = with_moves(
-                search, len(rows) + 1, np.arange(len(rows)), (source, target, move), hasty
+                search, len(rows) + 1, np.arange(len(rows)), (source, target, move), single_step
             )
             self.found = broken_in(search, graph, rows, only, path_to) | self.found
         self.stopped = FOUND if self.found else ""
@@ -144,11 +153,8 @@ class Proof(native.Model):
         """The moves and outcomes of a path."""
         steps = []
         for row, number, index in done.path:
-            move, cells = (
-                self.search.system.moves[number],
-                self.search.cells_of(np.frombuffer(row, np.int32)),
-            )
-            steps.append(
-                Taken(move, list(move.act(*[cells[name] for name in move.scope]))[index], -1)
-            )
+            move = self.search.system.moves[number]
+            cells = self.search.cells_of(np.frombuffer(row, np.int32))
+            outcomes = list(move.act(*[cells[name] for name in move.scope]))
+            steps.append(Taken(move, outcomes[index], state=-1))
         return steps

@@ -10,7 +10,7 @@ without the deadline moves, unless the search has a clock.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -19,6 +19,7 @@ from kvpoll.sim.explorer.liveness import FairGraph, Graph
 from kvpoll.sim.explorer.moves import HEAL
 from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
 from kvpoll.sim.explorer.system import Move
+from kvpoll.sim.explorer.tables import Ints, Numbers
 
 PROMPT: Final = ("L2", "S6", "L9")
 """The invariants with a bound of seconds. They must hold without any deadline passing, and without
@@ -33,9 +34,11 @@ allowed for it.
 RECOVER: Final = "L4"
 
 
-class Promise(NamedTuple):
-    """An obligation that must not stay open for ever: the states in which it is open, and the text
-    of its violation.
+class Obligation(NamedTuple):
+    """Something that must not stay open for ever.
+
+    owing: for each state, whether it is open there.
+    text: the message of its violation.
     """
 
     invariant: str
@@ -43,10 +46,8 @@ class Promise(NamedTuple):
     text: str
 
 
-def broken_promises(search: Search, only: tuple[str, ...] | None = None) -> dict[str, Broken]:
-    """Invariants that some fair behaviour breaks for ever. The search must have kept its whole
-    graph.
-    """
+def liveness_violations(search: Search, only: tuple[str, ...] | None = None) -> dict[str, Broken]:
+    """Return the invariants that some fair behaviour violates for ever."""
     assert search.keep_graph and not search.stopped, "liveness needs the whole graph"
     return broken_in(search, graph_of(search), np.concatenate(search.rows), only, lambda state: [])
 
@@ -54,65 +55,56 @@ def broken_promises(search: Search, only: tuple[str, ...] | None = None) -> dict
 def broken_in(
     search: Search,
     graph: Graph,
-    rows: Any,
+    rows: Numbers,
     only: tuple[str, ...] | None,
     path_to: Callable[[int], list[Taken]],
 ) -> dict[str, Broken]:
-    """Like ``broken_promises``, for a subgraph.
+    """Like ``liveness_violations``, for a subgraph.
 
     States beyond the last row have no open obligation. path_to: returns the path to an initial
     state of the subgraph.
     """
     fair = FairGraph(graph)
     found: dict[str, Broken] = {}
-    for promise in (*_pending(search, rows), *_recovery(search, rows), *_holdings(search, rows)):
-        if promise.invariant in search.found or (
-            only is not None and promise.invariant not in only
-        ):
+    for obligation in (*_pending(search, rows), *_recovery(search, rows), *_holdings(search, rows)):
+        name = obligation.invariant
+        is_wanted = only is None or name in only
+        if not is_wanted or name in search.found or not obligation.owing.any():
             continue
-        broken = _break(search, fair, rows, promise, path_to) if promise.owing.any() else None
-        if broken is not None and (
-            promise.invariant not in found or broken.depth < found[promise.invariant].depth
-        ):
-            found[promise.invariant] = broken
+        broken = _find_lasso(search, fair, rows, obligation, path_to)
+        if broken is None:
+            continue
+        if name not in found or broken.depth < found[name].depth:
+            found[name] = broken
     return found
 
 
-def _pending(search: Search, rows: Any) -> Iterator[Promise]:
-    """What the timed monitors would report if time went by."""
+def _pending(search: Search, rows: Numbers) -> Iterator[Obligation]:
+    """Yield an obligation for each violation that a timed monitor would report if time passed."""
     for place, judge in enumerate(search.judges, len(search.system.cells)):
         values = search.values[place].values
-        for expected in sorted(
-            {expected for value in values for expected in value.pending}, key=repr
-        ):
-            texts = [
-                value.pending[expected].text if expected in value.pending else None
-                for value in values
-            ]
-            owing = np.array([text is not None for text in texts], np.bool_)[rows[:, place]]
-            yield Promise(judge.invariant, owing, next(text for text in texts if text is not None))
+        keys = {key for value in values for key in value.pending}
+        for key in sorted(keys, key=repr):
+            is_pending = np.array([key in value.pending for value in values], np.bool_)
+            first = values[int(is_pending.argmax())].pending[key]
+            yield Obligation(judge.invariant, owing=is_pending[rows[:, place]], text=first.text)
 
 
-def _recovery(search: Search, rows: Any) -> Iterator[Promise]:
+def _recovery(search: Search, rows: Numbers) -> Iterator[Obligation]:
     """The obligation to reach the heal, since L4 checks only what comes after it."""
     if RECOVER not in search.places or not any(move.name == HEAL for move in search.system.moves):
         return
     place = search.places[RECOVER]
-    healed = np.array(
-        [
-            value.violated is not None or value.thaw()["_healed"]
-            for value in search.values[place].values
-        ],
-        np.bool_,
-    )
-    yield Promise(
-        RECOVER, ~healed[rows[:, place]], "the faults have stopped, but the restarts are never done"
-    )
+    values = search.values[place].values
+    healed = [value.violated is not None or value.thaw()["_healed"] for value in values]
+    owing = ~np.array(healed, np.bool_)[rows[:, place]]
+    yield Obligation(RECOVER, owing, "the faults have stopped, but the restarts are never done")
 
 
-def _holdings(search: Search, rows: Any) -> Iterator[Promise]:
-    """The obligations of R1, which is checked on idle nodes: a node must not stay busy and
-    non-empty for ever.
+def _holdings(search: Search, rows: Numbers) -> Iterator[Obligation]:
+    """Yield for each node the obligation to become empty.
+
+    R1 is checked only on idle nodes, so it would miss a leak on one that stays busy for ever.
     """
     for place, cell in enumerate(search.system.cells):
         held = np.zeros(len(search.values[place].values), np.bool_)
@@ -121,7 +113,7 @@ def _holdings(search: Search, rows: Any) -> Iterator[Promise]:
                 entries for event in search.survey(place, value) for _, entries in event.tables
             )
         if held.any():
-            yield Promise(
+            yield Obligation(
                 "R1",
                 held[rows[:, place]],
                 f"{cell.name} never comes to rest, and holds something for ever",
@@ -132,57 +124,66 @@ def _is_retry(move: Move) -> bool:
     return move.kind == "retry" or move.name.endswith(" tries again")
 
 
-def _break(
+def _find_lasso(
     search: Search,
     fair: FairGraph,
-    rows: Any,
-    promise: Promise,
+    rows: Numbers,
+    obligation: Obligation,
     path_to: Callable[[int], list[Taken]],
 ) -> Broken | None:
+    """Return a fair behaviour in which an obligation stays open for ever, if there is one."""
     allowed = None
-    if promise.invariant in PROMPT and not search.system.has_clock:
-        retries = promise.invariant == STALL
+    if obligation.invariant in PROMPT and not search.system.has_clock:
+        retries = obligation.invariant == STALL
         steps_only = [
             move.kind == "step" or (retries and _is_retry(move)) for move in search.system.moves
         ]
         allowed = np.array(steps_only, np.bool_)
-    owing = np.concatenate([promise.owing, np.zeros(fair.graph.states - len(rows), np.bool_)])
+    owing = np.concatenate([obligation.owing, np.zeros(fair.graph.states - len(rows), np.bool_)])
     lasso = fair.leads_to(owing, ~owing, allowed)
     if lasso is None:
         return None
-    steps = (
-        path_to(lasso.start) + _taken(search, rows, lasso.prefix),
-        _taken(search, rows, lasso.cycle),
-    )
-    text, place = promise.text, search.places.get(promise.invariant)
+    prefix = path_to(lasso.start) + _taken(search, rows, lasso.prefix)
+    cycle = _taken(search, rows, lasso.cycle)
+    text = obligation.text
+    place = search.places.get(obligation.invariant)
     if place is not None:
         pending = search.values[place].values[rows[lasso.knot, place]].pending
         text = next((violated.text for violated in pending.values()), text)
-    return Broken(promise.invariant, text, *steps)
+    return Broken(obligation.invariant, text, prefix, cycle)
 
 
 def graph_of(search: Search) -> Graph:
     """Everything that the search has explored, as arrays."""
-    source, target, move = np.concatenate(
-        [np.stack(edge) for edge in search.edges] or [np.zeros((3, 0), np.int32)], axis=1
-    )
-    start, hasty = np.zeros(1, np.int64), np.concatenate(search.hasty)
-    return with_moves(search, search.visited.count, start, (source, target, move), hasty)
+    blocks = [np.stack(edges) for edges in search.edges] or [np.zeros((3, 0), np.int32)]
+    source, target, move = np.concatenate(blocks, axis=1)
+    start = np.zeros(1, np.int64)
+    single_step = np.concatenate(search.single_step)
+    return with_moves(search, search.visited.count, start, (source, target, move), single_step)
 
 
 def with_moves(
-    search: Search, states: int, initial: Any, edges: tuple[Any, Any, Any], hasty: Any
+    search: Search, states: int, initial: Ints, edges: tuple[Ints, Ints, Ints], single_step: Ints
 ) -> Graph:
-    """A graph of these edges (sources, targets, moves). Every fair move is a fairness class of its
-    own.
-    """
+    """Return the graph of these edges, in which each fair move is a fairness class of its own."""
+    source, target, move = edges
     moves = search.system.moves
     classes = np.array([number if each.fair else -1 for number, each in enumerate(moves)], np.int16)
     patience = np.array([PATIENCE.get(each.kind, 0) for each in moves], np.int8)
-    return Graph(states, initial, *edges, classes, hasty, patience, search.is_waited_for)
+    return Graph(
+        states=states,
+        initial=initial,
+        source=source,
+        target=target,
+        move=move,
+        fair_class=classes,
+        single_step=single_step,
+        patience=patience,
+        is_waited_for=search.is_waited_for,
+    )
 
 
-def _taken(search: Search, rows: Any, steps: list[tuple[int, int, int]]) -> list[Taken]:
+def _taken(search: Search, rows: Numbers, steps: list[tuple[int, int, int]]) -> list[Taken]:
     """The outcomes behind the edges of a path."""
     return [
         search.taken_between(rows[source], move, rows[target], target)

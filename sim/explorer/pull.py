@@ -13,8 +13,9 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.explorer import pull_host
-from kvpoll.sim.explorer.host import Lives, State, time_of
+from kvpoll.sim.explorer.host import Members, time_of
 from kvpoll.sim.explorer.moves import Cluster
+from kvpoll.sim.explorer.process import State
 from kvpoll.sim.explorer.pull_host import CLOCK, CalmStage, ExploredHolder, ExploredReader, PullHost
 from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.inputs.model import Model
@@ -34,11 +35,11 @@ FAULTS: Final = kinds_with("with_pull")
 
 
 def check_pull(scenario: Scenario, profile: Profile) -> None:
-    """Raises BadInput for what cannot be explored under the pull protocol."""
+    """Raise BadInput for what cannot be explored under the pull protocol."""
     if others := sorted(scenario.budget.keys() - {TOTAL, *FAULTS}):
-        told = f"with transfer=pull the explorer does not support {', '.join(others)}"
+        problem = f"with transfer=pull the explorer does not support {', '.join(others)}"
         raise scenario.source.error(
-            ("faults",), f"{told}; use {', '.join(FAULTS)}, or explore `pull-lease`"
+            ("faults",), f"{problem}; use {', '.join(FAULTS)}, or explore `pull-lease`"
         )
     if profile.number("kv_lease_s") < HEARTBEATS_PER_LEASE:
         raise BadInput(
@@ -57,103 +58,110 @@ class PullCluster(Cluster):
         super().__init__(*arguments)
         self.host.fleet.prefill_first = True
         self.stage = CalmStage(self.host, Model())  # type: ignore[arg-type]
-        self.timers = functools.cache(
-            lambda state: [(due_s, name_of(call)) for due_s, call in state.thaw().due]
-        )
-        first, *others = self.parts
+        self.timers = functools.cache(_timers_of)
+        first, *others = self.processes
         self.add("time passes", "deadline", first, self._pass_time, *others)
 
     def make_engine(self, engine: str, place: Place) -> Engine:
-        if NodeName.parse(engine).is_prefill:
-            return ExploredHolder(self.stage, NodeName.parse(engine).engine_number, place)
-        return ExploredReader(self.stage, self.host, NodeName.parse(engine).engine_number, place)
+        name = NodeName.parse(engine)
+        if name.is_prefill:
+            return ExploredHolder(self.stage, name.engine_number, place)
+        return ExploredReader(self.stage, self.host, name.engine_number, place)
 
-    def of_transfers(self, engine: str) -> None:
-        self.add(f"{engine} wakes", "step", engine, self._wake)
-        for holder in self._holders(engine):
-            ends, is_over = partial(self._end_reads, holder), partial(self._settle_reads, holder)
-            self.add(f"a read from {holder} ends", "step", engine, ends, holder, waits="writes")
+    def add_transfer_moves(self, process: str) -> None:
+        self.add(f"{process} wakes", "step", process, self._wake)
+        if process not in self.decode_processes:
+            return
+        for holder in self.prefill_processes:
+            end = partial(self._end_reads, holder)
+            settle = partial(self._settle_reads, holder)
+            self.add(f"a read from {holder} ends", "step", process, end, holder, waits="writes")
             self.add(
-                f"a failed read from {holder} is over", "step", engine, is_over, waits="writes"
+                f"a failed read from {holder} is over", "step", process, settle, waits="writes"
             )
 
     def add_own_fault(self, kind: str) -> bool:
         if kind in PAUSES:
             self.add("time passes early", kind, "R", self._pause)
-        for engine in self.parts if kind == "write_fail" else ():
-            for holder in self._holders(engine):
-                self.add(
-                    f"a read from {holder} fails", kind, engine, partial(self._fail_reads, holder)
-                )
-        return kind in (*PAUSES, "write_fail")
-
-    def _holders(self, engine: str) -> list[str]:
-        return [
-            part
-            for part in self.parts
-            if NodeName.parse(engine).is_decode and NodeName.parse(part).is_prefill
-        ]
+            return True
+        if kind == "write_fail":
+            for reader in self.decode_processes:
+                for holder in self.prefill_processes:
+                    fail = partial(self._fail_reads, holder)
+                    self.add(f"a read from {holder} fails", kind, reader, fail)
+            return True
+        return False
 
     # -- time
 
-    def _wake(self, state: State, lives: Lives) -> Iterator[Outcome]:
-        """Fire a timer that is due. Timers fire earliest first, and those of the same second in any
-        order.
-        """
+    def _wake(self, state: State, members: Members) -> Iterator[Outcome]:
+        """Fire a timer that is due: the earliest, or any one of the same second."""
         timers = self.timers(state)
-        for place, (due_s, name) in enumerate(timers):
-            if due_s == timers[0][0] <= time_of(lives) and (due_s, name) not in timers[:place]:
-                yield self.outcome(self.host.step(state, lives, pull_host.wake, place), name)
+        for index, (due_s, name) in enumerate(timers):
+            earliest_s, _ = timers[0]
+            is_due = due_s == earliest_s and due_s <= time_of(members)
+            if is_due and (due_s, name) not in timers[:index]:
+                yield self.outcome(self.host.step(state, members, pull_host.wake, index), name)
 
-    def _pass_time(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
+    def _pass_time(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
         waits_s = [
-            due_s - time_of(lives) for each in (state, *others) for due_s, _ in self.timers(each)
+            due_s - time_of(members) for each in (state, *others) for due_s, _ in self.timers(each)
         ]
         if waits_s and min(waits_s) > 0:
-            yield _later(min(waits_s), state, lives, *others)
+            yield _after_delay(min(waits_s), state, members, *others)
 
-    def _pause(self, router: State, lives: Lives) -> Iterator[Outcome]:
+    def _pause(self, router: State, members: Members) -> Iterator[Outcome]:
         if router.active:
-            yield _later(self.host.profile.number("kv_lease_s"), router, lives)
+            yield _after_delay(self.host.profile.number("kv_lease_s"), router, members)
 
     # -- reads
 
     def _reads(
-        self, holder: str, which: str, state: State, lives: Lives
+        self, holder: str, which: str, state: State, members: Members
     ) -> Iterator[tuple[int, str, bool]]:
-        """The reads from a holder that are in this state: their number and name, and whether the
-        holder is up.
-        """
+        """Yield number and name of each such read from a holder, and whether the holder is up."""
         for number, read in state.writes:
             if read.state == which and self.host.process_of[read.source] == holder:
-                yield number, write_name(read), (engine_of(holder), True, read.own.epoch) in lives
+                is_holder_up = (engine_of(holder), True, read.own.epoch) in members
+                yield number, write_name(read), is_holder_up
 
     def _end_reads(
-        self, holder: str, state: State, lives: Lives, source: State
+        self, holder: str, state: State, members: Members, source: State
     ) -> Iterator[Outcome]:
         """A read copies what the holder's pages hold at this moment, whoever owns them."""
-        for number, name, is_there in self._reads(holder, "posted", state, lives):
-            if is_there:
-                read, pages = dict(state.writes)[number], state.thaw().reads[number][1]
+        for number, name, is_holder_up in self._reads(holder, "posted", state, members):
+            if is_holder_up:
+                read = dict(state.writes)[number]
+                _reader, pages = state.thaw().reads[number]
                 memory = source.thaw().body.workers[read.source].kv
                 copied = memory.copy(pages, read.own.pair, read.destination.incarnation.pair)
-                step = self.host.step(state, lives, pull_host.end_read, number, copied)
+                step = self.host.step(state, members, pull_host.end_read, number, copied)
             else:
-                step = self.host.step(state, lives, pull_host.drop_read, number)
+                step = self.host.step(state, members, pull_host.drop_read, number)
             yield self.outcome(step, name, source)
 
-    def _settle_reads(self, holder: str, state: State, lives: Lives) -> Iterator[Outcome]:
-        for number, name, is_there in self._reads(holder, "over", state, lives):
-            act = (pull_host.end_read, number, None) if is_there else (pull_host.drop_read, number)
-            yield self.outcome(self.host.step(state, lives, *act), name)
+    def _settle_reads(self, holder: str, state: State, members: Members) -> Iterator[Outcome]:
+        for number, name, is_holder_up in self._reads(holder, "over", state, members):
+            if is_holder_up:
+                step = self.host.step(state, members, pull_host.end_read, number, None)
+            else:
+                step = self.host.step(state, members, pull_host.drop_read, number)
+            yield self.outcome(step, name)
 
-    def _fail_reads(self, holder: str, state: State, lives: Lives) -> Iterator[Outcome]:
-        for number, name, is_there in self._reads(holder, "posted", state, lives):
-            if is_there:
-                yield self.outcome(self.host.step(state, lives, pull_host.fail_read, number), name)
+    def _fail_reads(self, holder: str, state: State, members: Members) -> Iterator[Outcome]:
+        for number, name, is_holder_up in self._reads(holder, "posted", state, members):
+            if is_holder_up:
+                yield self.outcome(
+                    self.host.step(state, members, pull_host.fail_read, number), name
+                )
 
 
-def _later(delay_s: float, state: State, lives: Lives, *others: State) -> Outcome:
+def _timers_of(state: State) -> list[tuple[float, str]]:
+    return [(due_s, name_of(call)) for due_s, call in state.thaw().due]
+
+
+def _after_delay(delay_s: float, state: State, members: Members, *others: State) -> Outcome:
+    """Return the outcome in which only the clock advances."""
     seconds = math.ceil(delay_s)
-    after = tuple([(name, up, epoch + seconds * (name == CLOCK)) for name, up, epoch in lives])
-    return Outcome((state, after, *others), f"{seconds} s")
+    after = [(name, up, epoch + seconds if name == CLOCK else epoch) for name, up, epoch in members]
+    return Outcome(after=(state, tuple(after), *others), label=f"{seconds} s")

@@ -1,7 +1,6 @@
-"""The explorer's host for the pull protocol. A lease is safe only because of time, so this host has
-a clock.
+"""The explorer's host for the pull protocol. It has a clock, since a lease depends on time.
 
-The clock counts whole seconds, as one more entry of ``Lives``. A delay of a second or more is a
+The clock counts whole seconds, as one more entry of ``Members``. A delay of a second or more is a
 timer. A shorter one takes no time, and ends in any order with everything else.
 """
 
@@ -12,7 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.explorer.host import Host, Process, Write
+from kvpoll.sim.explorer.host import Host
+from kvpoll.sim.explorer.process import Process, Write
 from kvpoll.sim.simulator.engines import Engine
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
@@ -23,12 +23,14 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Writer
 
 CLOCK: Final = "clock"
-"""The name of the entry of ``Lives`` whose epoch holds the elapsed seconds."""
+"""The name of the entry of ``Members`` whose epoch holds the elapsed seconds."""
 
 
 class PullProcess(Process):
-    """A process with timers and reads. due: (when, call), earliest first. reads: by number,
-    (reader, source pages).
+    """A process with timers and reads.
+
+    due: (when, call), earliest first.
+    reads: (reader, source pages) of each read, by its number.
     """
 
     def forget(self) -> None:
@@ -51,9 +53,8 @@ class PullHost(Host):
         if delay_s < 1:
             super().after(delay_s, function, *arguments)
         else:
-            self.process.due.append(
-                (self.now + math.ceil(round(delay_s, 3)), partial(function, *arguments))
-            )
+            due_s = self.now + math.ceil(round(delay_s, 3))
+            self.process.due.append((due_s, partial(function, *arguments)))
 
     def post(
         self,
@@ -67,17 +68,22 @@ class PullHost(Host):
         aux: Any = None,
     ) -> None:
         """Start a read."""
-        read, pages = (
-            Write(rank.node, own, destination, chunk, first, tuple(destination.pages), last),
-            tuple(pages),
+        source_pages = tuple(pages)
+        read = Write(
+            source=rank.node,
+            own=own,
+            destination=destination,
+            chunk=chunk,
+            first=first,
+            pages=tuple(destination.pages),
+            last=last,
         )
-        self.process.reads[self.start_transfer(destination.node, read, pages)] = (rank, pages)
+        number = self.start_transfer(destination.node, read, source_pages)
+        self.process.reads[number] = (rank, source_pages)
 
 
 class CalmStage(MechanismContext):
-    """The decisions of the profile. No fault is ever active, because the explorer's faults are
-    moves.
-    """
+    """The profile's decisions, without active faults: in the explorer, faults are moves."""
 
     SHARED = True
 
@@ -86,9 +92,7 @@ class CalmStage(MechanismContext):
 
 
 class Unwatched(Engine):
-    """Leaves out the registration and the heartbeats of the idle ranks, on which no
-    read depends.
-    """
+    """An engine without registration and heartbeats, on which no read depends."""
 
     def ready(self) -> None:
         """No-op."""
@@ -105,23 +109,26 @@ class ExploredReader(Unwatched, ReaderEngine):
 # -- what can happen to such a process, as in ``acts.py``
 
 
-def wake(process: PullProcess, place: int) -> None:
-    """A timer fires."""
-    process.due.pop(place)[1]()
+def wake(process: PullProcess, index: int) -> None:
+    """Fire a timer."""
+    _, call = process.due.pop(index)
+    call()
 
 
 def fail_read(process: PullProcess, number: int) -> None:
     """Report a read as failed. A later move settles it."""
-    read = process.writes[number] = process.writes[number]._replace(state="over")
-    process.reads[number][0].write_ended(read.own, "failed")
+    read = process.writes[number]._replace(state="over")
+    process.writes[number] = read
+    reader, _ = process.reads[number]
+    reader.write_ended(read.own, "failed")
 
 
 def end_read(process: PullProcess, number: int, copied: Copied | None) -> None:
-    """Complete a read with the data that it copied or, if ``copied`` is None, settle a
-    failed one.
-    """
-    read, host = process.writes[number], process.body.host
-    target, reader = read.destination, process.reads[number][0]
+    """Complete a read with the data that it has copied. Without any, settle a failed one."""
+    read = process.writes[number]
+    host = process.body.host
+    target = read.destination
+    reader, _ = process.reads[number]
     drop_read(process, number)
     if copied is not None:
         memory = process.body.workers[target.node].kv
@@ -136,4 +143,5 @@ def drop_read(process: PullProcess, number: int) -> None:
     """Remove a read without reporting it. If its holder has died, the reader learns that at its
     next heartbeat.
     """
-    del process.writes[number], process.reads[number]
+    del process.writes[number]
+    del process.reads[number]

@@ -1,24 +1,26 @@
-"""Reductions: steps and state that the search leaves out because no invariant can observe the
-difference.
+"""Reductions: steps and state that the search leaves out because no invariant can observe them.
 
-Each has a name, by which it can be switched off, and a docstring that argues why it is sound.
-``tests/quality/test_explore.py`` compares the verdicts with and without them.
+Each has a name, by which it can be switched off, and a docstring that argues why it is sound. Those
+that concern the delivery of messages are in ``moves.py``. ``tests/quality/test_explore.py``
+compares the verdicts with and without them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from operator import attrgetter
 from typing import Any, Final
 
 from kvpoll.sim.explorer import acts, budget
-from kvpoll.sim.explorer.host import OVER, Host, Lives, Process, State, Step
-from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.explorer.host import Host, Members, Step
+from kvpoll.sim.explorer.process import OVER, Process, State
+from kvpoll.sim.explorer.system import ARROW, Outcome
 from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.sim.simulator.detectors import ServerDetector
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.fault_traits import kinds_with
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.decode.receiver import Receiver
@@ -49,7 +51,7 @@ ALL: Final = OF_PROOFS | {
     "counts",
 }
 
-WITH_CLOCK: Final = ALL - OF_PROOFS - {"unheeded", "counts"} | {"contents"}
+WITH_CLOCK: Final = (ALL - OF_PROOFS - {"unheeded", "counts"}) | {"contents"}
 """The reductions that are still sound where a message can outlive a tombstone."""
 
 INJECTED: Final = "injected"
@@ -76,7 +78,7 @@ KEEP_LINKS: Final = frozenset({"total", *kinds_with("keeps_links")})
 
 
 def reuses_rooms(asks: Sequence[Ask], faults: Mapping[str, int]) -> bool:
-    """May two requests of a scenario have one room?"""
+    """Return whether two requests of a scenario may have the same room."""
     return len({ask.room for ask in asks}) < len(asks) or faults.get("room_reuse", 0) > 0
 
 
@@ -90,12 +92,13 @@ def applicable(
         wanted -= {"causes"}
     if profile.defects or not KEEP_LINKS.issuperset(faults):
         wanted -= {"receipts", "relays", "unneeded", "delivered"}
-    if profile["transfer"] == "pull":  # registering a lease sends nothing, yet its timing matters
+    if profile["transfer"] == "pull":
+        # Registering a lease sends nothing, and yet its timing matters.
         wanted -= {"silent", *OF_PROOFS}
     return wanted
 
 
-class _Renaming:
+class _InjectingMachine:
     """A room machine whose failures have the cause INJECTED."""
 
     def __init__(self, machine: RoomMachine) -> None:
@@ -105,18 +108,20 @@ class _Renaming:
         return getattr(self.inner, name)
 
     def take(self, room: Room, *fact: Any) -> tuple[Room, Any, Change]:
-        after, orders, change = self.inner.take(room, *fact)
+        after, actions, change = self.inner.take(room, *fact)
         if room.local.cause is None and after.local.cause in INTERCHANGEABLE:
             after = after._replace(local=after.local._replace(cause=INJECTED))
-            change = change._replace(summary=(*change.summary[:4], INJECTED, change.summary[5]))
-        return after, orders, change
+            polls_and_leases = change.summary[:4]
+            action_names = change.summary[5]
+            change = change._replace(summary=(*polls_and_leases, INJECTED, action_names))
+        return after, actions, change
 
 
 def injected(process: Process, act: Callable[..., None], *arguments: Any) -> None:
     """Have a fault happen to a process, under the reduction ``causes``."""
     ranks = [worker.rank for worker in process.body.workers.values()]
     for rank in ranks:
-        rank.machine = _Renaming(rank.machine)
+        rank.machine = _InjectingMachine(rank.machine)
     act(process, *arguments)
     for rank in ranks:
         rank.machine = rank.machine.inner
@@ -124,25 +129,32 @@ def injected(process: Process, act: Callable[..., None], *arguments: Any) -> Non
 
 def with_injected_aborts(step: Step) -> Step:
     """A step of the router after a client has left, under the reduction ``causes``."""
-    sent = [
-        (cell, (request, (*command[:2], INJECTED) if command[2:] == ("client_left",) else command))
-        for cell, (request, command) in step.sent
-    ]
+    sent = []
+    for channel, (request, command) in step.sent:
+        if command[2:] == ("client_left",):  # An abort has its cause as the third field.
+            command = (*command[:2], INJECTED)
+        sent.append((channel, (request, command)))
     return step._replace(sent=tuple(sent))
 
 
 def with_hidden_steps(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, list[str]]:
-    """A step together with the unobservable steps that follow from it, and their names."""
-    state, names = step.state, list[str]()
+    """Extend a step by the unobservable steps that follow from it. Also returns their names."""
+    state = step.state
+    names: list[str] = []
     if not state.soon:
         return step, names
-    while "silent" in reductions and (found := _silent(host, state, step.lives)) is not None:
-        state, name = found
-        names.append(name)
-    if "rounds" in reductions and (after := _round(host, state, step.lives)) is not state:
-        names += [name for name in state.soon if name.endswith(TURN)]
-        state = after
-    return (step if state is step.state else Step(state, *step[1:])), names
+    if "silent" in reductions:
+        while (silent := _silent(host, state, step.members)) is not None:
+            state, name = silent
+            names.append(name)
+    if "rounds" in reductions:
+        after = _round(host, state, step.members)
+        if after is not state:
+            names += [name for name in state.soon if name.endswith(TURN)]
+            state = after
+    if state is not step.state:
+        step = Step(state, step.members, step.sent, step.events, step.marks)
+    return step, names
 
 
 def retire(process: Process) -> None:
@@ -150,17 +162,20 @@ def retire(process: Process) -> None:
     can read.
     """
     for worker in getattr(process.body, "workers", {}).values():
-        rooms, machine = worker.rank.rooms, worker.rank.machine
+        rooms = worker.rank.rooms
+        machine = worker.rank.machine
         for number, room in rooms.items():
             if room.local.poll in OVER:
                 rooms[number] = machine.remembered(room)
 
 
 def forget_counts(process: Process) -> None:
-    """The reduction ``counts``: a prefill rank that is registered forgets how many attempts that
-    took, since it begins a new series the next time. It also forgets the probes that its server has
-    missed, since it acts only on an answer. They also decide what its health check reports, which
-    no explored invariant compares with the server's state.
+    """The reduction ``counts``: a prefill rank forgets two counters.
+
+    Once it is registered, it forgets how many attempts that took, since it begins a new series the
+    next time. It also forgets the probes that its server has missed, since it acts only on an
+    answer. Those decide what its health check reports, but no explored invariant compares that with
+    the server's state.
     """
     for worker in getattr(process.body, "workers", {}).values():
         if isinstance(worker.rank, Sender) and worker.rank.registrar.state == "Registered":
@@ -181,23 +196,26 @@ def forget_contents(process: Process) -> None:
     """
     for worker in getattr(process.body, "workers", {}).values():
         memory = worker.kv
-        if memory.contents or memory.rows:
-            rooms = {room for room, _ in memory.held}
-            for source, pages in [*memory.contents.items()]:
-                for page, placed in [*pages.items()]:
-                    if placed.tag.pair[0] not in rooms:
-                        del pages[page]
-                if not pages:
-                    del memory.contents[source]
-            if len(memory.contents) > 1:
-                memory.contents = dict(sorted(memory.contents.items()))
-            memory.rows = {row: owner for row, owner in memory.rows.items() if owner[0][0] in rooms}
+        if not memory.contents and not memory.rows:
+            continue
+        rooms = {room for room, _ in memory.held}
+        for source, pages in list(memory.contents.items()):
+            for page, placed in list(pages.items()):
+                if placed.tag.pair[0] not in rooms:
+                    del pages[page]
+            if not pages:
+                del memory.contents[source]
+        if len(memory.contents) > 1:
+            # The freezer keeps the order of string keys, which here only shows who wrote first.
+            memory.contents = dict(sorted(memory.contents.items()))
+        memory.rows = {row: owner for row, owner in memory.rows.items() if owner[0][0] in rooms}
 
 
 def forget_unneeded(requests: int, process: Process) -> None:
-    """The reduction ``unneeded``: a decode rank that has found prefill for all requests of the
-    scenario forgets its cached routes. Once none of them waits for pages either, the order of its
-    free lists does not matter. No request comes twice.
+    """The reduction ``unneeded``: decode forgets what only a further request could use.
+
+    Once it has found prefill for all requests of the scenario, that is its cached routes. Once none
+    waits for pages either, it is also the order of its free lists. No request comes twice.
     """
     for worker in getattr(process.body, "workers", {}).values():
         rank = worker.rank
@@ -222,18 +240,15 @@ def forget_notices(process: Process) -> None:
     for worker in getattr(process.body, "workers", {}).values():
         rank = worker.rank
         if isinstance(rank, Receiver):
-            for own in [
-                own
-                for own, ending in rank.endings.states.items()
-                if ending.state in ("Sent", "Told")
-            ]:
-                rank.endings.forget(own)
+            for own, ending in list(rank.endings.states.items()):
+                if ending.state in ("Sent", "Told"):
+                    rank.endings.forget(own)
         else:
             rank.attempts.deleted.clear()
         rank.numbers._forgotten.clear()
 
 
-def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process], None]]:
+def simplifiers(reductions: frozenset[str], requests: int) -> list[Callable[[Process], None]]:
     """The functions of the given reductions that simplify a process before it is frozen."""
     known: dict[str, Callable[[Process], None]] = {
         "retired": retire,
@@ -242,7 +257,7 @@ def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process
         "delivered": forget_notices,
         "unneeded": partial(forget_unneeded, requests),
     }
-    return [tidy for name, tidy in known.items() if name in reductions]
+    return [simplify for name, simplify in known.items() if name in reductions]
 
 
 def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
@@ -254,14 +269,17 @@ def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
     only the last one has an effect. Likewise, the router at once receives a response to a request
     that it has already answered.
     """
-    is_quiet = (
-        not outcome.events and not outcome.marks and _awaited(before) == _awaited(outcome.after[0])
-    )
-    return (
-        is_quiet
-        and (node, room) in before.closed
-        and all(" > D" in cell for cell, _ in outcome.effects)
-    )
+    if outcome.events or outcome.marks or (node, room) not in before.closed:
+        return False
+    if _awaited(before) != _awaited(outcome.after[0]):
+        return False
+    return all(_is_channel_to_decode(cell) for cell, _ in outcome.effects)
+
+
+@cache
+def _is_channel_to_decode(cell: str) -> bool:
+    _, arrow, receiver = cell.partition(ARROW)
+    return bool(arrow) and receiver != "R" and NodeName.parse(receiver).is_decode
 
 
 def is_relayed(before: State, outcome: Outcome) -> bool:
@@ -278,37 +296,38 @@ def is_relayed(before: State, outcome: Outcome) -> bool:
 _awaited: Final = attrgetter("soon", "later", "again", "last", "timers", "calls", "writes", "ended")
 
 
-def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:
-    """The reduction ``silent``: a process at once runs a pending call that sends and requests
-    nothing, such as a turn without work. Every change that a turn would see requests another turn,
-    so one that is taken early misses nothing.
+def _silent(host: Host, state: State, members: Members) -> tuple[State, str] | None:
+    """The reduction ``silent``: at once run a pending call that sends and requests nothing.
+
+    An example is a turn without work. Every change that a turn would see requests another turn, so
+    one that is taken early misses nothing. Returns the next state and the call's name, or None.
     """
-    for place in range(len(state.soon)):
-        found = host.step(state, lives, acts.go_on, place, "soon")
-        if not (found.events or found.sent or found.marks) and found.state.waits < state.waits:
-            return found.state, state.soon[place]
+    for index, name in enumerate(state.soon):
+        step = host.step(state, members, acts.run_pending, index, "soon")
+        is_observable = step.events or step.sent or step.marks
+        if not is_observable and step.state.waits < state.waits:
+            return step.state, name
     return None
 
 
-def _round(host: Host, state: State, lives: Lives) -> State:
+def _round(host: Host, state: State, members: Members) -> State:
     """The reduction ``rounds``, which is ``silent`` for the ranks of a group.
 
     If all of them have a turn pending, and those turns only enter collectives, the whole round runs
     at once. No rank may be left waiting in a collective.
     """
-    turns = [place for place, name in enumerate(state.soon) if name.endswith(TURN)]
+    turns = [name for name in state.soon if name.endswith(TURN)]
     if len(turns) < 2:
         return state
-    found = state
-    for _ in range(3):  # a second turn may be owed, and a third
-        if not any(name.endswith(TURN) for name in found.soon):
+    after = state
+    for _ in range(3):  # A turn may request a second one, and that a third.
+        if not any(name.endswith(TURN) for name in after.soon):
             break
-        step = host.step(found, lives, acts.take_turns)
-        if (
-            step.sent
-            or step.marks
-            or not all(type(event) is CollectiveEntered for event in step.events)
-        ):
+        step = host.step(after, members, acts.take_turns)
+        if step.sent or step.marks:
             return state
-        found = step.state
-    return found if found.waits < state.waits and not found.is_met else state
+        if not all(type(event) is CollectiveEntered for event in step.events):
+            return state
+        after = step.state
+    is_complete = after.waits < state.waits and not after.is_in_collective
+    return after if is_complete else state

@@ -22,15 +22,17 @@ import numpy.typing as npt
 
 from kvpoll.sim.explorer import budget, native
 from kvpoll.sim.explorer.judges import Judge, cell_of
-from kvpoll.sim.explorer.system import Cell, Move, Outcome, System
+from kvpoll.sim.explorer.system import Move, Outcome, System
 from kvpoll.sim.explorer.tables import (
+    EffectEncoder,
     Effects,
     Group,
     Growing,
     Hashes,
     Ints,
     Learned,
-    Orders,
+    Numbers,
+    Rows,
     Values,
 )
 from kvpoll.sim.explorer.visited import Visited
@@ -41,14 +43,13 @@ BLOCK: Final = 1 << 15
 """States expanded at a time: large enough for numpy, small enough for the processor's cache."""
 
 PATIENCE: Final = {"retry": 1, "deadline": 2, "memory": 3}
-"""Move kind -> its level. A move waits while a fair one of a lower level is enabled: retries,
-deadlines, expiries.
+"""The level of each kind of move; the other kinds have level 0.
+
+A move is not tried while one of a lower level is enabled that ``Move.is_waited_for``.
 """
 
 GROUP_BITS: Final = 16
-"""A step is stored as one integer: its outcome's number, and in this many low bits its group's
-number.
-"""
+"""Low bits of a stored step that hold its group's number. The others hold its outcome's."""
 
 SURVEY: Final = Move("survey", "step", (), lambda: ())
 """A move that changes nothing. It ends the path to a violation that was found by inspecting an idle
@@ -56,8 +57,6 @@ node.
 """
 
 _ANY_SURVEY: Final = Surveyed(0.0, "", (), (), 0)
-
-Rows = npt.NDArray[np.int32]
 
 
 class Progress(NamedTuple):
@@ -112,8 +111,9 @@ class Witnessed:
 
 
 class _Batch(NamedTuple):
-    """Successors of one block by one group: parents (rows of the block), outcomes, their own rows,
-    hashes.
+    """The successors of one block by one group.
+
+    For each it has the parent's index in the block, the outcome's number, its row and its hash.
     """
 
     group: int
@@ -124,14 +124,26 @@ class _Batch(NamedTuple):
 
     def only(self, wanted: npt.NDArray[np.bool_]) -> _Batch | None:
         """The successors that the mask selects, or None if it selects none."""
-        kept = (self.parent[wanted], self.outcome[wanted], self.rows[wanted], self.hashes[wanted])
-        return _Batch(self.group, *kept) if wanted.any() else None
+        if not wanted.any():
+            return None
+        return _Batch(
+            group=self.group,
+            parent=self.parent[wanted],
+            outcome=self.outcome[wanted],
+            rows=self.rows[wanted],
+            hashes=self.hashes[wanted],
+        )
 
 
 class Search:
     """One breadth-first search. After it has stopped, another call of ``run`` resumes it.
 
-    found: invariant id -> its violation. stopped: why the last ``run`` ended early, or "".
+    * keep_graph: keep all rows and edges, which the check of liveness needs.
+    * found: the violation of each invariant, by its id.
+    * stopped: why the last ``run`` ended early, or "".
+    * stop: set it to interrupt ``run``.
+    * places: the *place* of each cell, which is its column in a row. The monitors come last.
+    * closed: the places of the monitors that have found their violation, and get no more events.
     """
 
     def __init__(
@@ -147,10 +159,12 @@ class Search:
         self.values = [Values(cell) for cell in cells]
         self.effects = [Effects(values) for values in self.values]
         self.places = {cell.name: place for place, cell in enumerate(cells)}
-        self.orders = Orders(self.effects, list(enumerate(self.judges, len(system.cells))))
+        self.encoder = EffectEncoder(self.effects, list(enumerate(self.judges, len(system.cells))))
         self.groups = self._grouped()
         self.levels = [[self.groups[place] for place in level] for level in self.by_patience]
-        self._expander = native.compiled and native.Expander(self.levels, self.effects, self.orders)
+        self._expander = native.compiled and native.Expander(
+            self.levels, self.effects, self.encoder
+        )
         self.learned: Sequence[Learned] = (
             [self._expander.learned] if self._expander else self.groups
         )
@@ -161,53 +175,59 @@ class Search:
         self.visited = Visited()
         self.closed: set[int] = set()
         self.found: dict[str, Broken] = {}
-        self.edge_count, self.depth, self.seconds, self.stopped = 0, 0, 0.0, ""
-        self.parents: list[npt.NDArray[np.int32]] = []
-        self.taken: list[npt.NDArray[np.int64]] = []
-        self.rows: list[npt.NDArray[Any]] = []
-        self.edges: list[
-            tuple[npt.NDArray[np.int32], npt.NDArray[np.int32], npt.NDArray[np.int16]]
-        ] = []
-        self.hasty: list[Ints] = []
-        self._frontier, self._hashes = self._first(cells)
-        self._first_number = 0
-        self._position = 0
-        self._next_rows: list[Rows] = []
-        self._next_hashes: list[Hashes] = []
-        self._violations: dict[int, tuple[int, int]] = {}
-        self._violated = [Growing(np.bool_) for _ in cells]
-        self._surveys: dict[tuple[int, int], tuple[Any, ...]] = {}
+        self.edge_count = 0
+        self.depth = 0
+        self.seconds = 0.0
+        self.stopped = ""
         self.stop = False
 
+        # These have an array for each block. Joined, the first three are indexed by state.
+        self.parents: list[npt.NDArray[np.int32]] = []
+        self.taken: list[npt.NDArray[np.int64]] = []
+        self.rows: list[Numbers] = []
+        self.edges: list[tuple[Ints, Ints, Ints]] = []  # Sources, targets and moves.
+        self.single_step: list[Ints] = []
+
+        self._frontier, self._hashes = self._add_initial_state()
+        self._first_number = 0  # The number of the frontier's first state.
+        self._position = 0  # How many of its states are expanded.
+        self._next_rows: list[Rows] = []
+        self._next_hashes: list[Hashes] = []
+        self._violations: dict[int, int] = {}  # This level's first violating state, by place.
+        self._violated = [Growing(np.bool_) for _ in cells]
+        self._surveys: dict[tuple[int, int], tuple[Any, ...]] = {}
+
     def _grouped(self) -> list[Group]:
+        """Group the moves that have the same level, scope and tested cell."""
         together: dict[tuple[int, tuple[int, ...], str | None], list[tuple[int, Move]]] = {}
         for number, move in enumerate(self.system.moves):
             scope = tuple(self.places[name] for name in move.scope)
-            key = (PATIENCE.get(move.kind, 0), scope, move.needs and move.needs[0])
+            tested_cell = move.needs[0] if move.needs else None
+            key = (PATIENCE.get(move.kind, 0), scope, tested_cell)
             together.setdefault(key, []).append((number, move))
         groups = [
-            Group(scope, moves, self.values, self.orders)
+            Group(scope, moves, self.values, self.encoder)
             for (_, scope, _), moves in together.items()
         ]
         self.by_patience = [
             [place for place, (patience, *_) in enumerate(together) if patience == level]
             for level in range(1 + len(PATIENCE))
         ]
-        self.heard = [place for place, group in enumerate(groups) if group.hears]
+        self._delivering = [number for number, group in enumerate(groups) if group.delivers]
         return groups
 
-    def _first(self, cells: Sequence[Cell]) -> tuple[Rows, Hashes]:
-        row = np.array(
-            [[values.number(cell.initial) for values, cell in zip(self.values, cells, strict=True)]]
-        )
-        hashes = np.array(
-            [sum(int(values.hashes[0]) for values in self.values) & (1 << 64) - 1], np.uint64
-        )
+    def _add_initial_state(self) -> tuple[Rows, Hashes]:
+        """Record the initial state, and return it as the first frontier."""
+        row = np.array([[values.number(values.cell.initial) for values in self.values]])
+        total = sum(int(values.hashes[0]) for values in self.values)
+        hashes = np.array([total % (1 << 64)], np.uint64)
         self.visited.add(hashes)
         self._remember(np.array([-1], np.int32), np.array([-1], np.int64), row)
         return row.astype(np.int32), hashes
 
-    def _remember(self, parents: Any, taken: Any, rows: Any) -> None:
+    def _remember(
+        self, parents: npt.NDArray[np.int32], taken: npt.NDArray[np.int64], rows: Numbers
+    ) -> None:
         self.parents.append(parents)
         self.taken.append(taken)
         if self.keep_graph:
@@ -226,7 +246,8 @@ class Search:
         """Explore level by level until nothing is left, a limit is reached, memory is full, or
         ``stop`` is set.
         """
-        self.stopped, began = "", time.monotonic() - self.seconds
+        self.stopped = ""
+        began = time.monotonic() - self.seconds
         while len(self._frontier) and not self.stopped:
             if self.visited.count >= max_states:
                 self.stopped = "limit"
@@ -234,7 +255,7 @@ class Search:
             if self.depth >= max_depth or (until_first and self.found):
                 self.stopped = "depth"
                 break
-            self._level(lambda left: progress(self._progress(began, left)))
+            self._expand_level(lambda left: progress(self._progress(began, left)))
             if len(self._frontier) and (self.stop or self.bytes() > self.memory_bytes):
                 self.stopped = "interrupted" if self.stop else "memory"
         self.seconds = time.monotonic() - began
@@ -250,7 +271,12 @@ class Search:
     def _progress(self, began: float, left: int) -> Progress:
         seconds = time.monotonic() - began
         return Progress(
-            self.visited.count, self.edge_count, self.depth, left, seconds, self.bytes()
+            states=self.visited.count,
+            edges=self.edge_count,
+            depth=self.depth,
+            frontier=left,
+            seconds=seconds,
+            bytes=self.bytes(),
         )
 
     def bytes(self) -> int:
@@ -262,10 +288,8 @@ class Search:
         frontier = self._frontier.nbytes + self._hashes.nbytes
         return self.visited.bytes() + kept + edges + 2 * frontier
 
-    def _level(self, tell: Callable[[int], None]) -> None:
-        """Expand what is left of the frontier, block by block, unless it is stopped before
-        the end.
-        """
+    def _expand_level(self, report: Callable[[int], None]) -> None:
+        """Expand the rest of the frontier, block by block, unless the search is stopped."""
         frontier = self._frontier
         for first in range(self._position, len(frontier), BLOCK):
             block, batches, quiet = self._expand(first)
@@ -278,44 +302,48 @@ class Search:
             self._next_hashes.append(hashes)
             self._position = first + len(block)
             left = len(frontier) - self._position + sum(map(len, self._next_rows))
-            tell(left)
+            report(left)
             if self.stop or self.bytes() > self.memory_bytes:
                 break
         if self._position >= len(frontier):
-            self._turn_over()
+            self._finish_level()
 
-    def _turn_over(self) -> None:
+    def _finish_level(self) -> None:
         """Finish a level: its new states become the next frontier."""
         self._frontier = np.concatenate(self._next_rows)
         self._hashes = np.concatenate(self._next_hashes)
         self._first_number = self.visited.count - len(self._frontier)
-        self._position, self._next_rows, self._next_hashes = 0, [], []
+        self._position = 0
+        self._next_rows = []
+        self._next_hashes = []
         self.depth += 1
-        self._close()
+        self._report_violations()
 
     def _expand(self, first: int) -> tuple[Rows, list[_Batch], Ints]:
-        """Expand one block. Returns the block, its successors, and the rows in which no fair move
-        is enabled.
-        """
-        block, hashes = self._frontier[first : first + BLOCK], self._hashes[first : first + BLOCK]
+        """Return the block that begins here, its successors, and its rows without a fair move."""
+        block = self._frontier[first : first + BLOCK]
+        hashes = self._hashes[first : first + BLOCK]
         if self._expander:
             return self._expand_natively(block, first)
         batches, left = self._at_once(block, hashes)
         if self.keep_graph:
-            self.hasty.append(
+            self.single_step.append(
                 np.setdiff1d(np.arange(len(block)), left) + self._first_number + first
             )
-        idle, (waits, owes) = left, np.zeros((2, len(block)), np.bool_)
-        for groups in self.by_patience:
-            for place in groups if len(idle) else ():
-                batch = self._of_idle(place, block, hashes, idle)
+        must_wait = np.zeros(len(block), np.bool_)
+        has_fair_move = np.zeros(len(block), np.bool_)
+        for level in self.by_patience:
+            ready = left[~must_wait[left]]
+            if len(ready) == 0:
+                break
+            for group_number in level:
+                batch = self._successors_of(group_number, block, hashes, ready)
                 if batch:
                     batches.append(batch)
-                    moves = self.groups[place].move.data[batch.outcome]
-                    waits[batch.parent[self.is_waited_for[moves]]] = True
-                    owes[batch.parent[self.is_owed[moves]]] = True
-            idle = left[~waits[left]]
-        return block, batches, left[~owes[left]]
+                    moves = self.groups[group_number].move.data[batch.outcome]
+                    must_wait[batch.parent[self.is_waited_for[moves]]] = True
+                    has_fair_move[batch.parent[self.is_owed[moves]]] = True
+        return block, batches, left[~has_fair_move[left]]
 
     def _expand_natively(self, block: Rows, first: int) -> tuple[Rows, list[_Batch], Ints]:
         """Like ``_expand``, but computed by ``_search.c`` as one batch."""
@@ -324,7 +352,9 @@ class Search:
         for place, values in enumerate(self.values):
             hashes += values.hashes[rows[:, place]]
         if self.keep_graph:
-            self.hasty.append(np.flatnonzero(flags & native.HASTY) + self._first_number + first)
+            self.single_step.append(
+                np.flatnonzero(flags & native.SINGLE_STEP) + self._first_number + first
+            )
         batches = [_Batch(0, parent, outcome, rows, hashes)] if len(rows) else []
         return block, batches, np.flatnonzero(flags & native.OWED == 0)
 
@@ -334,17 +364,21 @@ class Search:
 
         This applies only once the fault budget is spent, since a fault could disable the step.
         """
-        place, left = self.places[budget.CELL], np.ones(len(block), np.bool_)
-        spent = np.array([budget.is_spent(each) for each in self.values[place].values], np.bool_)[
-            block[:, place]
-        ]
+        place = self.places[budget.CELL]
+        left = np.ones(len(block), np.bool_)
+        is_spent = [budget.is_spent(each) for each in self.values[place].values]
+        spent = np.array(is_spent, np.bool_)[block[:, place]]
         batches = []
-        for number in self.heard:
-            rows, group = np.flatnonzero(left & spent), self.groups[number]
-            batch = self._of_idle(number, block, hashes, rows, group.at_once) if len(rows) else None
-            batch = batch and batch.only(
-                np.concatenate([[True], batch.parent[1:] != batch.parent[:-1]])
+        for number in self._delivering:
+            rows = np.flatnonzero(left & spent)
+            if len(rows) == 0:
+                break
+            batch = self._successors_of(
+                number, block, hashes, rows, only=self.groups[number].at_once
             )
+            if batch:
+                is_first_of_parent = np.concatenate([[True], batch.parent[1:] != batch.parent[:-1]])
+                batch = batch.only(is_first_of_parent)
             if batch:
                 batches.append(batch)
                 left[batch.parent] = False
@@ -354,105 +388,113 @@ class Search:
         """Number the successors that are new, and write them out with their hashes."""
         if not batches:
             return block[:0], self._hashes[:0]
-        canonical = np.concatenate([batch.hashes for batch in batches])
-        distinct, first, inverse = np.unique(canonical, return_index=True, return_inverse=True)
+        hashes = np.concatenate([batch.hashes for batch in batches])
+        distinct, first, inverse = np.unique(hashes, return_index=True, return_inverse=True)
+        # States are numbered in the order in which they were found, and not in that of their hash.
         order = np.argsort(first, kind="stable")
         numbers, fresh = self.visited.add(distinct[order])
         for batch in batches:
             self.learned[batch.group].use(batch.outcome)
         if self.keep_graph:
             self._keep_edges(batches, offset, order, numbers, inverse)
-        self.edge_count += len(canonical)
+        self.edge_count += len(hashes)
         chosen = first[order][fresh]
         rows: Rows = np.concatenate([batch.rows for batch in batches])[chosen]
         parents = np.concatenate([batch.parent for batch in batches])[chosen] + offset
-        taken = np.concatenate([batch.outcome << GROUP_BITS | batch.group for batch in batches])[
-            chosen
-        ]
-        self._look(rows)
+        steps = [(batch.outcome << GROUP_BITS) | batch.group for batch in batches]
+        taken = np.concatenate(steps)[chosen]
+        self._note_violations(rows)
         self._remember(parents.astype(np.int32), taken, rows)
-        return rows, canonical[chosen]
+        return rows, hashes[chosen]
 
-    def _of_idle(
-        self, place: int, block: Rows, hashes: Hashes, idle: Ints, only: Growing | None = None
+    def _successors_of(
+        self,
+        group_number: int,
+        block: Rows,
+        hashes: Hashes,
+        which: Ints,
+        only: Growing | None = None,
     ) -> _Batch | None:
-        """The successors by one group of the rows ``idle``, in which no move of a lower level has
-        to come first.
-        """
-        idle = self.groups[place].where_possible(block, idle)
-        batch = self._successors(place, block[idle], hashes[idle], only) if len(idle) else None
-        return batch and batch._replace(parent=idle[batch.parent])
+        """Return the successors by one group of some rows of a block."""
+        which = self.groups[group_number].where_possible(block, which)
+        if len(which) == 0:
+            return None
+        batch = self._successors(group_number, block[which], hashes[which], only)
+        return None if batch is None else batch._replace(parent=which[batch.parent])
 
     def _successors(
-        self, place: int, block: Rows, hashes: Hashes, only: Growing | None
+        self, group_number: int, block: Rows, hashes: Hashes, only: Growing | None
     ) -> _Batch | None:
-        """What the moves of a group lead to. only: for each outcome, whether it counts."""
-        group = self.groups[place]
+        """Return what a group's moves lead to. ``only`` marks the outcomes that count."""
+        group = self.groups[group_number]
         found = group.find([block[:, cell] for cell in group.scope])
+        # Each state has ``counts`` consecutive outcomes from ``starts`` on. This lists them all.
         counts = group.counts.data[found]
         ends = counts.cumsum()
         parent = np.arange(len(block)).repeat(counts)
         outcome = np.arange(ends[-1]) + (group.starts.data[found] - (ends - counts)).repeat(counts)
         if only:
-            parent, outcome = parent[only.data[outcome]], outcome[only.data[outcome]]
+            is_counted = only.data[outcome]
+            parent = parent[is_counted]
+            outcome = outcome[is_counted]
         if not len(outcome):
             return None
-        rows, new_hashes = block[parent], hashes[parent]
+        rows = block[parent]
+        new_hashes = hashes[parent]
         for cell, column in zip(group.scope, group.after, strict=True):
-            self._write(rows, new_hashes, cell, slice(None), column.data[outcome])
+            self._set_cell(rows, new_hashes, cell, slice(None), column.data[outcome])
         for cell, operations in group.operations.items():
-            ordered = operations.data[outcome]
-            (where,) = ordered.nonzero()
+            numbers = operations.data[outcome]
+            (where,) = numbers.nonzero()
             if len(where) and cell not in self.closed:
-                after = self.effects[cell].apply(rows[where, cell], ordered[where])
-                self._write(rows, new_hashes, cell, where, after)
-        return _Batch(place, parent, outcome, rows, new_hashes).only(new_hashes != hashes[parent])
+                after = self.effects[cell].apply(rows[where, cell], numbers[where])
+                self._set_cell(rows, new_hashes, cell, where, after)
+        has_changed = new_hashes != hashes[parent]
+        return _Batch(group_number, parent, outcome, rows, new_hashes).only(has_changed)
 
-    def _write(self, rows: Rows, hashes: Hashes, cell: int, where: Any, after: Any) -> None:
+    def _set_cell(
+        self, rows: Rows, hashes: Hashes, cell: int, where: Ints | slice, after: Ints | int
+    ) -> None:
         """Set one cell in the rows ``where``, and update their hashes."""
         parts = self.values[cell].hashes
         hashes[where] += parts[after] - parts[rows[where, cell]]
         rows[where, cell] = after
 
-    def _look(self, rows: Rows) -> None:
+    def _note_violations(self, rows: Rows) -> None:
         """Record the first of these new states in which a monitor reports a violation."""
         first = self.visited.count - len(rows)
         for place in range(len(self.system.cells), len(self.values)):
             if place in self.closed or place in self._violations:
                 continue
-            values, known = self.values[place], self._violated[place]
+            values = self.values[place]
+            known = self._violated[place]
             known.extend(
                 [values.is_violated(number) for number in range(known.size, len(values.values))]
             )
             bad = np.flatnonzero(known.data[rows[:, place]])
             if len(bad):
-                self._violations[place] = (first + int(bad[0]), int(rows[bad[0], place]))
+                self._violations[place] = first + int(bad[0])
 
-    def _close(self) -> None:
+    def _report_violations(self) -> None:
         """Record each violation with its shortest path, and stop checking its invariant."""
-        for place, (state, _) in self._violations.items():
-            judge, path = self.judges[place - len(self.system.cells)], self.path_to(state)
-            self.found[judge.invariant] = Broken(judge.invariant, self._said(judge, path), path)
-            self._retire(place)
+        for place, state in self._violations.items():
+            judge = self.judges[place - len(self.system.cells)]
+            path = self.path_to(state)
+            self.found[judge.invariant] = self.broken_by(path, [judge])[judge.invariant]
+            self.closed.add(place)
+            # If the cell kept its values, it would go on multiplying the states.
+            self._set_cell(self._frontier, self._hashes, place, slice(None), 0)
         self._violations = {}
-
-    def _said(self, judge: Judge, path: list[Taken]) -> str:
-        """The text of the violation for this path."""
-        return self.broken_by(path, [judge])[judge.invariant].text
 
     def broken_by(self, path: list[Taken], judges: Sequence[Judge] = ()) -> dict[str, Broken]:
         """The violations that these monitors, by default all, report for one path."""
         events = [*self.system.start, *(event for step in path for event in step.outcome.events)]
-        said = {judge.invariant: judge.hear(events).violated for judge in judges or self.judges}
+        reports = {judge.invariant: judge.hear(events).violated for judge in judges or self.judges}
         return {
             name: Broken(name, violated.text, path)
-            for name, violated in said.items()
+            for name, violated in reports.items()
             if violated is not None
         }
-
-    def _retire(self, place: int) -> None:
-        self.closed.add(place)
-        self._write(self._frontier, self._hashes, place, slice(None), 0)
 
     # -- nodes at rest
 
@@ -466,46 +508,46 @@ class Search:
         return self._surveys[place, value]
 
     def broken_when_idle(
-        self, rows: Any, quiet: Ints, path_to: Callable[[int], list[Taken]]
+        self, rows: Numbers, quiet: Ints, path_to: Callable[[int], list[Taken]]
     ) -> dict[str, Broken]:
-        """Survey every node in the rows ``quiet``, where no fair move is enabled (R1, O1). Returns
-        new violations.
+        """Survey every node in the rows ``quiet``, and return the new violations (R1, O1).
+
+        quiet: the rows in which no fair move is enabled.
         """
         found: dict[str, Broken] = {}
         judges = [
-            each
-            for each in enumerate(self.judges, len(self.system.cells))
-            if each[1].hears(_ANY_SURVEY)
+            (place, judge)
+            for place, judge in enumerate(self.judges, len(self.system.cells))
+            if judge.hears(_ANY_SURVEY) and judge.invariant not in self.found
         ]
         checked: set[tuple[int, ...]] = set()
         for state in quiet.tolist():
             row = rows[state].tolist()
             for cell, (place, judge) in itertools.product(range(len(self.system.cells)), judges):
-                key, name = (cell, row[cell], place, row[place]), judge.invariant
-                events = (
-                    () if key in checked or name in self.found else self.survey(cell, row[cell])
-                )
+                key = (cell, row[cell], place, row[place])
+                if key in checked:
+                    continue
                 checked.add(key)
-                for event in events:
-                    violated = judge.hear((event,), self.values[place].values[row[place]]).violated
+                name = judge.invariant
+                monitor_state = self.values[place].values[row[place]]
+                for event in self.survey(cell, row[cell]):
+                    violated = judge.hear((event,), monitor_state).violated
                     if violated is not None and name not in found:
                         end = Outcome((), f"{event.node} is idle and is looked at", events=(event,))
-                        found[name] = Broken(
-                            name, violated.text, [*path_to(state), Taken(SURVEY, end, state)]
-                        )
+                        path = [*path_to(state), Taken(SURVEY, end, state)]
+                        found[name] = Broken(name, violated.text, path)
         return found
 
     # -- paths and graph
 
     def _keep_edges(
-        self, batches: list[_Batch], offset: int, order: Ints, numbers: Any, inverse: Ints
+        self, batches: list[_Batch], offset: int, order: Ints, numbers: Ints, inverse: Ints
     ) -> None:
         ranked = np.empty(len(order), np.int32)
         ranked[order] = numbers
         target = ranked[inverse]
-        source = np.concatenate([batch.parent for batch in batches]).astype(np.int32) + np.int32(
-            offset
-        )
+        parents = np.concatenate([batch.parent for batch in batches])
+        source = parents.astype(np.int32) + np.int32(offset)
         move = np.concatenate(
             [self.learned[batch.group].move.data[batch.outcome] for batch in batches]
         )
@@ -516,8 +558,8 @@ class Search:
         parents, taken = self._history()
         path: list[Taken] = []
         while state > 0:
-            outcome, place = divmod(int(taken[state]), 1 << GROUP_BITS)
-            group = self.learned[place]
+            outcome, group_number = divmod(int(taken[state]), 1 << GROUP_BITS)
+            group = self.learned[group_number]
             move = self.system.moves[int(group.move.data[outcome])]
             path.append(Taken(move, group.outcomes[outcome], state))
             state = int(parents[state])
@@ -526,10 +568,11 @@ class Search:
     def _path_from_block(self, offset: int, row: int) -> list[Taken]:
         return self.path_to(offset + row)
 
-    def taken_between(self, source: Any, number: int, target: Any, state: int) -> Taken:
+    def taken_between(self, source: Numbers, number: int, target: Numbers, state: int) -> Taken:
         """The outcome of a move that leads from one row to another."""
         move = self.system.moves[number]
-        before, after = self.cells_of(source), self.cells_of(target)
+        before = self.cells_of(source)
+        after = self.cells_of(target)
         for outcome in move.act(*[before[cell] for cell in move.scope]):
             if self._leads_to(outcome, move, before, after):
                 return Taken(move, outcome, state)
@@ -543,13 +586,13 @@ class Search:
             cells[name] = self.values[self.places[name]].cell.apply(cells[name], (operation,))
         return all(cells[cell.name] == after[cell.name] for cell in self.system.cells)
 
-    def _history(self) -> tuple[Any, Any]:
+    def _history(self) -> tuple[Ints, Ints]:
         if len(self.parents) > 1:
             self.parents = [np.concatenate(self.parents)]
             self.taken = [np.concatenate(self.taken)]
         return self.parents[0], self.taken[0]
 
-    def cells_of(self, row: Any) -> dict[str, Any]:
+    def cells_of(self, row: Numbers) -> dict[str, Any]:
         """The values of one state's row, by cell."""
         return {
             values.cell.name: values.values[number]
@@ -557,8 +600,8 @@ class Search:
         }
 
 
-def _compact(rows: Any) -> npt.NDArray[Any]:
-    compact: npt.NDArray[Any] = rows.astype(
-        np.uint16 if rows.max(initial=0) < 1 << 16 else np.int32
-    )
-    return compact
+def _compact(rows: Numbers) -> Numbers:
+    """Return rows in half the memory, if their numbers allow that."""
+    if rows.max(initial=0) < 1 << 16:
+        return rows.astype(np.uint16)
+    return rows.astype(np.int32)

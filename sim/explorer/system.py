@@ -1,12 +1,12 @@
 """A cluster as cells and moves: what the explorer explores.
 
-A *cell* holds one hashable value: the state of one process, the messages on one channel, the writes
-on one wire. A *move* is one thing that may happen next. It reads and writes the few cells of its
-*scope*, and may have *effects* on others (a message appended to a channel), which need not be read
-to be carried out. That locality makes the search fast: what a move does is computed once for each
-combination of values in its scope, by the step functions of ``statemachine/``, and remembered as
-integers (``tables.py``); a global step is then array arithmetic (``search.py``). Whatever a move
-does must therefore be a pure function of the values it is given.
+A *cell* holds one hashable value, such as the state of one process or the messages on one channel.
+A *move* is one thing that may happen next. It reads and writes the few cells of its *scope*. It may
+also have *effects* on other cells, which it does not read, such as a message appended to a channel.
+
+That locality makes the search fast. What a move does is computed once for each combination of
+values in its scope, by the shipped code, and remembered as integers (``tables.py``). A global step
+is then array arithmetic (``search.py``). So a move must be a pure function of the values it gets.
 
 Moves come in six kinds. A *step*, a *retry*, a *deadline* and a *memory* (the expiry of a record,
 such as a tombstone) belong to the protocol; behaviours are weakly fair to each of them (one that
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final, Literal, NamedTuple
 
 Kind = Literal["step", "late", "retry", "deadline", "memory", "fault"]
@@ -52,11 +53,11 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True)
 class Move:
-    """One thing that may happen. ``act(*values of scope)`` yields its outcomes, or none if it is
-    disabled.
+    """One thing that may happen.
 
+    * act: takes the values of the scope, and yields the outcomes; none if the move is disabled.
     * optional: exempt the move from weak fairness, as faults always are.
-    * hears: the move delivers a message.
+    * delivers: the move delivers a message.
     * needs: a cell of the scope and a test of its value. The move is not tried where the test
       fails.
     """
@@ -66,7 +67,7 @@ class Move:
     scope: tuple[str, ...]
     act: Callable[..., Iterable[Outcome]]
     optional: bool = False
-    hears: bool = False
+    delivers: bool = False
     needs: Need | None = None
 
     @property
@@ -87,9 +88,7 @@ def refuse(value: Any, operations: Any) -> Any:
 
 @dataclass(frozen=True)
 class Cell:
-    """One component of the global state. ``apply(value, operations)`` carries out effects, in their
-    order.
-    """
+    """One component of the global state. ``apply(value, operations)`` carries out effects."""
 
     name: str
     initial: Any
@@ -100,9 +99,10 @@ class Cell:
 class System:
     """A cluster, ready to be explored.
 
-    start: events that happened before the first move (processes that started). survey: the events
-    in which an idle node reports its state, from its cell's name and value (R1, O1). has_clock: the
-    monitors' deadlines lapse on time.
+    * start: the events before the first move, such as the starts of processes.
+    * survey: returns the events in which an idle node reports its state (R1, O1), given its cell's
+      name and value.
+    * has_clock: the monitors' deadlines lapse on time.
     """
 
     name: str
@@ -113,6 +113,17 @@ class System:
     has_clock: bool = False
 
 
+# -- channels
+
+Channel = tuple[Any, ...]
+"""The messages in flight from one sender to one receiver, oldest first.
+
+Between ranks, each is (name, content). From the router it is (request, command), and to the router
+(request, side, cause).
+"""
+
+ARROW: Final = " > "
+
 CLEAR: Final = ("lost",)
 """The operation that empties a channel whose receiver has died."""
 
@@ -122,12 +133,18 @@ it.
 """
 
 
-def has_news(channel: tuple[Any, ...]) -> bool:
+@cache
+def channel_name(sender: str, receiver: str) -> str:
+    """Return the name of a channel's cell."""
+    return sender + ARROW + receiver
+
+
+def has_messages(channel: Channel) -> bool:
     """Whether a channel holds a message that will be delivered."""
     return channel not in ((), CLOSED)
 
 
-def send(channel: tuple[Any, ...], message: Any) -> tuple[Any, ...]:
+def send(channel: Channel, message: object) -> Channel:
     """The channel after appending a message, or applying ``CLEAR`` or ``CLOSED``."""
     if message == CLEAR:
         return ()

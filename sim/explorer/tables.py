@@ -21,10 +21,17 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from kvpoll.sim.explorer.judges import Judge
 from kvpoll.sim.explorer.system import AT_ONCE, Cell, Move, Outcome
 
 Ints = npt.NDArray[np.signedinteger[Any]]
 Hashes = npt.NDArray[np.uint64]
+
+Rows = npt.NDArray[np.int32]
+"""States as a table, with a row for each state and the number of a value for each cell."""
+
+Numbers = npt.NDArray[np.integer[Any]]
+"""One such row or several, in any integer type."""
 
 DENSE_LIMIT: Final = 1 << 24
 """Largest table that is indexed directly; above it, keys are sorted and searched."""
@@ -39,13 +46,11 @@ _keys: Final = np.ravel_multi_index
 
 
 class Growing:
-    """A numpy column that grows by doubling. ``data`` is valid up to ``size``, and
-    ``fill`` beyond.
-    """
+    """A numpy column that grows by doubling. Beyond ``size``, ``data`` holds ``fill``."""
 
     __slots__ = ("data", "fill", "size")
 
-    def __init__(self, dtype: Any, fill: Any = 0) -> None:
+    def __init__(self, dtype: npt.DTypeLike, fill: int = 0) -> None:
         self.data: npt.NDArray[Any] = np.full(64, fill, dtype)
         self.fill = fill
         self.size = 0
@@ -74,12 +79,13 @@ class Values:
         self._hashes = Growing(np.uint64)
 
     def number(self, value: Any) -> int:
-        """The number of a value; a new one if it has none."""
-        known = self.numbers.get(value)
-        if known is None:
-            known = self.numbers[value] = len(self.values)
+        """Return the number of a value, which gets the next one if it is new."""
+        number = self.numbers.get(value)
+        if number is None:
+            number = len(self.values)
+            self.numbers[value] = number
             self.values.append(value)
-        return known
+        return number
 
     def is_violated(self, number: int) -> bool:
         """Whether this value is the state of a monitor that has reported a violation."""
@@ -145,36 +151,34 @@ class KeyIndex:
         self.numbered = numbered
         self.known: list[tuple[int, ...]] = []
         self._learn = learn
-        self._index = self._made((4,) * len(numbered))
+        self._index = self._build((4,) * len(numbered))
 
     def find(self, parts: Sequence[Ints]) -> npt.NDArray[np.int32]:
-        """Rows of many combinations."""
+        """Return the rows of many combinations, given an array of numbers for each position."""
         self._grow()
         rows = self._index.find(_keys(tuple(parts), self._index.capacities))
         (unknown,) = (rows < 0).nonzero()
         if len(unknown):
             missing = sorted(set(zip(*[part[unknown].tolist() for part in parts], strict=True)))
             self._learn(missing)
-            self._grow()
+            self._grow()  # Learning may have numbered new values.
             new = np.arange(len(self.known), len(self.known) + len(missing), dtype=np.int32)
             self.known += missing
-            self._index = self._index.with_rows(
-                _keys(self._columns(missing), self._index.capacities), new
-            )
+            keys = _keys(self._columns(missing), self._index.capacities)
+            self._index = self._index.with_rows(keys, new)
             rows = self._index.find(_keys(tuple(parts), self._index.capacities))
         return rows
 
     def _grow(self) -> None:
         """Rebuild the index with larger capacities if a list has outgrown its own."""
         capacities = self._index.capacities
-        if any(map(gt, map(len, self.numbered), capacities)):
+        has_outgrown = any(map(gt, map(len, self.numbered), capacities))
+        if has_outgrown:
             sizes = [1 << len(values).bit_length() for values in self.numbered]
-            self._index = self._made(tuple(map(max, sizes, capacities)))
+            self._index = self._build(tuple(map(max, sizes, capacities)))
 
-    def _made(self, capacities: tuple[int, ...]) -> _Dense | _Sparse:
-        """Build an index of all known combinations: dense, or sorted if a dense one would be too
-        large.
-        """
+    def _build(self, capacities: tuple[int, ...]) -> _Dense | _Sparse:
+        """Build an index of all known combinations: dense, unless that would be too large."""
         size = math.prod(capacities)
         if size > SPARSE_LIMIT:
             raise OverflowError(
@@ -186,9 +190,8 @@ class KeyIndex:
             index = _Dense(capacities, np.full(size, -1, np.int32))
         else:
             index = _Sparse(capacities, np.empty(0, np.int64), np.empty(0, np.int32))
-        return index.with_rows(
-            _keys(self._columns(self.known), capacities), np.arange(len(self.known), dtype=np.int32)
-        )
+        keys = _keys(self._columns(self.known), capacities)
+        return index.with_rows(keys, np.arange(len(self.known), dtype=np.int32))
 
     def _columns(self, combinations: Sequence[tuple[int, ...]]) -> tuple[Ints, ...]:
         return tuple(np.array(combinations, np.int64).reshape(-1, len(self.numbered)).T)
@@ -214,11 +217,13 @@ class Effects:
     def after(self, value: int, operation: int) -> int:
         """The number of the value that results from one operation."""
         values = self.values
-        return values.number(values.cell.apply(values.values[value], self.operations[operation]))
+        result = values.cell.apply(values.values[value], self.operations[operation])
+        return values.number(result)
 
     def apply(self, numbers: Ints, operations: Ints) -> Ints:
-        """New value numbers, one for each pair."""
-        rows = self._index.find((numbers, operations))  # first, because this may extend ``_after``
+        """Return ``after`` for many pairs of a value and an operation."""
+        # The lookup may replace ``_after.data``, so it has to be a statement of its own.
+        rows = self._index.find((numbers, operations))
         after: Ints = self._after.data[rows]
         return after
 
@@ -227,10 +232,9 @@ class Effects:
 
 
 def _numbered(numbers: dict[Any, int], known: list[Any], things: tuple[Any, ...]) -> int:
-    """The place of a tuple in a list, to which it is added if it is new. Events of two types are
-    never equal.
-    """
-    key: Any = (things, *map(type, things))
+    """Return the index of a tuple in a list, to which it is added if it is new."""
+    # Without the types, named tuples of two classes with equal fields would count as one.
+    key = (things, *map(type, things))
     try:
         number = numbers.setdefault(key, len(known))
     except TypeError:
@@ -240,48 +244,54 @@ def _numbered(numbers: dict[Any, int], known: list[Any], things: tuple[Any, ...]
     return number
 
 
-class Orders:
-    """Numbers an outcome's operations on cells outside its scope: its effects, and its events for
-    the monitors.
+class EffectEncoder:
+    """Numbers what an outcome does outside its scope: its effects, and its events for the monitors.
 
     judges: (cell index, ``Judge``) of every monitor.
     """
 
-    def __init__(self, effects: Sequence[Effects], judges: Sequence[tuple[int, Any]]) -> None:
+    def __init__(self, effects: Sequence[Effects], judges: Sequence[tuple[int, Judge]]) -> None:
         self.places = {each.values.cell.name: place for place, each in enumerate(effects)}
         self._effects = effects
         self._judges = judges
         self._numbers: dict[Any, int] = {}
         self._events: list[tuple[Any, ...]] = []
-        self._heard: list[list[int]] = []
+        self._operations_of_events: list[list[int]] = []
 
     def of(self, outcome: Outcome, scope: tuple[int, ...]) -> list[int]:
         """The outcome's operations as a flat list of (cell index, operation number) pairs."""
-        ordered: dict[int, list[Any]] = {}
+        by_cell: dict[int, list[Any]] = {}
         for name, operation in outcome.effects:
             place = self.places[name]
             assert place not in scope, (
                 f"{outcome.label}: {name} is in the move's scope; write it there"
             )
-            ordered.setdefault(place, []).append(operation)
-        pairs = list[int]()
-        for place, operations in ordered.items():
+            by_cell.setdefault(place, []).append(operation)
+        pairs: list[int] = []
+        for place, operations in by_cell.items():
             pairs += (place, self._effects[place].number(tuple(operations)))
-        return pairs + self._for_judges(outcome.events) if outcome.events else pairs
+        if outcome.events:
+            pairs += self._for_judges(outcome.events)
+        return pairs
 
     def _for_judges(self, events: tuple[Any, ...]) -> list[int]:
         number = _numbered(self._numbers, self._events, events)
-        if number == len(self._heard):
-            self._heard.append([])
+        if number == len(self._operations_of_events):
+            self._operations_of_events.append([])
             for place, judge in self._judges:
-                if heard := tuple(filter(judge.hears, events)):
-                    self._heard[number] += (place, self._effects[place].number(heard))
-        return self._heard[number]
+                if handled := tuple(filter(judge.hears, events)):
+                    self._operations_of_events[number] += (
+                        place,
+                        self._effects[place].number(handled),
+                    )
+        return self._operations_of_events[number]
 
 
 class Learned:
-    """Outcomes by number. move: the number of the move of each. used: whether some behaviour has
-    taken it.
+    """Outcomes by number.
+
+    move: the number of each one's move.
+    used: whether some behaviour has taken it.
     """
 
     def __init__(self) -> None:
@@ -297,8 +307,14 @@ class Learned:
 
 
 class Group(Learned):
-    """The moves of one scope, and their outcomes so far. needed: the cell that all their ``needs``
-    test, or None.
+    """The moves of one scope, and their outcomes so far.
+
+    * needed: the cell that all their ``needs`` test, or None.
+    * possible: for each value of that cell, whether it passes a test.
+    * starts, counts: for each combination of values, its first outcome and how many it has.
+    * after: for each cell of the scope, its value after each outcome.
+    * operations: for each other cell, its operation in each outcome.
+    * at_once: whether each outcome has the mark ``AT_ONCE``.
     """
 
     def __init__(
@@ -306,12 +322,12 @@ class Group(Learned):
         scope: tuple[int, ...],
         moves: Sequence[tuple[int, Move]],
         cells: Sequence[Values],
-        orders: Orders,
+        encoder: EffectEncoder,
     ) -> None:
         super().__init__()
         self.scope = scope
         self.moves = moves
-        self.hears = any(move.hears for _, move in moves)
+        self.delivers = any(move.delivers for _, move in moves)
         self.at_once = Growing(np.bool_)
         self.possible = Growing(np.bool_)
         self.after = [Growing(np.int32) for _ in scope]
@@ -319,9 +335,9 @@ class Group(Learned):
         self.starts = Growing(np.int32)
         self.counts = Growing(np.int32)
         self._cells = cells
-        self._orders = orders
+        self._encoder = encoder
         needs = [move.needs for _, move in moves if move.needs]
-        self.needed = orders.places[needs[0][0]] if len(needs) == len(moves) else None
+        self.needed = encoder.places[needs[0][0]] if len(needs) == len(moves) else None
         self._tests = [test for _, test in needs]
 
     @cached_property
@@ -331,9 +347,10 @@ class Group(Learned):
 
     def is_possible(self, value: int) -> bool:
         """Whether this value of the ``needed`` cell meets the precondition of at least one move."""
-        return self.needed is None or any(
-            test(self._cells[self.needed].values[value]) for test in self._tests
-        )
+        if self.needed is None:
+            return True
+        tested = self._cells[self.needed].values[value]
+        return any(test(tested) for test in self._tests)
 
     def where_possible(self, block: npt.NDArray[np.int32], rows: Ints) -> Ints:
         """The ``rows`` of a block that meet the precondition of at least one move."""
@@ -352,7 +369,10 @@ class Group(Learned):
         return self.index.find(parts)
 
     def _learn(self, combinations: list[tuple[int, ...]]) -> None:
-        first, moves, starts = len(self.outcomes), list[int](), [len(self.outcomes)]
+        """Run the moves on new combinations of values, and extend all columns by their outcomes."""
+        first = len(self.outcomes)
+        moves: list[int] = []
+        starts = [len(self.outcomes)]
         for combination in combinations:
             values = [
                 self._cells[cell].values[part]
@@ -370,10 +390,11 @@ class Group(Learned):
         self.at_once.extend([AT_ONCE in outcome.marks for outcome in fresh])
         for place, (column, cell) in enumerate(zip(self.after, self.scope, strict=True)):
             column.extend([self._cells[cell].number(outcome.after[place]) for outcome in fresh])
-        pairs = [self._orders.of(outcome, self.scope) for outcome in fresh]
-        ordered = [dict(zip(each[::2], each[1::2], strict=True)) for each in pairs]
-        for place in {place for each in ordered for place in each}:
+        pairs = [self._encoder.of(outcome, self.scope) for outcome in fresh]
+        by_cell = [dict(zip(each[::2], each[1::2], strict=True)) for each in pairs]
+        for place in {place for each in by_cell for place in each}:
             column = self.operations.setdefault(place, Growing(np.int32))
-            column.extend([each.get(place, 0) for each in ordered], first)
+            column.extend([each.get(place, 0) for each in by_cell], first)
+        # The columns of cells that no new outcome touches must still cover those outcomes.
         for column in self.operations.values():
             column.extend((), len(self.outcomes))

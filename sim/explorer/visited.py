@@ -28,15 +28,13 @@ class Visited:
         return int(self._keys.nbytes + self._numbers.nbytes)
 
     def add(self, hashes: Hashes) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.bool_]]:
-        """Numbers of these distinct hashes, and which of them are new. New ones are numbered in
-        their order.
-        """
+        """Return the numbers of these distinct hashes, and which are new and so numbered next."""
         self._make_room(len(hashes))
-        hashes = np.where(hashes == 0, np.uint64(1), hashes)
+        hashes = np.where(hashes == 0, np.uint64(1), hashes)  # A key of 0 marks an empty slot.
         slots, fresh = self._claim(hashes)
-        news = np.flatnonzero(fresh)
-        self._numbers[slots[news]] = np.arange(self.count, self.count + len(news), dtype=np.int32)
-        self.count += len(news)
+        new = np.flatnonzero(fresh)
+        self._numbers[slots[new]] = np.arange(self.count, self.count + len(new), dtype=np.int32)
+        self.count += len(new)
         return self._numbers[slots], fresh
 
     def _claim(self, hashes: Hashes) -> tuple[npt.NDArray[Any], npt.NDArray[np.bool_]]:
@@ -48,9 +46,11 @@ class Visited:
         fresh = np.zeros(len(hashes), np.bool_)
         pending = np.arange(len(hashes))
         while pending.size:
-            slot, key = slots[pending], hashes[pending]
+            slot = slots[pending]
+            key = hashes[pending]
             found = self._keys[slot]
             empty = found == 0
+            # If several hashes want one empty slot, one write wins. Reading it back shows which.
             self._keys[slot[empty]] = key[empty]
             won = self._keys[slot] == key
             fresh[pending[won & empty]] = True
@@ -66,7 +66,9 @@ class Visited:
         if wanted == len(self._keys):
             return
         taken = self._keys != 0
-        keys, numbers = self._keys[taken], self._numbers[taken]
-        self._keys, self._numbers = np.zeros(wanted, np.uint64), np.zeros(wanted, np.int32)
+        keys = self._keys[taken]
+        numbers = self._numbers[taken]
+        self._keys = np.zeros(wanted, np.uint64)
+        self._numbers = np.zeros(wanted, np.int32)
         slots, _ = self._claim(keys)
         self._numbers[slots] = numbers

@@ -34,7 +34,7 @@ def renew(thing: Any) -> None:
     the value.
     """
     walk = _Freezing(())
-    root = walk.text(thing)
+    root = walk.form(thing)
     for each in walk.met:
         getattr(each, "__dict__", {}).clear()
     _fill(walk.met, root, walk.objects)

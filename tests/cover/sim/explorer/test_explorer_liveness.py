@@ -104,7 +104,7 @@ def _check_fairness(
         - excused
         - {int(graph.fair_class[move]) for _, move, _ in cycle}
     )
-    for state in set(states) - set(graph.hasty.tolist()):
+    for state in set(states) - set(graph.single_step.tolist()):
         due &= set(graph.fair_class[graph.move[graph.source == state]].tolist())
     _demand(not due, f"classes {sorted(due)} stay enabled and are never taken")
 
@@ -200,7 +200,7 @@ class TestStories:
         graph = graph_of(3, [(0, 0, 1), (1, 1, 0), (0, 2, 2)], [0, 1, 2])
 
         def lasso(*patience: int) -> Lasso | None:
-            timed = graph._replace(patience=np.array(patience), hurries=np.ones(3, np.bool_))
+            timed = graph._replace(patience=np.array(patience), is_waited_for=np.ones(3, np.bool_))
             return FairGraph(timed).leads_to(flags(3, 0), flags(3, 2))
 
         assert lasso(1, 0, 1) is None
@@ -211,7 +211,7 @@ class TestStories:
         gets its turn.
         """
         graph = graph_of(4, [(0, 3, 1), (1, 0, 3), (3, 1, 1), (3, 1, 0), (0, 2, 2)], [0, 1, 2, 3])
-        timed = graph._replace(patience=np.array([0, 0, 1, 1]), hurries=np.ones(4, np.bool_))
+        timed = graph._replace(patience=np.array([0, 0, 1, 1]), is_waited_for=np.ones(4, np.bool_))
         lasso = FairGraph(timed).leads_to(flags(4, 0), flags(4, 2))
         assert lasso is not None and {state for state, _, _ in lasso.cycle} == {1, 3}
 
