@@ -242,7 +242,7 @@ class EndpointMetrics(Collector):
         )
         yield (
             "kvpoll_writes_unsettled",
-            "Writes posted and not yet known to have drained.",
+            "Writes posted and not yet known to have settled.",
             status.writes,
         )
         yield (

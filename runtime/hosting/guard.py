@@ -145,7 +145,7 @@ class Guard:
         return bool(self._transport.revoke(own))
 
     def stop_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room, and call ``then`` in the loop once all have drained."""
+        """Start no more reads for a room, and call ``then`` in the loop once all have settled."""
         assert self._reader is not None
         self._reader.stop_reads(own, partial(self._loop.post, then))
 

@@ -636,7 +636,7 @@ class Host:
         return self._guard.path(self.lookups.features.get((peer, epoch), ()), is_sliced)
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room, and call ``then`` once those under way have drained."""
+        """Start no more reads for a room, and call ``then`` once those under way have settled."""
         self._guard.stop_reads(own, then)
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:

@@ -492,7 +492,7 @@ class Writes:
         if self._departed:
             self._disconnect_if_idle(write.instance)
 
-    def _failed(self, handle: int, write: _Write, reason: str | None, drained: bool) -> None:
+    def _failed(self, handle: int, write: _Write, reason: str | None, settled: bool) -> None:
         self.failed += 1
         level = logging.DEBUG if handle in self._given_up else logging.WARNING
         _log.log(
@@ -513,7 +513,7 @@ class Writes:
         if reason is not None:
             self.host.explain(write.own, reason)
         write.writer.write_ended(write.own, "failed")
-        if drained:
+        if settled:
             self._settle(handle, write)
 
     def _settle(self, handle: int, write: _Write, outcome: WriteOutcome = "settled") -> None:

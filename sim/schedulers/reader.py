@@ -15,7 +15,7 @@ from kvpoll.statemachine.decode.reads import FENCED, Reads
 from kvpoll.statemachine.ranks.host import Destination, Host
 
 READ_S: Final = 0.025
-"""A cancelled read takes this long to drain, and the rank as long to learn of a drained room."""
+"""A cancelled read takes this long to settle, and the rank as long to learn of a settled room."""
 
 Answer = Literal["completed", "failed", ""]
 """Prefill receives one of these for an offer; "" stands for no answer."""
@@ -42,7 +42,7 @@ class ReadRunner:
 
     table: the protocol's record of the reads.
     running: the reads that can place bytes, and why each has failed, if it has.
-    ends_reads: a cancelled read drains. Otherwise it runs until its generation is closed.
+    ends_reads: a cancelled read settles. Otherwise it runs until its generation is closed.
     """
 
     def __init__(self, host: Host, node: str, ends_reads: bool) -> None:
@@ -93,7 +93,7 @@ class ReadRunner:
         self.host.after(READ_S, self.end_reads, then)
 
     def end_reads(self, then: Callable[[], None]) -> None:
-        """Report to the rank that the reads of a room have drained."""
+        """Report to the rank that the reads of a room have settled."""
         self.host.mark(self.node, "reads_ended")
         then()
 

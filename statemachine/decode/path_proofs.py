@@ -11,7 +11,7 @@ repeats them with samples.
   the sampled pages. It is repeated, and the path is not avoided.
 
 Neither answer places a byte or fails the request. For ``reads.py``, each is a read that has ended
-and drained.
+and settled.
 """
 
 from __future__ import annotations

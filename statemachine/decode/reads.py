@@ -2,8 +2,8 @@
 
 Prefill *offers* the pages of a chunk, decode *reads* them and *answers*. ``fence.py`` says when
 this path is used.
-A read has two facts, as a write has: it has *ended* (completed or failed), and it has *drained* (it
-places no more bytes). A failed read may drain much later, or only when its generation is closed.
+A read has two facts, as a write has: it has *ended* (completed or failed), and it has *settled* (it
+places no more bytes). A failed read may settle much later, or only when its generation is closed.
 Prefill is answered at the first fact. Decode's pages wait for the second.
 
 Offers do not pass through the rank's thread. So the host owns the ``Reads`` of a rank, and
@@ -39,8 +39,8 @@ def frees_source(is_offer: bool, may_move: bool) -> bool:
 class _Room(Generic[Read]):
     """Tracks the reads of one room.
 
-    reads: those that have not drained, and whether each has been answered.
-    on_drained: is called when the room is stopped and all of them have drained.
+    reads: those that have not settled, and whether each has been answered.
+    on_drained: is called when the room is stopped and all of them have settled.
     """
 
     def __init__(self, generation: int) -> None:
@@ -88,7 +88,7 @@ class Reads(Generic[Read]):
         return True
 
     def ended(self, own: Incarnation, read: Read, failure: str | None, has_drained: bool) -> None:
-        """Record a read's end. One that has not drained is reported again when it has."""
+        """Record a read's end. One that has not settled is reported again when it has."""
         room = self.rooms[own]
         is_answered = room.reads[read]
         room.reads[read] = True
@@ -101,7 +101,7 @@ class Reads(Generic[Read]):
     def stop(self, own: Incarnation, then: Callable[[], None] | None = None) -> None:
         """Take no more offers for a room, and cancel its reads.
 
-        then: is called if and when all of them have drained.
+        then: is called if and when all of them have settled.
         """
         room = self.rooms.setdefault(own, _Room(0))
         running = [] if room.is_stopped else list(room.reads)

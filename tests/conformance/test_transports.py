@@ -283,7 +283,7 @@ LIARS = [
     (
         NeverDrains,
         "test_an_aborted_write_drains_and_is_quiet",
-        "must drain while both sides are running",
+        "must settle while both sides are running",
     ),
     (AnyDescriptor, "test_a_descriptor_of_something_else_is_refused", "TransportError"),
     (

@@ -3,7 +3,7 @@
 Each check runs a writer (prefill) and an owner of the memory (decode) as two real processes, moves
 real bytes, and compares memory byte by byte. Some pause or kill a process in the middle of a write.
 All of them defend invariant S1: **once the transport or the operating system has reported a write
-as drained, no byte of its pages changes**.
+as settled (``Progress.drained``), no byte of its pages changes**.
 
 A check of a capability that the transport does not claim (``Caps``) is skipped with a reason.
 """
@@ -87,7 +87,7 @@ class Stage:
         return progress
 
     def drained(self, handle: int) -> Progress:
-        """Wait at most ``limit_s`` for a write to drain, and return its progress either way."""
+        """Wait at most ``limit_s`` for a write to settle, and return its progress either way."""
         progress: Progress = self.writer.await_end(handle, self.limit_s, drained=True)
         return progress
 
@@ -96,7 +96,7 @@ class Stage:
         self.owner.blank()
         progress = self.ended(self.post(copies, attempt=attempt))
         assert progress == ("done", True, None), (
-            f"a valid write must complete and drain: it is {progress}"
+            f"a valid write must complete and settle: it is {progress}"
         )
         self.expect_exactly(copies, "done")
 
@@ -165,7 +165,7 @@ class TransportConformance:
     * big_bytes: the memory of the checks that interrupt a write. catch_attempts: how often they try
       to.
     * limit_s: seconds after which anything counts as hanging.
-    * quiet_s: seconds for which memory is watched after a write has drained.
+    * quiet_s: seconds for which memory is watched after a write has settled.
     * poll_limit_s, close_limit_s: seconds that ``poll`` and ``close`` may take. They detect
       blocking, not slowness.
     """
@@ -310,7 +310,7 @@ class TransportConformance:
                     f"{what} must be rejected with a reason: {progress}"
                 )
                 assert progress.drained, (
-                    f"{what} must be rejected before any byte moves, and report drained"
+                    f"{what} must be rejected before any byte moves, and report settled"
                 )
                 assert not stage.owner.changed(), (
                     f"{what} must change nothing, not even its valid ranges"
@@ -353,7 +353,7 @@ class TransportConformance:
             progress = stage.writer.poll(handle)
             assert progress.state != "pending", "close must end all pending writes"
             if progress.drained:
-                stage.expect_quiet("a closed writer reported its write as drained")
+                stage.expect_quiet("a closed writer reported its write as settled")
 
     def test_a_descriptor_of_something_else_is_refused(self) -> None:
         with self.stage() as stage:
@@ -376,12 +376,12 @@ class TransportConformance:
             handle = stage.post_and_catch()
             at_once = stage.writer.abort(handle)
             if at_once.drained:
-                stage.expect_quiet("abort reported the write as drained")
+                stage.expect_quiet("abort reported the write as settled")
             progress = stage.drained(handle)
             assert progress.drained, (
-                f"an aborted write must drain while both sides are running: it is {progress}"
+                f"an aborted write must settle while both sides are running: it is {progress}"
             )
-            stage.expect_quiet("an aborted write has drained")
+            stage.expect_quiet("an aborted write has settled")
 
     def test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so(self) -> None:
         with self.stage(slow=True) as stage:
@@ -392,14 +392,14 @@ class TransportConformance:
             )
             progress = stage.drained(handle)
             assert progress.drained, (
-                f"a revoked write must drain while both sides are running: it is {progress}"
+                f"a revoked write must settle while both sides are running: it is {progress}"
             )
             self.let_time_pass()
             changed = stage.owner.changed() if fenced else 0
             assert not changed, (
                 f"revoke reported that the pages are fenced: {changed} bytes were overwritten"
             )
-            stage.expect_quiet("a revoked write has drained")
+            stage.expect_quiet("a revoked write has settled")
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16), attempt=self.catch_attempts)
 
     def test_a_write_for_revoked_pages_places_nothing(self) -> None:
@@ -422,7 +422,7 @@ class TransportConformance:
                 stage.writer.abort(former)
                 if stage.drained(former).state != "done":
                     break
-            stage.expect_quiet("an aborted write has drained")
+            stage.expect_quiet("an aborted write has settled")
             copies = self.scattered(stage.nbytes, 1 / 16, seed=3)
             stage.expect_delivery(copies, attempt=self.catch_attempts)
             progress = stage.writer.poll(former)
@@ -589,7 +589,7 @@ class TransportConformance:
             finally:
                 stage.owner.resume()
             if stage.drained(handle).drained:
-                stage.expect_quiet("the write to a paused owner has drained")
+                stage.expect_quiet("the write to a paused owner has settled")
 
     def test_a_stopped_writer_is_not_dead_and_overwrites_nothing_that_was_released(self) -> None:
         """Mooncake overwrote 40 pages that were released on failure alone, NIXL 7376."""
@@ -609,7 +609,7 @@ class TransportConformance:
                 "revoke reported that the pages are fenced"
             )
             if progress.drained:
-                stage.expect_quiet("the resumed writer reported its write as drained")
+                stage.expect_quiet("the resumed writer reported its write as settled")
 
     def _needs_processes(self) -> None:
         if self.in_process:

@@ -157,7 +157,7 @@ class Party:
         return longest
 
     def await_end(self, handle: int, limit_s: float, *, drained: bool) -> Progress:
-        """Poll, and sleep until woken, until the write has ended (or drained), for at most
+        """Poll, and sleep until woken, until the write has ended (or settled), for at most
         ``limit_s``.
         """
         until_s = time.monotonic() + limit_s
