@@ -137,7 +137,7 @@ class Fact(NamedTuple):
 
 
 class Action(NamedTuple):
-    """Tells a state machine's caller what to execute. It has the fields of ``Fact``."""
+    """An output of a step, which the caller executes. It has the fields of ``Fact``."""
 
     kind: str
     incarnation: Incarnation

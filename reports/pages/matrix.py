@@ -1,9 +1,9 @@
 """Builds the invariant matrix: each invariant under each profile, from explorations and runs of the
 known races.
 
-``python -m kvpoll.reports.pages.matrix FOLDER [SCENARIO
-...]`` writes ``matrix.json`` and ``matrix.md``, with one process per core. If scenarios are named,
-only those are explored. A counterexample is replayed in the simulator before it is recorded.
+``python -m kvpoll.reports.pages.matrix FOLDER [SCENARIO ...]`` writes ``matrix.json`` and
+``matrix.md``, with one process per core. If scenarios are named, only those are explored. A
+counterexample is replayed in the simulator before it is recorded.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_
 """Histograms use SGLang's buckets, and two more up to the longest deadline."""
 
 CAUSES_MAX: Final = 64
-"""This many causes get a label of their own.
+"""Most causes that get a label of their own.
 
 An engine may give any text as a cause, so further ones are counted as "other".
 """

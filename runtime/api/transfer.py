@@ -44,7 +44,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 _log = logging.getLogger("kvpoll.runtime")
 
 DEVICE_CHECK_S: Final = 0.002
-"""At this interval, the device is asked about pages that only it still uses."""
+"""Polling interval for pages that only the device still uses."""
 
 
 class Owner(Protocol):

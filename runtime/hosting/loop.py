@@ -25,7 +25,7 @@ wake-up.
 """
 
 CALLS_MAX: Final = 64
-"""This many posted calls, or timers, run in a row.
+"""Most posted calls, or timers, to run in a row.
 
 Then messages are read, and the engine sees what has changed.
 """

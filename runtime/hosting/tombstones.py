@@ -21,7 +21,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 
 BATCH: Final = 16
-"""This many tombstones are handled at once. That is cheaper for each than one at a time."""
+"""Tombstones to handle at once, which is cheaper for each than one at a time."""
 
 _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
     ("PyObject_GC_UnTrack", ctypes.pythonapi)

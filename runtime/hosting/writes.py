@@ -108,7 +108,7 @@ class Writes:
     """
 
     rank: Sender
-    """This rank has posted the writes."""
+    """The sender that owns these writes; unset on decode."""
 
     def __init__(
         self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False

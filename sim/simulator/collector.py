@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Final
 
 KEPT_BETWEEN: Final = 400_000
-"""This many allocations pass between collections.
+"""Allocations between two collections.
 
 With Python's default of 700, collecting takes a fifth of an exploration.
 """

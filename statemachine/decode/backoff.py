@@ -10,11 +10,10 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.rank import Rank
 
 CHECK_S: Final = 0.5
-FIRST_S: Final = 0.25
-"""These set how often the schedule is checked, and the first delay.
+"""Interval at which the schedule is checked."""
 
-Each repeat waits as long as the request has so far.
-"""
+FIRST_S: Final = 0.25
+"""The first delay. Each repeat waits as long as the request has so far."""
 
 
 class Backoff:

@@ -52,7 +52,7 @@ The counter only distinguishes retries from first queries. Retries continue unti
 """
 
 QUICK_PER_S: Final = 8
-"""This many DP rank retries per second may use the short delay, ``dp_query_quick_s``.
+"""Most DP rank retries per second that use the short delay, ``dp_query_quick_s``.
 
 The limit is shared by all servers.
 """

@@ -36,7 +36,7 @@ until it comes.
 """
 
 DIFFERENCES_MAX: Final = 256
-"""This many offers whose samples have differed are remembered."""
+"""Most mismatched offers to remember."""
 
 Samples_contra = TypeVar("Samples_contra", contravariant=True)
 Samples = TypeVar("Samples")

@@ -62,7 +62,7 @@ MISROUTED: Final = ("never_opened", "prefill_lost")
 """With these causes, prefill reports that a request may have been meant for another instance."""
 
 IDLE_CHECK_S: Final = 0.001
-"""At this interval, the device is asked whether it is done with pages that wait to be published."""
+"""Polling interval for pages that are published once the device is done with them."""
 
 
 class PageSet(Protocol):

@@ -8,7 +8,7 @@ from typing import Final
 from kvpoll.statemachine.ranks.messages import Inquiry
 
 EARLY_MAX: Final = 4096
-"""This many messages for later attempts may wait for their room to end."""
+"""Most messages for later attempts that wait for their room to end."""
 
 UNOPENED_MAX: Final = 4096
 UNOPENED_BYTES: Final = 16_384

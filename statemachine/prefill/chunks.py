@@ -27,7 +27,7 @@ Part = tuple[int, Pages]
 BY_BIT: Final = attrgetter("bit")
 
 READY_PAUSE_S: Final = 0.0005
-"""At this interval, the rank checks whether a chunk has been computed."""
+"""Polling interval for a chunk that is still being computed."""
 
 FACTS: Final[dict[WriteOutcome, str]] = {
     "completed": "WriteCompleted",

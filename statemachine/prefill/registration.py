@@ -17,10 +17,10 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Registration
 
 REFRESH_S: Final = 4.0
+"""Interval at which the requests that wait for decode are checked for a new registration."""
+
 REFRESH_CHECKS: Final = 64
-"""These set how often, and how many at a time, the requests that wait for decode are checked for a
-new registration.
-"""
+"""Most requests to check at a time."""
 
 
 class Placement(NamedTuple):

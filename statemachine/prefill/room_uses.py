@@ -13,7 +13,7 @@ REFUSED: Final = -1
 """A use that is paired with no attempt gets this number. The sender's table answers it as stale."""
 
 USES_MAX: Final = 16
-"""This many uses of one room are remembered."""
+"""Most uses of one room to remember."""
 
 
 class Use(NamedTuple):

@@ -14,7 +14,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import UNOWNED, Room
 
 ENDED_MAX: Final = 131_072
-"""This many deleted rooms keep their attempt count.
+"""Most deleted rooms that keep their attempt count.
 
 With prefill's default tombstone, this is enough for 870 requests per second on each rank.
 """

@@ -34,7 +34,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 Protection = Literal["generations", "reads", "grants", ""]
 
 DROPPED_MAX: Final = 1 << 16
-"""This many rooms with a dropped write are remembered."""
+"""Most rooms with a dropped write to remember."""
 
 
 def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str:

@@ -20,7 +20,7 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance, is_of
 
 FORMER_MAX: Final = 4096
-"""This many replaced or ended instances are remembered."""
+"""Most replaced or ended instances to remember."""
 
 
 class Owner(Protocol):

@@ -40,7 +40,7 @@ the drain timeout.
 """
 
 RENEWALS_PER_TIMEOUT: Final = 6
-"""This many keep-alives are sent within the shortest timeout.
+"""Keep-alives to send within the shortest timeout.
 
 A few may be lost or late without harm.
 """
@@ -49,7 +49,7 @@ EXPIRY_CHECK_S: Final = 10.0
 """Remembered room numbers are checked for expiry at this interval."""
 
 FORMER_ATTEMPTS: Final = 8
-"""This many earlier attempts at a room are remembered, for their failure cause."""
+"""Most earlier attempts at a room to remember, for their failure cause."""
 
 # The two forms of ``Rank.key``. Most steps call it, and an itemgetter is faster than a method.
 _ROOM_AND_ATTEMPT: Final[Callable[[Incarnation], tuple[int, ...]]] = itemgetter(slice(0, 2))

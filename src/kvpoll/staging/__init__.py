@@ -1,8 +1,7 @@
 """Test clusters of real processes, and the faults injected into them. Nothing here is loaded in
 production.
 
-===================
-====================================================================================
+=================== ================================================================================
 ``cluster``         a launcher, and engines that run the simulator's schedulers on real endpoints
 ``harness``         worker processes and a byte-checking engine, for soak, attack and two-host tests
 ``real_run``        one scenario on such a cluster (``kvpoll run --real``)
@@ -14,8 +13,7 @@ production.
 ``cluster_metrics`` Prometheus metrics of a cluster (``kvpoll up --metrics``)
 ``transport_check`` tests one transport in a child process (``kvpoll doctor``)
 ``signals``         temporary signal handlers
-===================
-====================================================================================
+=================== ================================================================================
 
 This file imports nothing: rank processes and engines load parts of ``cluster`` without the
 simulator.
