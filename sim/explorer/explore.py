@@ -20,7 +20,7 @@ from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_ro
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import SERIALS
-from kvpoll.sim.simulator.ordered import asks_of
+from kvpoll.sim.simulator.ordered import Ask, asks_of
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.protocol import Profile, Protocol
@@ -104,12 +104,7 @@ def explore(
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
-    if scenario.requests is None:
-        problem = (
-            'only requests that are listed one by one can be explored: write kind = "requests"'
-        )
-        raise scenario.source.error(("workload", "kind"), problem)
-    asks = asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
+    asks = _listed_requests(scenario)
     make_cluster = _cluster_class(scenario, profile)
     has_clock = scenario.timing.tick_s > 0
     known = protocol.invariants
@@ -159,6 +154,15 @@ def explore(
         marks=frozenset(result.witnessed.marks),
         coverage=coverage,
     )
+
+
+def _listed_requests(scenario: Scenario) -> list[Ask]:
+    if scenario.requests is None:
+        problem = (
+            'only requests that are listed one by one can be explored: write kind = "requests"'
+        )
+        raise scenario.source.error(("workload", "kind"), problem)
+    return asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
 
 
 def _unfired(scenario: Scenario, witnessed: Witnessed) -> tuple[str, ...]:
