@@ -9,11 +9,13 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy
 from functools import partial
+from itertools import product
 from types import SimpleNamespace
 from typing import NamedTuple
 from unittest import mock
 
 import pytest
+import torch
 import vllm_by_token as by_token
 from dropped_keys import drops, without
 from support.markers import in_ci
@@ -202,19 +204,52 @@ def test_no_key_that_a_proxy_drops_gives_wrong_bytes(start, name):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("key", ["early_token", "kv_tokens"])
-def test_an_appended_token_is_refused_if_the_proxy_drops_a_key_that_shows_it(start, key):
-    pair = start(CASES["windows"], policy="recompute")
-    pair.prefill.add("appended", prompt(70), {"do_remote_decode": True})
-    pair.run(lambda: pair.prefill.ended)
-    answer = pair.prefill.ended["appended"]
-    told = without({key}, answer.kv_transfer_params)
-    pair.decode.add("appended", [*prompt(70), *answer.new_token_ids], told)
-    pair.run(lambda: pair.decode.ended)
-    assert pair.decode.ended["appended"].finish_reason.name == "ERROR"
+@pytest.mark.parametrize("name", in_ci(["windows", "hybrid"], "windows"))
+def test_an_appended_token_is_refused_if_the_proxy_drops_the_keys_that_show_it(start, name):
+    pair = start(CASES[name], policy="recompute")
+    dropped = [{"early_token"}, {"kv_tokens"}, {"early_token", "kv_tokens"}]
+    # At the second length, the appended token makes decode ask for one more block.
+    for keys, length in product(dropped, (70, 385)):
+        rid = f"{keys} {length}"
+        asked = prompt(length, rid)
+        answer = prefilled(pair, rid, asked)
+        told = without(keys, answer.kv_transfer_params)
+        assert endings(pair, [*asked, *answer.new_token_ids], told) == {"ERROR"}, rid
 
-    pair.proxy = partial(without, {key})
-    assert is_right(pair, "ends in it by chance", [*prompt(71), *answer.new_token_ids])
+        pair.proxy = partial(without, keys)
+        assert is_right(pair, f"by chance {rid}", [*prompt(71, rid), *answer.new_token_ids])
+
+
+def prefilled(pair, rid, tokens, **more):
+    """Return prefill's answer to a prompt."""
+    pair.prefill.add(rid, tokens, {"do_remote_decode": True}, **more)
+    pair.run(lambda: rid in pair.prefill.ended)
+    return pair.prefill.ended[rid]
+
+
+def endings(pair, tokens, told):
+    """Return the finish reasons of two samples of a prompt on decode."""
+    rids = [f"{sample} of {told['room']}" for sample in range(2)]
+    for rid in rids:
+        pair.decode.add(rid, tokens, told, arrival_time=float(told["room"]))
+    pair.run(lambda: set(rids) <= pair.decode.ended.keys())
+    return {pair.decode.ended[rid].finish_reason.name for rid in rids}
+
+
+@pytest.mark.ci
+def test_media_without_a_placeholder_are_missed_even_if_the_proxy_drops_their_key(start):
+    def with_embeddings(config):
+        config.model_config.enable_prompt_embeds = True
+        by_token.attention(config)
+
+    pair = start(Case(with_embeddings, blocks=(32, 32)), policy="recompute")
+    answer = prefilled(pair, "media", prompt(70), prompt_embeds=torch.rand(70, 8))
+    assert endings(pair, prompt(70), without({"kv_media"}, answer.kv_transfer_params)) == {"ERROR"}
+
+    text = prefilled(pair, "text", prompt(71)).kv_transfer_params
+    assert endings(pair, prompt(71), without({"kv_media"}, text)) == {"LENGTH"}
+    mixed_up = prefilled(pair, "mixed up", prompt(72)).kv_transfer_params
+    assert endings(pair, prompt(72, "other"), mixed_up) == {"LENGTH"}
 
 
 @pytest.mark.ci

@@ -650,3 +650,16 @@ def test_a_long_prompt_is_hashed_once_before_the_scheduler_gets_it_and_is_compar
         run(lambda: len(decode.ended) == 2)
     assert callers == [True] * 4
     assert is_served(decode, "same") and decode.ended["other"].finish_reason == FinishReason.ERROR
+
+
+def test_a_load_whose_endpoint_closes_before_the_commit_is_recomputed(start: Start) -> None:
+    prefill, decode = start("prefill"), start("decode", policy="recompute")
+    receiver = own(decode.ranks[0]).receiver
+    # The weights are compared between the load's success and its commit.
+    with mock.patch.object(
+        receiver.updates, "problem", side_effect=lambda *given: receiver.endpoint.close()
+    ) as closing:
+        decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
+        run(lambda: "r" in decode.ended and not decode.held)
+    closing.assert_called_once()
+    assert is_served(decode, "r") and not decode.loaded["r"]

@@ -39,6 +39,10 @@ TOKEN_UNCHECKED: Final = (
     "first_token_appended: the prompt may end in prefill's token, which decode can tell only with "
     "kv_tokens and early_token; pass on all that prefill returns"
 )
+MEDIA_UNCHECKED: Final = (
+    "inputs_missing: prefill had another prompt, perhaps with media, which decode can tell only "
+    "with kv_media; pass on all that prefill returns"
+)
 
 
 class LoadState(Enum):
@@ -69,7 +73,7 @@ class Load:
     * adapter: what stands for the LoRA adapter in prefill's digest of the prompt.
     * window_blocks: prefill's block sizes. Its own report replaces those of the parameters.
     * hit_blocks: the result of ``Padding.before_load``.
-    * must_succeed: only the load can show that no proxy has appended a token to the prompt.
+    * refusal: why the prompt must not be computed after a failed load, or "" if it may be.
     """
 
     room: int
@@ -80,7 +84,7 @@ class Load:
     adapter: str = ""
     window_blocks: str = ""
     hit_blocks: dict[int, int] = field(default_factory=dict)
-    must_succeed: bool = False
+    refusal: str = ""
 
 
 class Claimant(NamedTuple):
@@ -122,6 +126,7 @@ class Loads:
         self._groups = releases.groups(kv_cache_config, vllm_config)
         self._held_back = kinds.held_back(vllm_config, self._groups)
         self._prompt_blocks = kinds.PromptBlocks(self._groups)
+        self._takes_media = prompts.takes_media(vllm_config)
         self._padding = Padding(vllm_config, self._groups, scheduler)
         self.pool: BlockPool  # vLLM binds it after the connector is created.
         self.loads: dict[str, Load] = {}
@@ -134,7 +139,10 @@ class Loads:
 
     def check_inputs(self, request: Request) -> None:
         """Record which inputs a request lacks. Raises BadInput for invalid parameters."""
-        inputs = prompts.inputs(request, params.media(request.kv_transfer_params), self._config)
+        on_prefill = params.media(request.kv_transfer_params)
+        if not (on_prefill or self._takes_media):
+            return
+        inputs = prompts.inputs(request, on_prefill, self._config)
         if inputs.missing_end:
             self.lacking_media[request.request_id] = request, inputs
             prompts.separate_cache(request, inputs.items)
@@ -160,7 +168,7 @@ class Loads:
         is_early_token = prompt[-1] == asked.early_token
         if not asked.tokens:
             # It may also be the client's own last token. The load succeeds only in that case.
-            self.loads[rid].must_succeed = is_early_token
+            self.loads[rid].refusal = TOKEN_UNCHECKED if is_early_token else ""
             return
         has_extra_token = len(prompt) == asked.tokens + self._held_back + 1
         if has_extra_token and is_early_token:
@@ -210,8 +218,8 @@ class Loads:
                 # would block them.
                 load.state = LoadState.WAITING
                 self._scheduler.unreserve(request)
-                if load.must_succeed:
-                    self.refuse(rid, TOKEN_UNCHECKED)
+                if load.refusal:
+                    self._refuse_samples(load)
                 return None
             if load.first_sample is not None and load.first_sample.state is not LoadState.OVER:
                 return None
@@ -299,6 +307,12 @@ class Loads:
         if load is not None:
             load.state = LoadState.OVER
 
+    def _refuse_samples(self, failed: Load) -> None:
+        """Fail the request of a load, and the further samples that have waited for it."""
+        for rid, load in self.loads.items():
+            if load is failed or load.first_sample is failed:
+                self.refuse(rid, failed.refusal)
+
     def finish(self, rid: str) -> bool:
         """Forget a request. Returns whether vLLM must keep its blocks until they count as sent.
 
@@ -363,6 +377,8 @@ class Loads:
             self._next_step.duplicates |= reported.duplicates
             for rid in reported.window_blocks.keys() & self.loads.keys():
                 self.loads[rid].window_blocks = reported.window_blocks[rid]
+            for rid in reported.mismatched & self.loads.keys():
+                self._prompt_mismatched(rid)
         if self.pins.has_work:
             self._change_pins()
         elif not (output.finished_recving or self.discarded or self.pins.withheld):
@@ -382,6 +398,20 @@ class Loads:
         for rid in output.finished_recving & self.loads.keys():
             if self.loads[rid].state is LoadState.LOADING:
                 self._load_ended(rid, has_failed=rid in failed)
+
+    @contained()
+    def _prompt_mismatched(self, rid: str) -> None:
+        """Forbid recomputing a prompt that differs from prefill's, if it may not be the client's.
+
+        With all parameters, decode has already ruled out an appended token and missing media. The
+        proxy has then only mixed up two requests, and recomputing gives the right answer.
+        """
+        given = self._scheduler.request(rid).kv_transfer_params
+        if self._held_back and not given.get("kv_tokens") and given.get("early_token") is None:
+            self.loads[rid].refusal = TOKEN_UNCHECKED
+        knows_media = given.get("kv_media") is not None or rid in self.lacking_media
+        if self._takes_media and not knows_media:
+            self.loads[rid].refusal = MEDIA_UNCHECKED
 
     @contained()
     def _load_ended(self, rid: str, has_failed: bool) -> None:

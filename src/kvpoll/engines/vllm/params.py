@@ -9,7 +9,7 @@ From 0.3.0 on, prefill also describes what it has computed. An older decode igno
 
 * ``kv_tokens``: how many tokens of the prompt the KV covers;
 * ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no
-  room. From 0.7.0 on, it is an empty list for text that only looks as if it had media;
+  room. From 0.7.0 on, it is an empty list for the text prompts of a model that takes media;
 * ``more_room_ids``: the rooms of further samples of the prompt;
 * ``more_kv_checksums``: vLLM's checksums of their KV, if it computes any (``checksums``);
 * ``early_token``: what prefill has generated, if it had shortened the prompt;

@@ -64,6 +64,13 @@ class Inputs(NamedTuple):
     why: str = ""
 
 
+def takes_media(vllm_config: VllmConfig) -> bool:
+    """Return whether a prompt of this model can have inputs other than tokens."""
+    model = vllm_config.model_config
+    has_placeholders = bool(_placeholder_tokens(vllm_config))
+    return bool(has_placeholders or model.is_multimodal_model or model.enable_prompt_embeds)
+
+
 def media_items(request: Request) -> list[MediaItem]:
     """Return a request's inputs other than tokens."""
     found = [_item(feature) for feature in releases.media(request)]
@@ -244,13 +251,8 @@ def placeholders_end(
 
     * outside: items that do not count.
     """
-    config = vllm_config.model_config.hf_config
     tokens = request.prompt_token_ids or []
-    marks = [
-        mark
-        for key in PLACEHOLDER_KEYS
-        if type(mark := getattr(config, key, None)) is int and mark in tokens
-    ]
+    marks = [mark for mark in _placeholder_tokens(vllm_config) if mark in tokens]
     if not marks:
         return 0
     tokens = list(tokens)
@@ -259,6 +261,12 @@ def placeholders_end(
     ends = range(len(tokens), EXPANDED_MIN - 1, -1)
     runs = [[mark] * EXPANDED_MIN for mark in marks]
     return next((end for end in ends if tokens[end - EXPANDED_MIN : end] in runs), 0)
+
+
+def _placeholder_tokens(vllm_config: VllmConfig) -> list[int]:
+    config = vllm_config.model_config.hf_config
+    named = [getattr(config, key, None) for key in PLACEHOLDER_KEYS]
+    return [token for token in named if type(token) is int]
 
 
 def _uses_mrope(model_config: ModelConfig) -> bool:

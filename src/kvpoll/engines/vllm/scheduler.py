@@ -136,6 +136,10 @@ class Scheduler:
             request, name, original = self.changed.pop()
             setattr(request, name, original)
 
+    def request(self, rid: str) -> Request:
+        """Return a request that vLLM has not freed."""
+        return self.wrapped.requests[rid]
+
     def blocks(self, rid: str) -> Sequence[list[int]]:
         """Return a request's block ids, by group."""
         block_ids: Sequence[list[int]] = self.wrapped.kv_cache_manager.get_block_ids(rid)

@@ -105,6 +105,7 @@ class Sends:
         self._held_back = kinds.held_back(self._config, groups)
         self._prompt_blocks = kinds.PromptBlocks(groups)
         self._window_blocks = block_sizes.of_windows(groups)
+        self._takes_media = prompts.takes_media(self._config)
         self.null_block = 0
         self.sends: dict[str, Send] = {}
         self.computing: dict[str, Send] = {}
@@ -202,8 +203,8 @@ class Sends:
             response = params.for_decode(rooms[0], bootstrap)
             response |= params.of_prompt(send.tokens, prompts.media_items(request), samples.adapter)
             response |= params.of_samples(rooms[1:], samples.early_token)
-            if "kv_media" not in response and prompts.placeholders_end(request, self._config):
-                response["kv_media"] = []
+            if self._takes_media:
+                response.setdefault("kv_media", [])
             if self._window_blocks:
                 response[params.WINDOW_BLOCKS] = self._window_blocks
             amend = partial(samples.exchange_checksums, own_room=send.room, named_rooms=rooms)

@@ -135,7 +135,7 @@ USES: Final[dict[str, list[Use]]] = {
     ],
     "recovering from a failed or aborted load": [
         Use("v1.core.kv_cache_manager:KVCacheManager", "get_block_ids evict_blocks"),
-        Use("v1.core.sched.scheduler:Scheduler", "kv_cache_manager _inflight_prefills"),
+        Use("v1.core.sched.scheduler:Scheduler", "kv_cache_manager requests _inflight_prefills"),
         Use(
             "v1.core.sched.scheduler:Scheduler", "_unreserve_parked _aborted_kv_loads", since="0.34"
         ),

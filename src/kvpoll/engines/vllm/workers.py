@@ -30,6 +30,7 @@ from kvpoll.runtime import (
 )
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec.vocabulary import DECLINED
+from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
 from kvpoll.statemachine.scheduling.pins import FailedLoads
 from kvpoll.statemachine.scheduling.room_choice import ROOM_IN_USE
 
@@ -42,6 +43,9 @@ logger = init_logger("vllm.kvpoll")
 
 CLIENT_LEFT: Final = "client_left"
 """The cause of a load whose request vLLM has ended."""
+
+PROMPT_MISMATCHES: Final = (OTHER_PROMPT.partition(":")[0], "page_count_mismatch")
+"""The failure causes by which decode learns that its prompt is not the one that prefill had."""
 
 
 @dataclass
@@ -123,12 +127,14 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     * unpin: pinned blocks that no write can reach any more.
     * duplicates: see ``Scheduler.duplicates``.
     * window_blocks: the ``block_sizes.of_prefill`` of the loads that have succeeded, if known.
+    * mismatched: the loads that have failed with one of ``PROMPT_MISMATCHES``.
     """
 
     pin: list[int] = field(default_factory=list)
     unpin: list[int] = field(default_factory=list)
     duplicates: set[str] = field(default_factory=set)
     window_blocks: dict[str, str] = field(default_factory=dict)
+    mismatched: set[str] = field(default_factory=set)
 
     def aggregate(self, other: WorkerMetadata) -> WorkerMetadata:
         """Combine the reports of two ranks. A block appears once per rank."""
@@ -137,6 +143,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
             unpin=self.unpin + other.unpin,
             duplicates=self.duplicates | other.duplicates,
             window_blocks=self.window_blocks | other.window_blocks,
+            mismatched=self.mismatched | other.mismatched,
         )
 
 
@@ -442,7 +449,6 @@ class DecodeWorker(Worker[DecodeTransfer]):
     * failed, invalid_blocks: the requests and the blocks of failed loads, for the next report.
     * discarding: see ``StepMetadata.discard``.
     * duplicates: loads whose room another engine has, and whether the scheduler knows that yet.
-    * window_blocks: for the next report; see ``WorkerMetadata``.
     """
 
     endpoint: DecodeEndpoint
@@ -464,7 +470,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
         self.invalid_blocks: set[int] = set()
         self.discarding: set[str] = set()
         self.duplicates: dict[str, bool] = {}
-        self.window_blocks: dict[str, str] = {}
+        self._unsent_report: WorkerMetadata | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -523,14 +529,18 @@ class DecodeWorker(Worker[DecodeTransfer]):
     def report(self) -> WorkerMetadata | None:
         """Take the changes that the scheduler must know of, if there are any."""
         has_pins = self.failed_loads.pin or self.failed_loads.unpin
-        if not (has_pins or self.duplicates or self.window_blocks):
+        if not (has_pins or self.duplicates or self._unsent_report):
             return None
-        pin, unpin = self.failed_loads.report()
-        window_blocks = self.window_blocks
-        self.window_blocks = {}
-        return WorkerMetadata(
-            pin=pin, unpin=unpin, duplicates=set(self.duplicates), window_blocks=window_blocks
-        )
+        report = self._next_report()
+        self._unsent_report = None
+        report.pin, report.unpin = self.failed_loads.report()
+        report.duplicates = set(self.duplicates)
+        return report
+
+    def _next_report(self) -> WorkerMetadata:
+        if self._unsent_report is None:
+            self._unsent_report = WorkerMetadata()
+        return self._unsent_report
 
     def discarded(self) -> set[str]:
         """Take the requests of ``StepMetadata.discard`` whose load is over."""
@@ -574,7 +584,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
             blocks, _ = self.awaited[rid]
             self.caches.clear(blocks, transfer.absent_layers)
         if self.caches.has_windows and (sizes := block_sizes.of_prefill(transfer)):
-            self.window_blocks[rid] = sizes
+            self._next_report().window_blocks[rid] = sizes
         transfer.commit()
         transfer.release()
 
@@ -589,6 +599,8 @@ class DecodeWorker(Worker[DecodeTransfer]):
         if not is_duplicate:
             self.invalid_blocks.update(block_ids)
         cause = transfer.failure or transfer.given_up_as or ""
+        if cause.startswith(PROMPT_MISMATCHES):
+            self._next_report().mismatched.add(rid)
         if transfer.poll() == KVPoll.Success:  # The endpoint has seen no failure to count.
             self.endpoint.note_failure(cause, transfer.pair, rid)
             self.has_given_up = True
