@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -36,24 +37,36 @@ def is_free(server: Server, limit_s: float = 60.0) -> bool:
     return server.held() == 0
 
 
-def settled_transfers(server: Server) -> Counter[str]:
+def first_tokens(server: Server) -> Counter[str]:
+    """Return the first tokens of a vLLM decode so far, by the reason for their source."""
+    text = requests.get(f"{server.url}/metrics", timeout=30).text
+    found = re.findall(r'^kvpoll_first_tokens_total\{.*reason="(\w+)".* (\S+)', text, re.MULTILINE)
+    return Counter({reason: round(float(count)) for reason, count in found})
+
+
+Read = Callable[[Server], Counter[str]]
+
+
+def settled_transfers(server: Server, read: Read = Server.transfers) -> Counter[str]:
     """Return a server's transfers so far. Its /metrics lag by one interval, and do not show whether
     more is to come.
     """
     time.sleep(1.5 * INTERVAL_S)
-    return server.transfers()
+    return read(server)
 
 
 @contextmanager
-def counting(server: Server, expected: dict[str, int], limit_s: float = 20.0) -> Iterator[None]:
+def counting(
+    server: Server, expected: dict[str, int], limit_s: float = 20.0, read: Read = Server.transfers
+) -> Iterator[None]:
     """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can
-    come from recomputation.
+    come from recomputation. read: another counter in place of the transfers.
     """
-    before = settled_transfers(server)
+    before = settled_transfers(server, read)
     yield
 
     def ended() -> dict[str, int]:
-        return dict(server.transfers() - before)
+        return dict(read(server) - before)
 
     until(
         lambda: ended() == expected, lambda: f"the transfers {expected}, and not {ended()}", limit_s

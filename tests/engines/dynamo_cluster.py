@@ -129,10 +129,10 @@ class Frontend(Server):
         given = commands(PAGE, "python -m dynamo.frontend", {8000: self.port})[0]
         self.start(run_python, ["-m", "dynamo.frontend", *given], environment(folder))
 
-    def streamed(self, prompt: Tokens) -> list[str] | str:
+    def streamed(self, prompt: Tokens, **more: Any) -> list[str] | str:
         """The words of a streamed chat response, or the error that the client got."""
         message = {"role": "user", "content": " ".join(words(prompt))}
-        sampling = {"temperature": 0, "max_tokens": COUNT, "ignore_eos": True}
+        sampling = {"temperature": 0, "max_tokens": COUNT, "ignore_eos": True} | more
         body = {"model": self.model, "messages": [message], "stream": True, **sampling}
         answer = requests.post(f"{self.url}/v1/chat/completions", json=body, timeout=60)
         events: list[Any] = [

@@ -116,7 +116,8 @@ test-pairs: test-pair-vllm test-pair-sglang
 IN_CI := -m 'ci and not long'
 test-pair-vllm: $(NEWEST_VLLM_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest $(IN_CI) \
-	    $(VLLM_TESTS) tests/engines/test_releases_vllm.py tests/engines/test_caches_vllm.py tests/engines/test_block_sizes_vllm.py $(ARGS)
+	    $(VLLM_TESTS) tests/engines/test_releases_vllm.py tests/engines/test_caches_vllm.py tests/engines/test_block_sizes_vllm.py \
+	    tests/engines/test_first_token_vllm.py $(ARGS)
 
 test-pair-sglang: $(NEWEST_SGLANG_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest $(IN_CI) $(SGLANG_TESTS) $(ARGS)
@@ -138,6 +139,12 @@ test-deployments-nixl: $(VLLM)/nixl/.unpacked $(NEWEST_VLLM_UNPACKED)
 	    $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_block_sizes_vllm.py $(ARGS)
 	@UCX_MODULES=^ib PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
 
+# The installed release has the V1 model runner on a CPU, and the newest one V2.
+.PHONY: test-first-token
+test-first-token: $(SGLANG)/.deployments $(NEWEST_VLLM_UNPACKED)
+	@$(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_first_token_vllm.py $(ARGS)
+	@$(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_first_token_vllm.py $(ARGS)
+
 test-deployments-sglang: $(SGLANG)/.deployments
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest $(or $(TESTS),tests/engines/test_*_sglang.py) $(ARGS)
 
@@ -152,7 +159,7 @@ test-deployments-sglang-newest: $(SGLANG)/.deployments $(NEWEST_SGLANG_UNPACKED)
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
 	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm.py \
-	    tests/engines/test_caches_vllm.py tests/engines/test_patched_names.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
+	    tests/engines/test_caches_vllm.py tests/engines/test_patched_names.py tests/engines/test_vllm_first_token.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
 	    tests/engines/test_sglang_workers.py tests/engines/test_patched_names.py $(ARGS) || exit 1; done

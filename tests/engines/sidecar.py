@@ -28,6 +28,7 @@ TO_PREFILL = {
     "stream": False,
     "max_tokens": 1,
     "max_completion_tokens": 1,
+    "min_tokens": 1,
     "kv_transfer_params": {
         "do_remote_decode": True,
         "do_remote_prefill": False,

@@ -16,13 +16,12 @@ from typing import Any
 import psutil
 import pytest
 import requests
-import torch
 from asking import answered
 from deployments import COUNT, MODELS, PROMPTS, Models, served
 from images import chat, make_seeing
 from page_probe import recorded
 from repackaging import repackaged
-from safetensors.torch import save_file
+from vllm_models import write_adapter
 
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import make
@@ -204,24 +203,6 @@ def test_dp_ranks_with_both_roles_have_fixed_ports_and_one_readiness_url(
         assert list(
             requests.get(f"http://127.0.0.1:{ready}/ready", timeout=30).json()["problems"]
         ) == ["rank 1"]
-
-
-def write_adapter(folder: Path, seed: int) -> str:
-    """A LoRA adapter of rank 8 for the keys of the first layer."""
-    folder.mkdir()
-    draw, name = (
-        torch.Generator().manual_seed(seed),
-        "base_model.model.model.layers.0.self_attn.k_proj",
-    )
-    shapes = {f"{name}.lora_A.weight": (8, 256), f"{name}.lora_B.weight": (128, 8)}
-    save_file(
-        {key: torch.randn(shape, generator=draw) / 4 for key, shape in shapes.items()},
-        folder / "adapter_model.safetensors",
-    )
-    (folder / "adapter_config.json").write_text(
-        json.dumps({"r": 8, "lora_alpha": 8, "target_modules": ["k_proj"]})
-    )
-    return str(folder)
 
 
 def test_a_lora_adapter_must_have_the_same_weights_on_both_sides(

@@ -18,6 +18,7 @@ import pytest
 if find_spec("dynamo") is None:
     pytest.skip("needs Dynamo: make test-dynamo", allow_module_level=True)
 
+from asking import counting, first_tokens
 from dynamo_cluster import IS_VLLM, Frontend, Worker, single_answers, words
 from sglang_legs import metric, traced
 from support.waiting import until
@@ -86,6 +87,17 @@ def test_streamed_responses_are_those_of_a_single_server_and_each_has_a_transfer
             [each.ended_with("ok") for each in workers] == [each + len(SERVED) for each in before]
         )
     )
+
+
+@pytest.mark.skipif(not IS_VLLM, reason="SGLang always hands over the first token")
+def test_decode_emits_prefills_token_although_dynamo_masks_stop_tokens(cluster: Any) -> None:
+    asked = SERVED[1]
+    wanted = cluster.wanted[tuple(asked)]
+    stops = {"stop_token_ids": [int(wanted[0].removeprefix("w"))], "ignore_eos": False}
+    with counting(cluster.decode, {"ok": 2, "min_tokens": 1}, read=first_tokens):
+        assert cluster.frontend.streamed(asked, temperature=1, top_k=1) == wanted
+        assert cluster.frontend.streamed(asked, **stops) in ([], wanted[:1])
+        assert cluster.frontend.streamed(asked, min_tokens=2) == wanted
 
 
 def test_prefill_is_killed_during_a_transfer_and_replaced(cluster: Any) -> None:

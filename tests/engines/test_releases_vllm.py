@@ -66,7 +66,7 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
             assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
         pair.decode.slow_down(0.001)
         answered(pair, BEGIN, COUNT)
-        assert pair.decode.slowed_passes() >= COUNT, "other tests rely on slow_down"
+        assert pair.decode.slowed_passes() >= COUNT - 1, "other tests rely on slow_down"
         is_tested = ".".join(version.split(".")[:2]) in releases.INTERNALS.tested
         assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
         assert not any(

@@ -115,3 +115,21 @@ def speculation(method: str, **more: str) -> list[str]:
         "--speculative-config",
         json.dumps({"method": method, "num_speculative_tokens": 2, **more}),
     ]
+
+
+def write_adapter(folder: Path, seed: int) -> str:
+    """A LoRA adapter of rank 8 for the keys of the first layer."""
+    folder.mkdir()
+    draw, name = (
+        torch.Generator().manual_seed(seed),
+        "base_model.model.model.layers.0.self_attn.k_proj",
+    )
+    shapes = {f"{name}.lora_A.weight": (8, 256), f"{name}.lora_B.weight": (128, 8)}
+    save_file(
+        {key: torch.randn(shape, generator=draw) / 4 for key, shape in shapes.items()},
+        folder / "adapter_model.safetensors",
+    )
+    (folder / "adapter_config.json").write_text(
+        json.dumps({"r": 8, "lora_alpha": 8, "target_modules": ["k_proj"]})
+    )
+    return str(folder)

@@ -12,6 +12,7 @@ import inspect
 import os
 import time
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
@@ -108,6 +109,10 @@ class Rank:
 
     def compute(self, page: torch.Tensor, content: torch.Tensor) -> None:
         page.copy_(content)
+
+    def sampled(self, output: ModelRunnerOutput) -> ModelRunnerOutput:
+        """A subclass with a model runner passes each output through it."""
+        return output
 
     def initialize_from_config(self, configs: list[Any]) -> None:
         caches, layout = configs[self.rank], self.config.cache_config.get_resolved_kv_cache_layout()
@@ -206,7 +211,7 @@ class Ranks(Executor):
                 )
                 if take is not None:
                     take(output)
-                outputs.append(output)
+                outputs.append(rank.sampled(output))
         future.set_result(self.kv_output_aggregator.aggregate(outputs))
         return future
 
@@ -247,6 +252,7 @@ class Engine:
         self.loaded: dict[str, Pieces] = {}
         self.computed: dict[str, Pieces] = {}
         self.ended: dict[str, Any] = {}
+        self.tokens: dict[str, Tokens] = defaultdict(list)
         extra = (
             {"bootstrap": f"127.0.0.1:{free_port()}"}
             if connector == "kvpoll"
@@ -290,13 +296,16 @@ class Engine:
         self.core.model_executor.forward = self._forward
 
     def add(self, rid: str, prompt: Tokens, params: dict[str, Any], **more: Any) -> None:
-        """Start a request. more: ``max_tokens`` (by default 1), ``prompt_logprobs``, and arguments
-        of vLLM's ``Request``.
+        """Start a request. more: ``max_tokens`` (by default 1), ``prompt_logprobs``, other
+        parameters under ``sampling``, and arguments of vLLM's ``Request``.
         """
-        extra, logprobs = {"kv_transfer_params": dict(params)}, more.pop("prompt_logprobs", None)
-        sampling = SamplingParams(
-            max_tokens=more.pop("max_tokens", 1), extra_args=extra, prompt_logprobs=logprobs
-        )
+        fields = {
+            "max_tokens": more.pop("max_tokens", 1),
+            "prompt_logprobs": more.pop("prompt_logprobs", None),
+            **(more.pop("sampling", None) or {}),
+        }
+        extra = fields.pop("extra_args", {}) | {"kv_transfer_params": dict(params)}
+        sampling = SamplingParams(**fields, extra_args=extra)
         hasher = self.core.request_block_hasher
         request = Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more)
         message = SimpleNamespace(
@@ -312,6 +321,8 @@ class Engine:
         """One step of the scheduler and the workers, if there is work."""
         for outputs in (self.core.step()[0] or {}).values():
             self.ended |= {each.request_id: each for each in outputs.outputs if each.finished}
+            for output in outputs.outputs:
+                self.tokens[output.request_id] += output.new_token_ids
 
     @property
     def held(self) -> int:

@@ -25,7 +25,8 @@ from kvpoll.spec.source import BadInput
 VARIABLE: Final = "KVPOLL_OPTIONS"
 """Holds the options in SGLang."""
 
-VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
+VLLM_SWITCHES: Final = ("group_by_heads", "first_token", "ignore_min_tokens", "tokenize_once")
+VLLM_ONLY: Final = ("bootstrap", *VLLM_SWITCHES)
 
 MISSPELT_SIMILARITY: Final = 0.75
 """One wrong letter in the shortest options, such as ``host``, leaves this similarity."""
@@ -162,6 +163,9 @@ def of_vllm(extra: Mapping[str, Any], **settings: object) -> Recipe:
     """Check and complete vLLM's ``kv_connector_extra_config``. Raises BadInput."""
     own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
     options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
+    for name in VLLM_SWITCHES:
+        if not isinstance(own.get(name, False), bool):
+            raise BadInput(f"{name} is {own[name]!r}; write true or false, without quotes")
     known = {name: value for name, value in theirs.items() if _is_built_in(name)}
     recipe = carry_over(own, known | settings, VLLM)
     unknown = sorted(theirs.keys() - known.keys())

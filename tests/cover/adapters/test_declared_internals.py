@@ -40,7 +40,7 @@ LIBRARY_TYPES = (
 OF_OTHER_LIBRARIES = {
     "_make", "cache_clear", "co_names", "co_varnames", "f_locals", "fileno", "from_address", "handlers", "is_integer",
     "tobytes", "to_dict", "load_file", "JSONResponse", "add_middleware", "add_route", "NixlConnectorProtocol",
-    "maybe_run_restore_standby_mode",
+    "maybe_run_restore_standby_mode", "pack", "unpack",
 }  # fmt: skip
 """Further attributes of Python, NumPy, transformers, safetensors, FastAPI and Dynamo."""
 
@@ -65,9 +65,10 @@ COMPUTED_LOOKUPS = {
         "internals.check_hooks": None,
         "patches.find": None,
         "patches.having": None,
-        "prompts.placeholders_end": None,
+        "prompts._placeholder_tokens": None,
         "refusals.patch_api": "ADD_MIDDLEWARE",
         "scheduler.defer": "READS_EXTERNAL_KV",
+        "token_rules.obstacle": "OBSTACLE_BY_PARAMETER",
         "weights.__init__": "FOLLOWED",
         "weights._in_worker": None,
     },

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support import processes
 
-from kvpoll.engines import options
+from kvpoll.engines import options, recipes
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.runtime import DecodeEndpoint, Layout, Settings
 from kvpoll.sim.simulator.collector import collecting_rarely
@@ -124,7 +124,7 @@ def test_the_python_examples_run(page: str, tmp_path: Path) -> None:
 
 def test_every_engine_option_is_documented() -> None:
     table = read("docs/engine-options.md").partition("\n## ")[0]
-    assert first_column(table) == {*options.OPTIONS, "bootstrap", "group_by_heads"}
+    assert first_column(table) == {*options.OPTIONS, *recipes.VLLM_ONLY}
 
 
 def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() -> None:

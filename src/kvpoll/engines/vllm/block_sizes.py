@@ -54,7 +54,10 @@ TRANSPOSING_CPU_KERNELS: Final = ("vec", "vec16")
 """The kernels of CPU_ATTN whose head is its keys as [dim, tokens], then values as [tokens, dim]."""
 
 REPORT_BYTES: Final = 64
-"""Room in the aux row for prefill's ``of_windows``, which follows the prompt's digest."""
+"""Room in the aux row for prefill's ``of_windows``, which follows the prompt's digest.
+
+A model without windows has its ``token_rules.Offer`` there instead.
+"""
 
 EQUAL: Final = "equal"
 """Stands for the ``of_windows`` of a prefill that pads no window."""

@@ -114,10 +114,6 @@ class Caches:
         group_by_heads: bool = False,
         worker: Worker | None = None,
     ) -> None:
-        if not isinstance(group_by_heads, bool):
-            raise BadInput(
-                f"{GROUP_BY_HEADS} is {group_by_heads!r}; write true or false, without quotes"
-            )
         self._tp_rank, self._tp_size = tp
         self._config = vllm_config
         self._group_by_heads = group_by_heads

@@ -73,6 +73,10 @@ from kvpoll.engines.vllm.queued_kernels import QueuedKernels
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.sends import Sends, without_room
 from kvpoll.engines.vllm.snapshots import SnapshotSchedule
+from kvpoll.engines.vllm.token_decode import DecodeTokens
+from kvpoll.engines.vllm.token_prefill import PrefillTokens
+from kvpoll.engines.vllm.token_rules import TokenRules
+from kvpoll.engines.vllm.token_runner import RunnerTokens
 from kvpoll.engines.vllm.workers import (
     DecodeWorker,
     PrefillWorker,
@@ -159,19 +163,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker, scheduler, core = Owners.find()
         self.next_step = StepMetadata()
         self.scheduler = Scheduler(scheduler)
-        configs = (vllm_config, kv_cache_config)
-        room_choice = RoomChoice()
-        admission_timeout_s = self.extra["numbers"]["admission_timeout_s"]
-        self.sends = Sends(configs, self.next_step, self.scheduler, room_choice)
-        self.loads = Loads(
-            configs, self.next_step, self.scheduler, room_choice, admission_timeout_s
-        )
+        held_back = kinds.held_back(vllm_config, self.groups)
+        self._token_rules = TokenRules(vllm_config, self.extra.get("first_token", True), held_back)
+        self._runner_tokens = RunnerTokens()
+        self.sends, self.loads = self._make_planners()
         self.kernels = QueuedKernels(vllm_config, self.groups, self.scheduler)
         if core is not None:
             weights.follow_engine_core(core)
-            prompts.digest_in_input_thread(
-                core, self.kv_role, kinds.held_back(vllm_config, self.groups)
-            )
+            prompts.digest_in_input_thread(core, self.kv_role, held_back)
             health.answer_in_engine_core(core, self.extra)
         self.pause = Pause(self.scheduler.wrapped, core, self.extra["numbers"], self.sends.resumed)
         self.readiness: health.Readiness | None = None
@@ -188,6 +187,16 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.transfer_changed = threading.Event()
         self.snapshots = SnapshotSchedule(self.scheduler, core)
         self._is_snapshot_due = False
+
+    def _make_planners(self) -> tuple[Sends, Loads]:
+        config = self._vllm_config
+        shared = ((config, self._kv_cache_config), self.next_step, self.scheduler, RoomChoice())
+        ignores_min_tokens = self.extra.get("ignore_min_tokens", dynamo.is_worker())
+        prefill_tokens = PrefillTokens(self._token_rules, self.scheduler, ignores_min_tokens)
+        decode_tokens = DecodeTokens(self._token_rules, self.scheduler, config, self.groups)
+        sends = Sends(*shared, prefill_tokens, self.extra.get("tokenize_once", False))
+        loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"], decode_tokens)
+        return sends, loads
 
     def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
         """Read the options, and carry over those of vLLM's own connectors. Raises BadInput."""
@@ -332,24 +341,26 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         self.scheduler.end_step()
-        for planner in (self.loads, self.sends):
-            if planner.needs_scheduled_tokens:
-                with logged("planning a step"):
-                    planner.scheduled(scheduler_output.num_scheduled_tokens)
-        with logged("describing a step"):
-            if not scheduler_output.total_num_scheduled_tokens:
+        if self.loads.needs_scheduled_tokens:
+            self.loads.scheduled(scheduler_output.num_scheduled_tokens)
+        if self.sends.computing:
+            self.sends.scheduled(scheduler_output.num_scheduled_tokens)
+        if not scheduler_output.total_num_scheduled_tokens:
+            with logged("describing a step"):
                 self.next_step.has_forward = False
                 self.next_step.is_paused = self.scheduler.is_paused
-            if self.pause.is_long:
-                self.loads.decline_queued()
+        if self.pause.is_long:
+            self.loads.decline_queued()
         if self.kv_role != "kv_producer":
             self.next_step.after_kernels = self.kernels.plan_step(
                 scheduler_output, self.next_step.receive
             )
-        with logged("planning a snapshot of the metrics"):
-            if self.next_step.give_up:
+        if self.next_step.give_up:
+            with logged("planning a snapshot of the metrics"):
                 self.snapshots.note_change()
-            self.next_step.takes_snapshot = self.snapshots.plan_step()
+        if self.snapshots.plan_step():
+            self.next_step.takes_snapshot = True
+            self._is_snapshot_due = True
         return self.next_step.take()
 
     def request_finished(
@@ -411,6 +422,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         on_first_stage = tp.broadcast_object(shared)
         epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(on_first_stage)
         options.check_node(self.extra, machine)
+        if self._worker is not None and not self._token_rules.server_obstacle:
+            self._runner_tokens.attach(self._worker, config, self.bootstrap)
 
         def reopen(place: options.Place) -> None:
             self._open_workers(caches, updates, f"decode@{machine}:{pid}", place)
@@ -431,20 +444,17 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> None:
         """Open this rank's endpoints. ``name`` is the default name of decode's."""
         self.place = place
+        shared = (caches, updates, self.transfer_changed, self._record_event)
         if self.kv_role != "kv_consumer":
             settings = options.settings(
                 self._options(place, is_decode=False), caches.pool(), self.bootstrap, place=place
             )
-            self.sender = PrefillWorker(
-                settings, caches, updates, self.transfer_changed, self._record_event
-            )
+            self.sender = PrefillWorker(settings, *shared, self._runner_tokens)
         if self.kv_role != "kv_producer":
             settings = options.settings(
                 self._options(place, is_decode=True), caches.pool(), name=name, place=place
             )
-            self.receiver = DecodeWorker(
-                settings, caches, updates, self.transfer_changed, self._record_event
-            )
+            self.receiver = DecodeWorker(settings, *shared, self._runner_tokens.is_attached)
             updates.weights.on_uncompared = self.receiver.endpoint.metrics.uncompared.update
             if settings.transport == "shm":
                 logger.warning(
@@ -515,13 +525,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
-        """Start prefill's sends before the forward pass. ``start_load_kv`` comes only after it."""
+        """Start the transfers before the forward pass. ``start_load_kv`` comes only after it.
+
+        In any earlier hook, vLLM has yet to queue this step's zeroing and copies of blocks.
+        """
         super().bind_connector_metadata(connector_metadata)
         self._is_snapshot_due |= connector_metadata.takes_snapshot
-        if self.receiver is not None and connector_metadata.receive:
-            self.receiver.before_forward(connector_metadata)
-        if self.receiver is not None and not connector_metadata.is_paused:
-            self.receiver.progressed()
+        if self.receiver is not None:
+            self.receiver.start_step(connector_metadata)
         if self.sender is not None:
             # A paused step counts too: the pause completes only when decode has fetched all blocks.
             self.sender.progressed()
@@ -530,8 +541,6 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @contained()
     def start_load_kv(self, forward_context: ForwardContext, **kwargs: object) -> None:
         step = self._get_connector_metadata()
-        if self.receiver is not None:
-            self.receiver.start_step(step)
         for rid, (room, cause) in step.give_up.items():
             owners = [worker for worker in self.workers if rid in worker.live]
             # Without a transfer there is only a cause to count, which either endpoint can do.
@@ -591,7 +600,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         Only then does vLLM give up all their blocks, and not recompute in them.
         """
         results = super().get_transfer_results(finished_req_ids)
-        if self.receiver is not None:
+        if self.receiver is not None and self.receiver.failed:
             results.failed_recving = self.receiver.failed
             self.receiver.failed = set()
         return results
@@ -605,7 +614,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM acts on these without waiting for the other TP ranks. It accepts them only with one
         group of caches.
         """
-        if self.receiver is None:
+        if self.receiver is None or not self.receiver.invalid_blocks:
             return set()
         invalid_blocks = self.receiver.invalid_blocks
         self.receiver.invalid_blocks = set()
@@ -613,10 +622,11 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
-        if not self._is_snapshot_due or not self.workers or self._is_asleep:
+        if not self._is_snapshot_due or self._is_asleep:
             return None
         self._is_snapshot_due = False
-        return Stats({"samples": self._samples()})
+        samples = self._samples() if self.workers else self.loads.first_tokens.take_samples()
+        return Stats({"samples": samples}) if samples else None
 
     def _samples(self) -> Snapshot:
         """Return the endpoints' metrics.

@@ -16,6 +16,8 @@ from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.overtaking import Overtaking
 from kvpoll.engines.vllm.padding import Padding
 from kvpoll.engines.vllm.scheduler import Scheduler
+from kvpoll.engines.vllm.token_decode import DecodeTokens
+from kvpoll.engines.vllm.token_rules import Offer
 from kvpoll.engines.vllm.workers import StepMetadata
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import DECLINED
@@ -74,6 +76,8 @@ class Load:
     * window_blocks: prefill's block sizes. Its own report replaces those of the parameters.
     * hit_blocks: the result of ``Padding.before_load``.
     * refusal: why the prompt must not be computed after a failed load, or "" if it may be.
+    * offer: see ``WorkerMetadata.offers``.
+    * is_token_decided: it has been decided and counted which server samples the first token.
     """
 
     room: int
@@ -85,6 +89,8 @@ class Load:
     window_blocks: str = ""
     hit_blocks: dict[int, int] = field(default_factory=dict)
     refusal: str = ""
+    offer: Offer | str = "not_offered"
+    is_token_decided: bool = False
 
 
 class Claimant(NamedTuple):
@@ -117,12 +123,14 @@ class Loads:
         scheduler: Scheduler,
         choice: RoomChoice,
         limit_s: float,
+        first_tokens: DecodeTokens,
     ) -> None:
         vllm_config, kv_cache_config = configs
         self._config = vllm_config
         self._next_step = next_step
         self._scheduler = scheduler
         self._choice = choice
+        self.first_tokens = first_tokens
         self._groups = releases.groups(kv_cache_config, vllm_config)
         self._held_back = kinds.held_back(vllm_config, self._groups)
         self._prompt_blocks = kinds.PromptBlocks(self._groups)
@@ -257,16 +265,19 @@ class Loads:
                 [block.block_id for block in group if not (block.is_null or block.block_hash)]
                 for group in self._prompt_blocks(blocks.blocks, load.tokens)
             ]
-            media = (
-                self.lacking_media[rid][1].items
-                if rid in self.lacking_media
-                else prompts.media_items(request)
-            )
+            if rid in self.lacking_media:
+                media = self.lacking_media[rid][1].items
+            else:
+                media = prompts.media_items(request) if self._takes_media else []
             digest = prompts.digest(request, load.tokens, media, load.adapter)
             self._next_step.receive[rid] = new, digest
             self._next_step.add_adapter(request)
             load.state = LoadState.LOADING
-        elif load.fallback_cause:
+            return
+        if not load.is_token_decided:
+            load.is_token_decided = True
+            self.first_tokens.counts["not_loaded"] += 1
+        if load.fallback_cause:
             self._next_step.give_up[rid] = (load.room, load.fallback_cause)
             load.fallback_cause = ""
         else:
@@ -280,6 +291,7 @@ class Loads:
             or self.overtaking.allocating is not None
         )
 
+    @contained()
     def scheduled(self, counts: dict[str, int]) -> None:
         """Fail the requests that cannot run, given a step's scheduled tokens by request."""
         for rid in self.lacking_media.keys() & counts.keys():
@@ -354,6 +366,7 @@ class Loads:
             if self.awaits_blocks(load) and rid not in self.lacking_media
         ]
 
+    @contained()
     def decline_queued(self) -> None:
         """Let prefill free the blocks of the ``queued`` requests."""
         for rid in self.queued():
@@ -377,6 +390,8 @@ class Loads:
             self._next_step.duplicates |= reported.duplicates
             for rid in reported.window_blocks.keys() & self.loads.keys():
                 self.loads[rid].window_blocks = reported.window_blocks[rid]
+            for rid in reported.offers.keys() & self.loads.keys():
+                self.loads[rid].offer = reported.offers[rid]
             for rid in reported.mismatched & self.loads.keys():
                 self._prompt_mismatched(rid)
         if self.pins.has_work:
@@ -419,6 +434,8 @@ class Loads:
         load.state = LoadState.FAILED if has_failed else LoadState.WAITING
         if not has_failed:
             self._padding.after_load(rid, load.tokens, load.hit_blocks, load.window_blocks)
+            load.is_token_decided = True
+            self.first_tokens.loaded(rid, load.offer)
 
     @contained()
     def _change_pins(self) -> None:

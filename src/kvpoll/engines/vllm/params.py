@@ -15,7 +15,8 @@ From 0.3.0 on, prefill also describes what it has computed. An older decode igno
 * ``early_token``: what prefill has generated, if it had shortened the prompt;
 * ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest;
 * ``kv_window_blocks``, from 0.6.0 on: the block sizes of the sliding windows, if there are any.
-  From 0.7.0 on they also come with the KV, so only a peer of 0.6.0 needs this key.
+  From 0.7.0 on they also come with the KV, so only a peer of 0.6.0 needs this key;
+* ``prompt_token_ids``, with the option ``tokenize_once``: a chat's prompt, which vLLM itself reads.
 
 A proxy may drop any key. So the absence of one must never be taken as a fact about prefill.
 """

@@ -81,11 +81,30 @@ PATCHES: Final = Patches(
         ("Scheduler.update_from_output",),
         when="kvpoll",
         why="A request whose inputs decode lacks must fail, whatever the failure policy. "
-        "With n > 1, a response would have the KV checksums of another sample than its room.",
+        "With n > 1, a response would have the KV checksums of another sample than its room. "
+        "Decode emits prefill's first token here.",
         upstream=(
-            "A way for a connector to end a request with an error, "
+            "A way for a connector to give a request a token or end it with an error, "
             "and the checksums in request_finished"
         ),
+    ),
+    Patch(
+        ("GPUModelRunner.sample_tokens", "AsyncModelRunnerOutput.get_output"),
+        when="first_token, on prefill",
+        why=(
+            "The KV would wait a step for the first token. The first call also reseeds torch, "
+            "or both servers could sample one answer with the same noise."
+        ),
+        upstream="The sampled tokens in a hook of the connector's worker side",
+    ),
+    Patch(
+        ("Request.sampling_params", "InputBatch.add_request"),
+        when="first_token",
+        why=(
+            "A proxy's min_tokens=1 would keep EOS from being the first token. "
+            "The V1 model runner would drop the token that decode has emitted."
+        ),
+        upstream="Proxies that leave min_tokens alone. vLLM 0.34 has removed the V1 runner.",
     ),
     Patch(
         ("Scheduler._handle_failed_recving",),

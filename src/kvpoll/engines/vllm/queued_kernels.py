@@ -63,6 +63,8 @@ class QueuedKernels:
             self._note_prepared_blocks(step)
         if step.total_num_scheduled_tokens:
             self._planned_passes += 1
+        if not self._prepared_before:
+            return set()
         return {rid for rid, (blocks, _) in loads.items() if self._is_any_being_prepared(blocks)}
 
     @cached_property

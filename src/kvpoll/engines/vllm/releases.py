@@ -173,6 +173,53 @@ INPUT_THREAD: Final = Feature(
     remedy="",
     members=_members("v1.engine.core:EngineCore", "preprocess_add_request"),
 )
+FIRST_TOKEN: Final = Feature(
+    name="handing over prefill's first token",
+    remedy="",
+    members={
+        "vllm.v1.core.sched.utils:check_stop": ("request", "max_model_len"),
+        "vllm.envs:VLLM_COMPUTE_NANS_IN_LOGITS": (),
+        **_members(
+            "v1.core.sched.scheduler:Scheduler",
+            "running max_model_len failed_recving_kv_req_ids _preempt_request "
+            "_inflight_prefill_reserved_blocks needs_kv_cache_zeroing",
+        ),
+        **_members(
+            "v1.core.kv_cache_manager:KVCacheManager",
+            "allocate_slots cache_blocks estimate_cached_tokens",
+        ),
+        **_members(
+            "v1.request:Request",
+            "max_tokens resumable drop_stale_output append_output_token_ids take_prefill_stats "
+            "events record_event take_events trace_headers get_finished_reason stop_reason "
+            "spec_decode_metrics",
+        ),
+        **_members(
+            "sampling_params:SamplingParams",
+            "min_tokens all_stop_token_ids seed temperature top_k top_p min_p logit_bias logprobs "
+            "logprob_token_ids prompt_logprobs prompt_logprob_token_ids structured_outputs "
+            "thinking_token_budget trace_decode_token_ids",
+        ),
+        **_members(
+            "v1.engine:EngineCoreOutput",
+            "events prefill_stats trace_headers stop_reason spec_decode_metrics",
+        ),
+        **_members("v1.engine:EngineCoreOutputs", "timestamp"),
+        **_members("v1.engine:EngineCoreEventType", "SCHEDULED"),
+        **_members("v1.request:RequestStatus", "RUNNING"),
+        **_members("v1.metrics.stats:PrefillStats", "finalize"),
+        **_members("v1.outputs:ModelRunnerOutput", "req_ids sampled_token_ids"),
+        **_members("v1.outputs:AsyncModelRunnerOutput", "get_output"),
+        **_members("config:VllmConfig", "watermark_config aux_output_config"),
+        **_members("config:AuxOutputConfig", "enabled"),
+        **_members("config:ParallelConfig", "worker_cls"),
+        **_members(
+            "config:ModelConfig",
+            "get_vocab_size head_dtype use_fp64_gumbel is_diffusion runner_type logits_processors "
+            "return_sampling_mask",
+        ),
+    },
+)
 HEALTH: Final = Feature(
     name="reporting its health through /health",
     remedy="",
@@ -263,6 +310,7 @@ INTERNALS: Final = Internals(
         BALANCING,
         DUPLICATES,
         INPUT_THREAD,
+        FIRST_TOKEN,
         HEALTH,
         METRICS,
     ),
@@ -419,12 +467,21 @@ def has_positions(request: Request, vllm_config: VllmConfig) -> bool:
     """Return whether decode takes a request's M-RoPE positions from prefill's parameters."""
     shared = import_module("vllm.distributed.kv_transfer.kv_connector.utils")
     read = getattr(shared, "get_transferred_mrope_position_delta", None)
-    platform = import_module("vllm.platforms").current_platform
     # Two other model runners ignore the delta.
-    is_standalone = getattr(type(platform), "uses_standalone_cpu_model_runner", bool)()
-    if read is None or is_standalone or not getattr(vllm_config, "use_v2_model_runner", True):
+    if read is None or has_standalone_runner() or has_v1_runner(vllm_config):
         return False
     return not media(request) and read(vllm_config, request.sampling_params) is not None
+
+
+def has_v1_runner(vllm_config: VllmConfig) -> bool:
+    """Return whether the workers use the older model runner, which 0.34 has removed."""
+    return not getattr(vllm_config, "use_v2_model_runner", True)
+
+
+def has_standalone_runner() -> bool:
+    """Return whether the workers use the model runner for CPUs without Triton, from 0.34 on."""
+    platform = import_module("vllm.platforms").current_platform
+    return bool(getattr(type(platform), "uses_standalone_cpu_model_runner", bool)())
 
 
 def lora(request: Request) -> LoRARequest | None:
@@ -432,9 +489,9 @@ def lora(request: Request) -> LoRARequest | None:
     return request.lora_request if has(LORA) else None
 
 
-def is_paused(scheduler: VllmScheduler | None) -> bool:
-    """Return whether there is a scheduler and it is paused. No hook reports that."""
-    return scheduler is not None and has(PAUSES) and scheduler.pause_state.name != "UNPAUSED"
+def is_paused(scheduler: VllmScheduler) -> bool:
+    """Return whether a scheduler is paused, which no hook reports. Needs ``PAUSES``."""
+    return bool(scheduler.pause_state.name != "UNPAUSED")
 
 
 def wake(core: EngineCore | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
@@ -15,9 +16,13 @@ from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.vllm.workers import logger
 
 if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
+    from vllm.v1.outputs import ModelRunnerOutput
     from vllm.v1.request import Request
 
+Outputs = dict[int, EngineCoreOutputs]
+"""The outputs of a step, by client."""
 
 READS_EXTERNAL_KV: Final = {
     "skip_reading_prefix_cache": False,
@@ -37,13 +42,18 @@ class Scheduler:
     * amendments: by request id, what ``amend_response`` was given.
     * changed: the attributes that ``defer`` has changed, with their original values.
     * duplicates: requests whose load will fail because another DP rank or server has their room.
+    * before_output: if set, gets the model's output of each step before vLLM does.
+    * after_output: if set, may add to what vLLM has made of that.
     """
 
     def __init__(self, wrapped: VllmScheduler) -> None:
         self.wrapped = wrapped
+        self._has_pauses = wrapped is not None and releases.has(releases.PAUSES)
         self.refused: dict[str, str] = {}
         self.amendments: dict[str, Callable[[params.Json], None]] = {}
         self.changed: list[tuple[Request, str, object]] = []
+        self.before_output: Callable[[ModelRunnerOutput], None] | None = None
+        self.after_output: Callable[[Outputs], None] | None = None
         if self.wrapped is not None:
             PATCHES.around(wrapped, "Scheduler.update_from_output", self._update_and_refuse)
         self.duplicates: set[str] = set()
@@ -53,7 +63,7 @@ class Scheduler:
     @property
     def is_paused(self) -> bool:
         """Whether generation is paused, as for an update of the weights."""
-        return releases.is_paused(self.wrapped)
+        return self._has_pauses and releases.is_paused(self.wrapped)
 
     @property
     def defers_freeing(self) -> bool:
@@ -76,7 +86,7 @@ class Scheduler:
         if getattr(self.wrapped, "kv_checksum", None) is not None:
             self.amendments[rid] = amend
 
-    def _amend_responses(self, outputs: dict[int, EngineCoreOutputs]) -> None:
+    def _amend_responses(self, outputs: Outputs) -> None:
         amendments = self.amendments
         self.amendments = {}
         for of_client in outputs.values():
@@ -85,24 +95,34 @@ class Scheduler:
                     amendments[output.request_id](output.kv_transfer_params)
 
     def _update_and_refuse(
-        self, update: Callable[..., dict[int, EngineCoreOutputs]], *args: object, **kwargs: object
-    ) -> dict[int, EngineCoreOutputs]:
+        self,
+        update: Callable[..., Outputs],
+        scheduler_output: SchedulerOutput,
+        model_runner_output: ModelRunnerOutput,
+        *args: object,
+        **kwargs: object,
+    ) -> Outputs:
         """Wrap ``update_from_output``, to end the refused requests and tell their clients.
 
         vLLM itself fails a request for a connector only after a load, under the policy "fail".
         """
+        if self.before_output is not None:
+            with logged("reading a step's tokens"):
+                self.before_output(model_runner_output)
         causes = self.refused
         self.refused = {}
         ended = []
         if causes:
             ended = self.wrapped.finish_requests(causes, RequestStatus.FINISHED_ERROR)
-        outputs = update(*args, **kwargs)
+        outputs = update(scheduler_output, model_runner_output, *args, **kwargs)
+        if self.after_output is not None:
+            self.after_output(outputs)
         if self.amendments:
             with logged("passing on KV checksums"):
                 self._amend_responses(outputs)
         for request in ended:
             output = EngineCoreOutput(request.request_id, [], finish_reason=FinishReason.ERROR)
-            outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(output)
+            add_output(outputs, request, output)
             if hasattr(output, "error"):  # From 0.33 on, the client gets the cause.
                 with logged("describing an error"):
                     output.error = import_module("vllm.outputs").RequestError(
@@ -135,6 +155,16 @@ class Scheduler:
         while self.changed:
             request, name, original = self.changed.pop()
             setattr(request, name, original)
+
+    def discard_output(self, request: Request) -> None:
+        """Preempt a request and drop its tokens in flight, as vLLM's reset of the cache does."""
+        if request.status != RequestStatus.RUNNING:  # A later step has preempted it already.
+            request.drop_stale_output = True
+            return
+        self.wrapped.running.remove(request)
+        self.wrapped._preempt_request(request, time.monotonic(), drop_stale_output=True)
+        # The V1 runner must get the request as a resumed one, even in the very next step.
+        getattr(self.wrapped, "prev_step_scheduled_req_ids", set()).discard(request.request_id)
 
     def request(self, rid: str) -> Request:
         """Return a request that vLLM has not freed."""
@@ -182,3 +212,13 @@ class Scheduler:
         received.
         """
         getattr(self.wrapped, "_aborted_kv_loads", set()).difference_update(rids)
+
+
+def add_output(outputs: Outputs, request: Request, output: EngineCoreOutput) -> None:
+    """Add an output without logprobs to those that vLLM has made for a step."""
+    of_client = outputs.setdefault(request.client_index, EngineCoreOutputs())
+    of_client.outputs.append(output)
+    packed = getattr(of_client, "packed_logprobs", None)  # New in 0.36.
+    if packed is not None:
+        # Each output has the index of its first row there, even if it has no rows.
+        packed.cu_num_generated_tokens.append(len(packed.logprobs))

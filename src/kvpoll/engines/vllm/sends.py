@@ -20,8 +20,11 @@ from typing import TYPE_CHECKING, Final
 
 from vllm.v1.request import RequestStatus
 
+from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import block_sizes, checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.scheduler import Scheduler
+from kvpoll.engines.vllm.token_prefill import PrefillTokens
+from kvpoll.engines.vllm.token_rules import Plan
 from kvpoll.engines.vllm.workers import StepMetadata
 from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.scheduling.room_choice import KNOWN_MAX, RoomChoice
@@ -34,6 +37,9 @@ if TYPE_CHECKING:
 
 DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
 """The statuses with which a request ends on prefill when its KV is complete."""
+
+CHAT_ID: Final = "chatcmpl-"
+"""Part of a chat request's id. Other routes would pass ``prompt_token_ids`` on to each worker."""
 
 
 @dataclass
@@ -71,6 +77,8 @@ class Send:
     * is_undisclosed: no client knows the room yet, so no decode can ask for it.
     * blocks: the blocks that the workers have been given ahead of the request's end.
     * may_have_expired: the room may have timed out during a pause.
+    * token_plan: how its first token is handed over. Only a call's first sample has one.
+    * chat_prompt: the whole prompt, if the response is to spare decode from tokenizing it.
     """
 
     request: Request
@@ -80,6 +88,8 @@ class Send:
     is_undisclosed: bool = False
     blocks: kinds.Blocks | None = None
     may_have_expired: bool = False
+    token_plan: Plan | None = None
+    chat_prompt: list[int] | None = None
 
 
 class Sends:
@@ -96,11 +106,15 @@ class Sends:
         next_step: StepMetadata,
         scheduler: Scheduler,
         choice: RoomChoice,
+        first_tokens: PrefillTokens,
+        tokenizes_once: bool,
     ) -> None:
         self._config, self._kv_cache_config = configs
         self._next_step = next_step
         self._scheduler = scheduler
         self._choice = choice
+        self._first_tokens = first_tokens
+        self._tokenizes_once = tokenizes_once
         groups = releases.groups(self._kv_cache_config, self._config)
         self._held_back = kinds.held_back(self._config, groups)
         self._prompt_blocks = kinds.PromptBlocks(groups)
@@ -117,7 +131,7 @@ class Sends:
         * requested_room: the room that the client has asked for, or 0.
         """
         tokens = request.num_prompt_tokens - self._held_back
-        media = prompts.media_items(request)
+        media = prompts.media_items(request) if self._takes_media else []
         if self._held_back:
             # The shortened prompt must keep all its media, and at least one token.
             tokens_min = max((item.end for item in media), default=1)
@@ -132,10 +146,14 @@ class Sends:
             samples = Samples(digest=digest, adapter=adapter)
         elif samples.digest != digest:
             return  # The response can name rooms only for the first prompt of a list.
+        send = Send(request=request, samples=samples, tokens=tokens)
+        if self._tokenizes_once and not media and CHAT_ID in request.request_id:
+            send.chat_prompt = list(request.prompt_token_ids)
         if self._held_back:
             releases.truncate(request, tokens, self._config, self._kv_cache_config)
             request.max_tokens = 1  # A further step would move the window or the state on.
-        send = Send(request=request, samples=samples, tokens=tokens)
+        if is_first_sample:
+            send.token_plan = self._first_tokens.plan(request)
         self.sends[request.request_id] = send
         put_newest(self.samples_by_call, api_call, samples, KNOWN_MAX)
 
@@ -158,14 +176,12 @@ class Sends:
             self._next_step.admit[rid] = (send.room, send.tokens)
             self._next_step.add_adapter(send.request)
             self._next_step.window_blocks = self._window_blocks
+            if send.token_plan is not None:
+                self._next_step.token_plans[rid] = send.token_plan
             if send.is_undisclosed:
                 self.computing[rid] = send
 
-    @property
-    def needs_scheduled_tokens(self) -> bool:
-        """Whether ``scheduled`` must be called for this step."""
-        return bool(self.computing)
-
+    @contained()
     def scheduled(self, counts: dict[str, int]) -> None:
         """Pass on the blocks of the prompts that a step completes, given its tokens by request."""
         for rid in self.computing.keys() & counts.keys():
@@ -195,7 +211,8 @@ class Sends:
                 self._next_step.admit[rid] = (send.room, send.tokens)
                 self._next_step.add_adapter(request)
             self._next_step.send[rid] = blocks, samples.digest
-            rooms = [*rooms, send.room]
+            # Decode's first sample must get the token, even if a second draw has delayed it.
+            rooms = [*rooms, send.room] if send.token_plan is None else [send.room, *rooms]
         if self._held_back and samples.early_token is None:
             samples.early_token = next(iter(request.output_token_ids), None)
         response = without_room(request)
@@ -207,6 +224,8 @@ class Sends:
                 response.setdefault("kv_media", [])
             if self._window_blocks:
                 response[params.WINDOW_BLOCKS] = self._window_blocks
+            if send.chat_prompt is not None:
+                response["prompt_token_ids"] = send.chat_prompt
             amend = partial(samples.exchange_checksums, own_room=send.room, named_rooms=rooms)
             self._scheduler.amend_response(rid, amend)
         samples.rooms = rooms
@@ -222,7 +241,10 @@ class Sends:
         """Forget a request. Returns its room, or 0."""
         self.computing.pop(rid, None)
         send = self.sends.pop(rid, None)
-        return 0 if send is None else send.room
+        if send is None:
+            return 0
+        self._first_tokens.forget(rid)
+        return send.room
 
     def _blocks(self, send: Send, block_ids: Sequence[list[int]]) -> kinds.Blocks:
         """Select the prompt's blocks, without the null blocks that stand in for dropped ones."""

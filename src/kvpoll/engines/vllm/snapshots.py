@@ -11,6 +11,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
+from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import releases
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class SnapshotSchedule:
             self._timer.daemon = True
             self._timer.start()
 
+    @contained()
     def plan_step(self) -> bool:
         """Return whether the step that is being planned takes a snapshot.
 

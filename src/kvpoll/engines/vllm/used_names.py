@@ -151,6 +151,29 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.engine:EngineCoreOutputs", "outputs"),
         Use("v1.engine:FinishReason", "ERROR"),
     ],
+    "handing over prefill's first token": [
+        Use("sampling_params:SamplingParams", "output_kind stream_interval skip_clone"),
+        Use("v1.core.sched.scheduler:Scheduler", "prev_step_scheduled_req_ids", until="0.33"),
+        Use("v1.engine:EngineCoreOutputs", "packed_logprobs", since="0.36"),
+        Use("v1.outputs:LogprobsLists", "cu_num_generated_tokens logprobs", since="0.36"),
+        Use("v1.request:Request", "ec_transfer_params"),
+        Use("v1.worker.gpu.model_runner:GPUModelRunner", "sample_tokens"),
+        Use(
+            "v1.worker.gpu_input_batch:CachedRequestState",
+            "num_computed_tokens num_prompt_tokens output_token_ids sampling_params",
+            until="0.33",
+        ),
+        Use("v1.worker.gpu_input_batch:InputBatch", "add_request", until="0.33"),
+        Use(
+            "v1.worker.gpu_model_runner:GPUModelRunner",
+            "input_batch requests sample_tokens",
+            until="0.33",
+        ),
+    ],
+    "letting decode skip tokenizing": [
+        Mention("entrypoints.openai.chat_completion.serving", "chatcmpl"),
+        Mention("renderers.online_renderer", "prompt_token_ids"),
+    ],
     "passing on KV checksums": [
         Mention("distributed.kv_transfer.kv_checksum.scheduler", "kv_checksums", since="0.36"),
         Use(

@@ -158,6 +158,10 @@ class Updates:
         """Return why decode must not use KV with this stamp now, or None."""
         return self.weights.problem(stamp, self._describe(adapter))
 
+    def is_compared(self, stamp: bytes | None, adapter: Adapter | None) -> bool:
+        """Return whether ``problem`` leaves out no part of the weights for this stamp."""
+        return self.weights.is_compared(stamp, self._describe(adapter))
+
     def _describe(self, adapter: Adapter | None) -> stamps.Adapter | None:
         """Describe an adapter as it is loaded, or by its files if vLLM has yet to load it."""
         if adapter is None:

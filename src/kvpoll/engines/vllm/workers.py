@@ -18,6 +18,8 @@ from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import block_sizes, releases
 from kvpoll.engines.vllm.caches import Caches
 from kvpoll.engines.vllm.kinds import Blocks
+from kvpoll.engines.vllm.token_rules import Offer, Plan
+from kvpoll.engines.vllm.token_runner import RunnerTokens
 from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
 from kvpoll.runtime import (
     DecodeEndpoint,
@@ -58,6 +60,7 @@ class StepMetadata(KVConnectorMetadata):
     * send_early: the blocks whose KV this step completes, and the prompt's digest.
     * send: the same for requests that have ended. vLLM keeps their blocks until they are reported.
     * window_blocks: with ``admit``, the ``block_sizes.of_windows`` of all pipeline stages.
+    * token_plans: the plans of the requests in ``admit`` that hand over their first token.
 
     For decode:
 
@@ -80,6 +83,7 @@ class StepMetadata(KVConnectorMetadata):
     send_early: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     window_blocks: str = ""
+    token_plans: dict[str, Plan] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     after_kernels: set[str] = field(default_factory=set)
@@ -121,13 +125,14 @@ TransferT = TypeVar("TransferT", bound="Transfer")
 
 @dataclass
 class WorkerMetadata(KVConnectorWorkerMetadata):
-    """Tells decode's scheduler which blocks of its loads it must not reuse or cache.
+    """Tells decode's scheduler what the workers have learned about its loads.
 
     * pin: blocks that prefill may still write (``statemachine.scheduling.pins``).
     * unpin: pinned blocks that no write can reach any more.
     * duplicates: see ``Scheduler.duplicates``.
     * window_blocks: the ``block_sizes.of_prefill`` of the loads that have succeeded, if known.
     * mismatched: the loads that have failed with one of ``PROMPT_MISMATCHES``.
+    * offers: prefill's first token of the loads that have succeeded, or why it cannot be used.
     """
 
     pin: list[int] = field(default_factory=list)
@@ -135,6 +140,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     duplicates: set[str] = field(default_factory=set)
     window_blocks: dict[str, str] = field(default_factory=dict)
     mismatched: set[str] = field(default_factory=set)
+    offers: dict[str, Offer | str] = field(default_factory=dict)
 
     def aggregate(self, other: WorkerMetadata) -> WorkerMetadata:
         """Combine the reports of two ranks. A block appears once per rank."""
@@ -144,6 +150,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
             duplicates=self.duplicates | other.duplicates,
             window_blocks=self.window_blocks | other.window_blocks,
             mismatched=self.mismatched | other.mismatched,
+            offers=self.offers | other.offers,
         )
 
 
@@ -312,9 +319,11 @@ class PrefillWorker(Worker[PrefillTransfer]):
         updates: Updates,
         transfer_changed: threading.Event,
         event: Callable[[], torch.cuda.Event | None],
+        first_tokens: RunnerTokens,
     ) -> None:
         super().__init__(caches, updates, transfer_changed)
         self.endpoint = PrefillEndpoint(settings)
+        self._first_tokens = first_tokens
         self.event = event
         self.step = EMPTY_STEP
         # All requests of a hook share one event, so that the endpoint polls only one.
@@ -329,6 +338,8 @@ class PrefillWorker(Worker[PrefillTransfer]):
         self._recorded = None
         if step.window_blocks:
             self._window_blocks = step.window_blocks.encode()
+        if step.token_plans:
+            self._first_tokens.expect(step.token_plans)
         for rid, (room, tokens) in step.admit.items():
             self.tokens[rid] = tokens
             self.adapters[rid] = step.adapters.get(rid)
@@ -407,11 +418,13 @@ class PrefillWorker(Worker[PrefillTransfer]):
             tokens=self.tokens[transfer.rid],
         )
         event, stamp = self.send_arguments[transfer.rid]
+        offer = self._first_tokens.offer(transfer.rid)
         transfer.send(
             pages,
             last=True,
+            first_token=None if offer is None else offer.token,
             payload=digest,
-            optional_payload=self._window_blocks,
+            optional_payload=self._window_blocks if offer is None else offer.payload(),
             after=event,
             stamp=stamp,
         )
@@ -423,6 +436,7 @@ class PrefillWorker(Worker[PrefillTransfer]):
             self.give_up(rid, 0, "aborted")
         done = self._take_finished()
         for rid in aborted | done:
+            self._first_tokens.forget(rid)
             for table in (
                 self.unsubmitted,
                 self.adapters,
@@ -444,6 +458,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
     """Admits a request on arrival, and publishes its blocks once they exist and prefill is found.
 
     * event: as in ``PrefillWorker``.
+    * takes_tokens: this server can continue behind prefill's first token.
     * publish_after: for each load, the event that its blocks wait for, or None.
     * failed_loads: the failed loads whose blocks are not free yet.
     * failed, invalid_blocks: the requests and the blocks of failed loads, for the next report.
@@ -460,9 +475,11 @@ class DecodeWorker(Worker[DecodeTransfer]):
         updates: Updates,
         transfer_changed: threading.Event,
         event: Callable[[], torch.cuda.Event | None],
+        takes_tokens: bool,
     ) -> None:
         super().__init__(caches, updates, transfer_changed)
         self.endpoint = DecodeEndpoint(settings)
+        self._takes_tokens = takes_tokens
         self.event = event
         self.publish_after: dict[str, torch.cuda.Event | None] = {}
         self.failed_loads: FailedLoads[DecodeTransfer, int] = FailedLoads()
@@ -478,7 +495,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
         return bool(self.live or self.failed_loads.pinned)
 
     @contained()
-    def before_forward(self, step: StepMetadata) -> None:
+    def _record_kernels(self, step: StepMetadata) -> None:
         """Record the event that a step's loads wait for.
 
         It follows the kernels of earlier steps, and this step's zeroing and copies.
@@ -491,8 +508,12 @@ class DecodeWorker(Worker[DecodeTransfer]):
             self.publish_after[rid] = event if rid in step.after_kernels else None
 
     def start_step(self, step: StepMetadata) -> None:
+        if not step.is_paused:
+            self.progressed()
         if not (step.expect or step.receive or step.discard or step.duplicates):
             return
+        if step.receive:
+            self._record_kernels(step)
         self.discarding |= step.discard
         self.duplicates |= dict.fromkeys(step.duplicates & self.duplicates.keys(), True)
         self.awaited |= step.receive
@@ -557,8 +578,11 @@ class DecodeWorker(Worker[DecodeTransfer]):
 
         has_arrived = transfer.poll() == KVPoll.Success and transfer.given_up_as is None
         if has_arrived:
-            mismatch = self.updates.problem(transfer.stamp(), self.adapters.get(rid))
+            stamp = transfer.stamp()
+            mismatch = self.updates.problem(stamp, self.adapters.get(rid))
             if not mismatch:
+                if self._takes_tokens:
+                    self._report_offer(rid, transfer, stamp)
                 self._commit(rid, transfer)
                 return True
             transfer.abort(mismatch)
@@ -587,6 +611,14 @@ class DecodeWorker(Worker[DecodeTransfer]):
             self._next_report().window_blocks[rid] = sizes
         transfer.commit()
         transfer.release()
+
+    def _report_offer(self, rid: str, transfer: DecodeTransfer, stamp: bytes | None) -> None:
+        row = transfer.aux()
+        offer = None if row is None else Offer.of_row(row)
+        if offer is not None:
+            # The token also depends on weights that the KV does not, such as the output head.
+            is_compared = self.updates.is_compared(stamp, self.adapters.get(rid))
+            self._next_report().offers[rid] = offer if is_compared else "weights"
 
     def _report_failure(self, rid: str, transfer: DecodeTransfer, is_duplicate: bool) -> None:
         """Release a failed load, and pin its blocks if prefill may still write them."""

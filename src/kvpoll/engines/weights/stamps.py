@@ -278,6 +278,15 @@ class Stamper(ABC):
             return self._without_comparing(uncompared)
         return found
 
+    def is_compared(self, stamp: bytes | None, adapter: Adapter | None = None) -> bool:
+        """Return whether ``problem`` leaves out no part of the weights for this stamp."""
+        prefill = _read(stamp or b"")
+        own = self._described(adapter)
+        if prefill is None or not (prefill.is_checked and own.is_checked):
+            return False
+        _, uncompared = _compare(stamp, own)
+        return not uncompared
+
     def _without_comparing(self, parts: tuple[str, ...]) -> str | None:
         _warn(parts, self._own.parts)
         self.on_uncompared(parts)

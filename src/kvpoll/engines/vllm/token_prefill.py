@@ -1,0 +1,82 @@
+"""Prefill's scheduler side of the first token: plans how it is sampled (see ``token_rules``).
+
+llm-d's sidecar and Dynamo give prefill ``min_tokens=1`` whatever the client has asked for, so
+decode mostly needs a sample without that mask. But the client may have set it, and a proxy may use
+the token of prefill's response. So prefill gets both samples by rejection: it draws without the
+mask, and draws again with it only after a stop token. Decode chooses by its own ``min_tokens``.
+
+Rejection is not exact with top-k, top-p or min-p, because the mask moves their cut. Such a request
+keeps its mask, unless the option ``ignore_min_tokens`` says that nobody uses prefill's response.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import TYPE_CHECKING
+
+from kvpoll.engines.containment import contained
+from kvpoll.engines.vllm.patches import PATCHES
+from kvpoll.engines.vllm.token_rules import Plan, TokenRules
+
+if TYPE_CHECKING:
+    from vllm import SamplingParams
+    from vllm.v1.outputs import ModelRunnerOutput
+    from vllm.v1.request import Request
+
+    from kvpoll.engines.vllm.scheduler import Scheduler
+
+
+class PrefillTokens:
+    """Plans the first tokens of a prefill server."""
+
+    def __init__(self, rules: TokenRules, scheduler: Scheduler, ignores_min_tokens: bool) -> None:
+        self._rules = rules
+        self._scheduler = scheduler
+        self._ignores_min_tokens = ignores_min_tokens
+        # The original parameters of the requests that must draw again after a stop token.
+        self._masked: dict[str, SamplingParams] = {}
+
+    @contained()
+    def plan(self, request: Request) -> Plan | None:
+        """Prepare a new request for handing over its token. Returns None if it cannot."""
+        # A longer answer can be aborted for a stop string, so its room would depend on its tokens.
+        if request.max_tokens != 1 or self._rules.obstacle(request):
+            return None
+        sampling = request.sampling_params
+        digest = self._rules.digest(sampling)
+        if not digest:
+            return None
+        if not sampling.min_tokens:
+            return Plan(digest, has_token=True, has_masked_token=False)
+        if self._ignores_min_tokens:
+            _unmask(request)
+            return Plan(digest, has_token=True, has_masked_token=False)
+        if sampling.top_k > 0 or sampling.top_p < 1 or sampling.min_p > 0:
+            return Plan(digest, has_token=False, has_masked_token=True)
+        self._masked[request.request_id] = sampling
+        self._scheduler.before_output = self._reject_stop_tokens
+        _unmask(request)
+        return Plan(digest, has_token=True, has_masked_token=True)
+
+    def forget(self, rid: str) -> None:
+        """Drop a request that has ended."""
+        self._masked.pop(rid, None)
+        if not self._masked:
+            self._scheduler.before_output = None
+
+    def _reject_stop_tokens(self, output: ModelRunnerOutput) -> None:
+        for rid, tokens in zip(output.req_ids, output.sampled_token_ids or (), strict=False):
+            if tokens and rid in self._masked and tokens[0] in self._masked[rid].all_stop_token_ids:
+                self._draw_again(rid)
+
+    @contained(lambda self, cause, rid: self._scheduler.refuse(rid, cause))
+    def _draw_again(self, rid: str) -> None:
+        request = self._scheduler.request(rid)
+        PATCHES.replace(request, "Request.sampling_params", self._masked.pop(rid))
+        self._scheduler.discard_output(request)
+
+
+def _unmask(request: Request) -> None:
+    unmasked = copy.copy(request.sampling_params)  # The samples of a call may share the original.
+    unmasked.min_tokens = 0
+    PATCHES.replace(request, "Request.sampling_params", unmasked)
