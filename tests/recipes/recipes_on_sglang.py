@@ -98,7 +98,7 @@ def _kv_args(pattern: str | None) -> SimpleNamespace:
     """Describe the cache of such a model, with one buffer for each component."""
     states = [StateType(name) for name in STATES.get(pattern, ())]
     return SimpleNamespace(
-        kvpoll_pool=None,
+        kvpoll_pool=None,  # These checks only ask whether it is set.
         kv_data_ptrs=[1],
         num_draft_entries=0,
         state_types=states,

@@ -123,6 +123,7 @@ class Kvpoll(BackendConformance):
         if hasattr(kv_args, "kvpoll_pool"):  # a real scheduler has made the arguments
             return super().make_manager(kv_args, mode, server_args)
         vars(import_module("kvpoll.engines.sglang.hooks"))["install"] = lambda hooks: None
+        # The suite has plain buffers, and no pool that ``plugin.note_pool`` could attach.
         kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)
         manager = super().make_manager(kv_args, mode, server_args)
         manager.rows = import_module("kvpoll.engines.sglang.caches").Rows(kv_args, "cpu")
