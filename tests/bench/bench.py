@@ -23,6 +23,7 @@ from campaigns import campaigns
 from end_to_end import serving
 from engines import busy_prefill, engines
 from exploring import exploring
+from first_token import first_token, tokenize_once
 from fleet import fleet
 from fuzzing import fuzzing
 from handshakes import costs, handshakes, watching
@@ -58,6 +59,8 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "fleet": fleet,
     "engines": engines,
     "busy-prefill": busy_prefill,
+    "first-token": first_token,
+    "tokenize-once": tokenize_once,
     "fuzz": fuzzing,
 }
 

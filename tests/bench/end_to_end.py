@@ -27,6 +27,13 @@ TAILS: Final = {"ttft_ms": "time to first token", "itl_ms": "time between tokens
 Runs = list[dict[str, Any]]
 
 
+def download_model(engine: str) -> None:
+    """Fetch the model of the guides, before a script runs without a network."""
+    python = engines.HOUSE / f".venv-{engine}/bin/python"
+    download = [python, "-c", "import guides; guides.download()"]
+    subprocess.run(download, cwd=engines.HOUSE / "tests/engines", check=True)
+
+
 def serving(rounds: Rounds) -> Iterator[Row]:
     """Each figure beside that of the built-in connector."""
     for engine, title in TITLES.items():
@@ -37,12 +44,7 @@ def serving(rounds: Rounds) -> Iterator[Row]:
             yield Row(title, None, "x", note=note)
             continue
         rounds.tell(f"{title}: four servers and two routers, some minutes")
-        download = [
-            engines.HOUSE / f".venv-{engine}/bin/python",
-            "-c",
-            "import guides; guides.download()",
-        ]
-        subprocess.run(download, cwd=engines.HOUSE / "tests/engines", check=True)
+        download_model(engine)
         yield from rows(
             title,
             *engines.run_script(

@@ -32,6 +32,9 @@ may take.
 SLOWER_MAX: Final = 1.03
 """Throughput may be so much lower."""
 
+OVER_TCP: Final = {"UCX_TLS": "self,tcp", "UCX_NET_DEVICES": "lo"}
+"""Without these variables, NIXL copies through shared memory, while kvpoll uses TCP."""
+
 STAMPS: Final = {"vllm": ".venv-vllm/nixl/.unpacked", "sglang": ".venv-sglang/.installed"}
 """The make target that installs each engine with the library of its built-in connector."""
 
@@ -41,8 +44,11 @@ def not_installed(engine: str) -> str:
     return "" if (HOUSE / STAMPS[engine]).exists() else f"not installed: make {STAMPS[engine]}"
 
 
-def run_script(engine: str, script: str, *arguments: str) -> list[Any]:
-    """The results of a script in ``tests/engines``: kvpoll's, then the built-in connector's."""
+def run_script(engine: str, script: str, *arguments: str, release: str = "") -> list[Any]:
+    """The results of a script in ``tests/engines``: kvpoll's, then the built-in connector's.
+
+    release: an unpacked release of the engine, in place of the installed one.
+    """
     home = HOUSE / f".venv-{engine}"
     command = [
         *LONELY,
@@ -50,7 +56,10 @@ def run_script(engine: str, script: str, *arguments: str) -> list[Any]:
         str(HOUSE / "tests" / "engines" / script),
         *arguments,
     ]
-    environment = os.environ | {"PYTHONPATH": f"{HOUSE / 'tests'}:{home / 'nixl'}"}
+    environment = os.environ | OVER_TCP | {"PYTHONPATH": f"{HOUSE / 'tests'}:{home / 'nixl'}"}
+    if release:
+        environment["PYTHONPATH"] += f":{home / 'releases' / release}"
+        environment["TRITON_INTERPRET"] = "1"
     ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=environment)
     return list(json.loads(ran.stdout.splitlines()[-1]).values())
 

@@ -166,7 +166,7 @@ def test_a_part_that_runs_once_reports_one_round(
     assert json.loads(capsys.readouterr().out)["long-prompts"]["rounds"] == 1
 
 
-@pytest.mark.parametrize("part", ["engines", "busy-prefill", "serving"])
+@pytest.mark.parametrize("part", ["engines", "busy-prefill", "serving", "first-token"])
 def test_vllm_without_nixl_is_not_started(
     part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

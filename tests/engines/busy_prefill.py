@@ -19,6 +19,7 @@ from contextlib import closing
 from pathlib import Path
 
 from support.equal_cores import require_all_cores
+from support.equal_transports import require_tcp
 
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import prompt
@@ -61,6 +62,7 @@ def main(rounds: int) -> None:
             (logs := Path(folder, name)).mkdir()
             with closing(VLLMPair(model, logs, name, {"trace": None}, "fail", flags)) as pair:
                 pair.wait_ready()
+                require_tcp(pair)
                 found[name] = asyncio.run(hand_overs(pair, rounds * REQUESTS))
                 require_all_cores(pair.servers)
     print(json.dumps(found))

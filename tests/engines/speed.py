@@ -27,6 +27,7 @@ from statistics import median
 from typing import Any
 
 from support.equal_cores import require_all_cores
+from support.equal_transports import require_tcp
 
 from kvpoll.commands.engine import pair_class
 from kvpoll.staging.servers.model import make
@@ -131,6 +132,7 @@ def main(engine: str, rounds: int, wanted: list[str]) -> None:
                     pair.wait_ready()
                     asyncio.run(load(pair, "warm"))
                     require_all_cores(pair.servers)
+                    require_tcp(pair)
                 for name, figures in asyncio.run(measured(pairs, number, wanted)).items():
                     for figure, taken_s in figures.items():
                         found[name][figure].append(taken_s)
