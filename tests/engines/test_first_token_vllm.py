@@ -135,6 +135,14 @@ class TestPlainModel:
         answers = [tokens(pair.url, **sampling) for _ in range(10)]
         assert sum(first == second for first, second in answers) <= 1, answers
 
+    def test_the_samples_of_a_prompt_have_independent_noise(self, pair):
+        """Prefill draws the first and decode the second. Equal generators would repeat five."""
+        sampling = {"temperature": 2, "max_tokens": 1, "ignore_eos": True, "n": 2}
+        responses = [answer(pair.url, **sampling)[0] for _ in range(10)]
+        of_prefill = {choices[0]["token_ids"][0] for choices in responses}
+        of_decode = {choices[1]["token_ids"][0] for choices in responses}
+        assert len(of_prefill & of_decode) < 4, (of_prefill, of_decode)
+
     def test_behind_the_sidecar(self, pair):
         assert_exact(pair, pair.url, CASES)
         metrics = requests.get(f"{pair.decode.url}/metrics", timeout=30).text

@@ -178,12 +178,15 @@ def schedulers_half(extra: dict[str, str]) -> Any:
     sizes["tensor_parallel_size"] = 1
     config = SimpleNamespace(
         kv_transfer_config=SimpleNamespace(kv_role="kv_producer", kv_connector_extra_config=extra),
-        parallel_config=SimpleNamespace(data_parallel_index=1, **sizes),
+        parallel_config=SimpleNamespace(data_parallel_index=1, worker_cls="auto", **sizes),
         speculative_config=None,
         lora_config=None,
         cache_config=SimpleNamespace(),
         model_config=SimpleNamespace(
-            enable_sleep_mode=False, is_multimodal_model=False, enable_prompt_embeds=False
+            enable_sleep_mode=False,
+            is_multimodal_model=False,
+            enable_prompt_embeds=False,
+            hf_config=None,
         ),
         num_prefill_lookahead_tokens=0,
     )

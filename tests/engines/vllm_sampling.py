@@ -19,6 +19,9 @@ class Worker(Rank):
     def get_model(self):
         return None
 
+    def compile_or_warm_up_model(self):
+        return SimpleNamespace(language_model=0.0, encoder=0.0)
+
     def sampled(self, output):
         return self.model_runner.sample_tokens(output).get_output()
 

@@ -91,11 +91,14 @@ PATCHES: Final = Patches(
     Patch(
         ("GPUModelRunner.sample_tokens", "AsyncModelRunnerOutput.get_output"),
         when="first_token, on prefill",
-        why=(
-            "The KV would wait a step for the first token. The first call also reseeds torch, "
-            "or both servers could sample one answer with the same noise."
-        ),
+        why="The KV would wait a step for the first token.",
         upstream="The sampled tokens in a hook of the connector's worker side",
+    ),
+    Patch(
+        ("Worker.compile_or_warm_up_model",),
+        when="first_token, on prefill",
+        why="Reseeds torch and NumPy, or both servers would sample a response with the same noise.",
+        upstream="A default seed that differs between servers",
     ),
     Patch(
         ("Request.sampling_params", "InputBatch.add_request"),

@@ -178,7 +178,6 @@ FIRST_TOKEN: Final = Feature(
     remedy="",
     members={
         "vllm.v1.core.sched.utils:check_stop": ("request", "max_model_len"),
-        "vllm.envs:VLLM_COMPUTE_NANS_IN_LOGITS": (),
         **_members(
             "v1.core.sched.scheduler:Scheduler",
             "running max_model_len failed_recving_kv_req_ids _preempt_request "
@@ -210,6 +209,7 @@ FIRST_TOKEN: Final = Feature(
         **_members("v1.metrics.stats:PrefillStats", "finalize"),
         **_members("v1.outputs:ModelRunnerOutput", "req_ids sampled_token_ids"),
         **_members("v1.outputs:AsyncModelRunnerOutput", "get_output"),
+        **_members("v1.worker.worker_base:WorkerBase", "compile_or_warm_up_model"),
         **_members("config:VllmConfig", "watermark_config aux_output_config"),
         **_members("config:AuxOutputConfig", "enabled"),
         **_members("config:ParallelConfig", "worker_cls"),

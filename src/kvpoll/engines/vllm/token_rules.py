@@ -176,6 +176,6 @@ def _server_obstacle(config: VllmConfig, held_back: int) -> str:
     reports_on_each_token = (
         model.return_sampling_mask
         or config.aux_output_config.enabled
-        or envs.VLLM_COMPUTE_NANS_IN_LOGITS
+        or getattr(envs, "VLLM_COMPUTE_NANS_IN_LOGITS", False)
     )
     return "sampler" if changes_logits or reports_on_each_token else ""

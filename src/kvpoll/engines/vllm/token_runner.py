@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import numpy as np
 import torch
 
 from kvpoll.engines.containment import contained
@@ -38,7 +39,6 @@ class RunnerTokens:
         self.is_attached = False
         self._draws: dict[str, tuple[Plan, list[int]]] = {}
         self._v1_runner: Any = None
-        self._unused_salt = ""
 
     @contained()
     def attach(self, worker: Worker, config: VllmConfig, bootstrap: str) -> None:
@@ -48,7 +48,8 @@ class RunnerTokens:
             self._v1_runner = runner
             PATCHES.around(runner.input_batch, "InputBatch.add_request", _add_with_emitted_token)
         if bootstrap:
-            self._unused_salt = bootstrap
+            reseeding = partial(_warm_up_and_reseed, bootstrap)
+            PATCHES.around(worker, "Worker.compile_or_warm_up_model", reseeding)
             PATCHES.around(runner, "GPUModelRunner.sample_tokens", self._sample_and_record)
         self.is_attached = True
 
@@ -78,8 +79,6 @@ class RunnerTokens:
     ) -> ModelRunnerOutput | AsyncModelRunnerOutput | None:
         if not self._draws:
             return sample(*args, **kwargs)
-        if self._unused_salt:
-            self._reseed()
         output = sample(*args, **kwargs)
         self._record_when_ready(output)
         return output
@@ -91,15 +90,6 @@ class RunnerTokens:
             PATCHES.replace(output, "AsyncModelRunnerOutput.get_output", recording)
         elif output is not None:
             self._record(output)
-
-    def _reseed(self) -> None:
-        """Give prefill other random numbers than decode, and the same on all its ranks.
-
-        Every server seeds torch with ``--seed``, last after its warm-up. Two that have drawn
-        equally often would use the same noise for an answer's first token and for its second.
-        """
-        torch.manual_seed(zlib.crc32(f"{torch.initial_seed()} {self._unused_salt}".encode()))
-        self._unused_salt = ""
 
     def _wait_and_record(
         self, pending: AsyncModelRunnerOutput, wait: Callable[[], ModelRunnerOutput]
@@ -127,6 +117,22 @@ class RunnerTokens:
         state = self._v1_runner.requests.get(rid)
         if state is not None:
             state.sampling_params.min_tokens = 1
+
+
+def _warm_up_and_reseed(
+    bootstrap: str, warm_up: Callable[..., object], *args: object, **kwargs: object
+) -> object:
+    """Give prefill other random numbers than decode, and the same on all its ranks.
+
+    Every server applies ``--seed`` at the end of its warm-up. The V1 runner takes its noise from
+    torch, so an answer's first two tokens could have the same. V2 takes each request's seed from
+    NumPy, so two samples of a prompt could begin with the same token.
+    """
+    result = warm_up(*args, **kwargs)
+    seed = zlib.crc32(f"{torch.initial_seed()} {bootstrap}".encode())
+    torch.manual_seed(seed)
+    np.random.seed(seed)
+    return result
 
 
 def _add_with_emitted_token(add: Callable[..., int], request: CachedRequestState) -> int:

@@ -152,6 +152,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.engine:FinishReason", "ERROR"),
     ],
     "handing over prefill's first token": [
+        Mention("envs", "VLLM_COMPUTE_NANS_IN_LOGITS"),
         Use("sampling_params:SamplingParams", "output_kind stream_interval skip_clone"),
         Use("v1.core.sched.scheduler:Scheduler", "prev_step_scheduled_req_ids", until="0.33"),
         Use("v1.engine:EngineCoreOutputs", "packed_logprobs", since="0.36"),
