@@ -58,4 +58,5 @@ class Evidence:
     flushes_before_probes: bool = False
     missed: Missed | None = None
     hit_calls: dict[Fault, str] = field(default_factory=dict)
+    made_calls: set[tuple[str, str]] = field(default_factory=set)
     logged_errors: list[Raised] = field(default_factory=list)

@@ -206,6 +206,7 @@ class Fabric:
         self.flying: list[Transfer] = []
         self.armed: list[Armed] = []
         self.hit_calls: dict[Fault, str] = {}
+        self.made_calls: set[tuple[str, str]] = set()
 
     def fire(
         self, call: str | tuple[str, ...], *ports: Port, pools: Collection[str] = ()
@@ -229,6 +230,8 @@ class Fabric:
     def fire_at_call(self, name: str, can_fail: bool, is_cache: bool) -> Fault | None:
         """Fire and return the fault that is due at this call of the calling process, if any."""
         process = current()
+        if process.is_ready:
+            self.made_calls.add((process.name, name))
         for armed in self.armed:
             fault = armed.fault
             if not fault.aims_at_call or armed.node != process.name:

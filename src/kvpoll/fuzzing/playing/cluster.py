@@ -138,6 +138,13 @@ class Cluster(ABC):
         forked after it.
         """
 
+    @classmethod  # noqa: B027
+    def prepare_deployment(cls, case: Case) -> None:
+        """Do slow work that only some deployments need, such as compiling an extension.
+
+        What this loads or writes is kept. What an engine does while it starts is discarded.
+        """
+
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
         """Whether it can run this topology. The search leaves the others out."""

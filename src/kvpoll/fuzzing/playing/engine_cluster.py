@@ -92,6 +92,7 @@ class EngineCluster(Cluster):
         self.memory = Memory(self)
         self.fabric = Fabric(self.kernel, self.memory)
         self.evidence.hit_calls = self.fabric.hit_calls
+        self.evidence.made_calls = self.fabric.made_calls
         self.folder = tempfile.mkdtemp()
         self.calls = Calls(self)
         self.unread = Unread(self, self.calls)

@@ -155,6 +155,7 @@ class Runner:
         return self._late_refusals[plain]
 
     def _on_engines(self, case: Case, is_traced: bool, end_t: float) -> Run:
+        self._driver.prepare_deployment(case)
         if self._real_time:  # a fork would lose the threads of the real libraries
             return self._in_copy(None, case, is_traced, end_t)
         key = deployment(case)

@@ -105,6 +105,11 @@ class SchedulerCluster(EngineCluster):
         cls.title = title_of(cls.suite)
 
     @classmethod
+    def prepare_deployment(cls, case: Case) -> None:
+        if options.has_storage(case):
+            _part("hicache").load_native_hash()
+
+    @classmethod
     def traced_files(cls) -> Scope:
         classes = [each for each in cls.suite.classes() if isinstance(each, type)]
         return scope_of(classes, scheduler=(f"sglang.srt.{each}" for each in SCHEDULER))

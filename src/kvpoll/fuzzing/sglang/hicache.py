@@ -7,6 +7,8 @@ it back.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 from typing import Any
 
 from kvpoll.fuzzing.libraries.device import current_stream
@@ -70,6 +72,15 @@ def _paged(tokens: Any, layer: int, page_size: int) -> tuple[Any, int, Any]:
 def _allocate(dims: Any, dtype: Any, *_: Any, **more: Any) -> Any:
     """SGLang would map shared memory, which the forks of all cases would write to."""
     return torch.zeros(dims, dtype=dtype)
+
+
+@functools.cache
+def load_native_hash() -> None:
+    """Load the extension that hashes pages for a storage tier. SGLang may have to compile it."""
+    if load := host.find("mem_cache.cpp_utils.native_hash:_load_native_hash_module"):
+        # If the build fails, the engine that needs it reports why.
+        with contextlib.suppress(RuntimeError):
+            load()
 
 
 def install() -> None:

@@ -128,6 +128,7 @@ def install(model: type) -> None:
     pairs = [(found, each) for path, each in replaced.items() if (found := find(path))]
     rebind([*pairs, *collectives.install()])
     _skip_slow_work()
+    _begin_three_pools_with_attention()
     vars(find("managers.scheduler:setproctitle"))["setproctitle"] = lambda _: None
     # Mooncake would copy page numbers through pinned memory, which only a machine with a GPU has.
     find("disaggregation.mooncake.conn:MooncakeKVSender").supports_host_tensor_indices = False
@@ -162,6 +163,18 @@ def _as_gpt_oss(original: Callable[..., Any], architectures: list[str], *rest: A
     return original(
         ["GptOssForCausalLM"] if options.has_windows(architectures) else architectures, *rest
     )
+
+
+def _begin_three_pools_with_attention() -> None:
+    """Make that model's layers follow its ``kinds``. Qwen3-Next's begin with a Mamba layer."""
+    config_class = find("configs.qwen3_next:Qwen3NextConfig")
+    usual_layers = config_class.layers_block_type.fget
+
+    def layers(config: Any) -> list[str]:
+        usual: list[str] = usual_layers(config)
+        return usual[::-1] if hasattr(config, "kinds") else usual
+
+    config_class.layers_block_type = property(layers)
 
 
 def _skip_models() -> None:

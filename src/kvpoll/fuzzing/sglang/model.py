@@ -75,7 +75,8 @@ class Model:
         self.planes: dict[str, list[Plane]] = {"kv": [], "window": [], "mamba": []}
         self._config = config = runner.model.config
         for layer in range(runner.model.start_layer, runner.model.end_layer):
-            kind = "mamba" if config.model_type == "qwen3_next" and not layer % 2 else "kv"
+            is_linear = config.model_type == "qwen3_next" and layer in config.linear_layer_ids
+            kind = "mamba" if is_linear else "kv"
             if (
                 hasattr(runner.token_to_kv_pool, "swa_kv_pool")
                 and layer in runner.model_config.swa_attention_layer_ids

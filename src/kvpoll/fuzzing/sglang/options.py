@@ -65,7 +65,8 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "architectures": [THREE_POOLS],
         "model_type": "qwen3_next",
         "layer_types": None,
-        "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"]
+        # SGLang takes the first attention layer of such a model for the first of its stage.
+        "kinds": ["sliding_attention", "linear_attention", "full_attention", "linear_attention"]
         * 4,
     },
     "mla": {
@@ -241,6 +242,12 @@ def has_windows(architectures: list[str]) -> bool:
 def has_hicache(case: Case, side: str) -> bool:
     """Whether an option or the user's flag turns on a side's host cache."""
     return CACHES[side][1] in case.setup.options or HICACHE in case.given.flags(side)
+
+
+def has_storage(case: Case) -> bool:
+    """Return whether an option or the user's flag gives a side's host cache a storage tier."""
+    is_given = any("--hicache-storage-backend" in case.given.flags(side) for side in SIDES)
+    return is_given or not {"file_storage", "decode_offload"}.isdisjoint(case.setup.options)
 
 
 def api_port(node: Node) -> int:

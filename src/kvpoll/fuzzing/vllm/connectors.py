@@ -39,7 +39,7 @@ COMBINABLE: Final = frozenset(
     {
         "no_streaming", "speculation", "priorities", "saving_partner", "host_buffer",
         "bidirectional", "one_head", "hybrid_mla", "blocks_first", "context_parallel", "arc",
-        "store_threshold", "sync_loads",
+        "store_threshold", "sync_loads", "fixed_engine_id",
     }
 )  # fmt: skip
 """``Cluster.combinable``."""
@@ -187,6 +187,9 @@ class Connectors:
             "shape": ["one_head", *["hybrid_mla"] * has_groups],
             "mode": ["priorities"],
         }
+        has_given_id = any("engine_id" in config for config in self.given.values())
+        if not has_given_id and self.caches != self.all:
+            groups["mode"].append("fixed_engine_id")
         fixed = {*self.with_required(()), *["saving_partner"] * (MULTI in self.classes)}
         for each in self.all:
             for group, options in each.options.items():
@@ -231,7 +234,9 @@ class Connectors:
     ) -> Site:
         """Where an engine runs after so many restarts."""
         sizes = case.topology.engine(side)
-        engine_id = f"{side}{engine}-{self.given[side].get('engine_id') or restarts}"
+        # By default, vLLM draws a new id at each start.
+        suffix = "fixed" if "fixed_engine_id" in case.setup.options else restarts
+        engine_id = f"{side}{engine}-{self.given[side].get('engine_id') or suffix}"
         return Site(
             side=side,
             engine_id=f"{engine_id}_dp{dp_rank}" if sizes.dp > 1 else engine_id,

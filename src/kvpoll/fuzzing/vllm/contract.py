@@ -40,6 +40,8 @@ class Contract:
         self._reporters: dict[tuple[str, str], str] = {}  # the code that made it
         self._ranks: dict[tuple[str, str], set[str]] = {}  # the workers that have made it
         self._loading: set[str] = set()
+        # The length of each prompt whose logprobs are wanted, as its client has sent it.
+        self._scored_tokens: dict[str, int] = {}
         self._counts_ranks = not scheduler.connector.get_finished_count()
         around(scheduler, "add_request", self._add)
         around(scheduler.connector, "update_connector_output", self._update)
@@ -65,6 +67,8 @@ class Contract:
         }
         call = signature("Scheduler.add_request", [request.request_id], fields)
         self._calls.add(self._calls.now(), self._jobs.get(request.request_id), call, "", "")
+        if request.sampling_params.prompt_logprobs is not None:
+            self._scored_tokens[request.request_id] = request.num_prompt_tokens
         add(request)
 
     def _note(self, name: str, code: str, method: Callable[[], object]) -> object:
@@ -92,6 +96,8 @@ class Contract:
             outcome = "" if result is None else brief(result)
         finally:
             self._calls.add(at, self._jobs.get(rid), call, outcome, code, is_poll=is_match)
+        if request.num_prompt_tokens < self._scored_tokens.get(rid, 0):
+            self._breach(at, rid, "shortening a prompt whose logprobs are wanted", code)
         if is_match and result[0] == 0 and result[1]:
             self._breach(at, rid, "an asynchronous load of 0 tokens", code)
         elif (

@@ -129,7 +129,7 @@ class VllmCluster(EngineCluster):
         importing = {"mamba", "speculation", "prefix_cache"} & {
             each for group in cls.options for each in group
         }
-        cls.warm_up = first, replace(first, setup=Setup(10, 10, 4, tuple(importing)))
+        cls.warm_up = first, replace(first, setup=Setup(10, 10, 4, tuple(sorted(importing))))
 
     @classmethod
     def _declare(cls, connectors: Connectors) -> None:
