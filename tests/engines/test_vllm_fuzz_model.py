@@ -1,5 +1,7 @@
 """The fuzzer runs what vLLM accepts, names what it refuses, and checks its host pools."""
 
+import re
+
 import cache_mistakes
 import pytest
 import vllm.model_executor.models.llama
@@ -77,3 +79,23 @@ def test_kvpoll_survives_a_fault_in_each_call_of_its_library(options):
     assert not [repr(run) for run in runs if run.broken]
     assert runs[0].evidence.hit_calls
     assert not runs[-1].evidence.hit_calls, "kvpoll makes more calls than were tried"
+
+
+def test_a_prompt_whose_logprobs_are_wanted_must_stay_whole(monkeypatch):
+    steps = (Request(tokens=40, fields=("prompt_logprobs",)),)
+    case = Case(steps=steps, setup=Setup(options=("mamba",)))
+    assert replay("KvpollConnector", case).broken == []
+    monkeypatch.setattr(releases, "skips_loads", lambda request: False)
+    assert "shortening a prompt whose logprobs" in repr(replay("KvpollConnector", case))
+
+
+def test_an_engine_keeps_its_id_over_a_restart_only_with_that_option():
+    steps = Request(), Wait(until="answer"), Fault("crash", "prefill", 0.5)
+    cases = [
+        Case(steps=steps, setup=Setup(options=options)) for options in ((), ("fixed_engine_id",))
+    ]
+    ids = [
+        set(re.findall(r"prefill0-\w+", str(run.events)))
+        for run in replay_all("NixlConnector", cases)
+    ]
+    assert ids == [{"prefill0-0", "prefill0-1"}, {"prefill0-fixed"}]

@@ -4,22 +4,22 @@ runs.
 
 import itertools
 import json
-import random
 
 import msgspec
 import pytest
 
 from kvpoll.commands.verbs import perform
+from kvpoll.fuzzing.adapter_options import kvpoll_paths
 from kvpoll.fuzzing.api import EngineCluster, configured
 from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Reset, Wait
-from kvpoll.fuzzing.generation.generator import batches, draws_for, generate
+from kvpoll.fuzzing.generation.generator import batches, generate, step_sources
 from kvpoll.fuzzing.generation.interleavings import REPEATS, Batch, overlaps
 from kvpoll.fuzzing.generation.mutation import Mutator, inserted
 from kvpoll.fuzzing.generation.shrinker import shrink
+from kvpoll.fuzzing.generation.values import Random
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.guidance.corpus import Entry, Parent
 from kvpoll.fuzzing.guidance.tracer import Moment
-from kvpoll.fuzzing.playing.engine_cluster import kvpoll_paths
 from kvpoll.fuzzing.playing.refusals import obstacle
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
@@ -38,7 +38,7 @@ Caches = type(
 
 def drawn(driver):
     cases = list(itertools.islice(generate(0, driver), 600))
-    mutator = Mutator(draws_for(driver, order := random.Random(0)), order)
+    mutator = Mutator(step_sources(driver, rng := Random(0)), rng)
     cases += [
         mutator.mutate(Parent(Entry(each, (Moment(len(each.steps), 3),), False), 0))
         for each in cases

@@ -11,7 +11,6 @@ import toy_engines
 from kvpoll.fuzzing import limits
 from kvpoll.fuzzing.case import Case, Fault, Request, Setup
 from kvpoll.fuzzing.libraries import interface, mooncake, mooncake_store, mori, nixl
-from kvpoll.fuzzing.searching.search import Search
 from kvpoll.spec.source import BadInput
 
 LIMITS_PAGE = Path(__file__).parents[2] / "docs/fuzz-limits.md"
@@ -128,32 +127,6 @@ def test_a_replay_lists_the_outcome_of_each_request(fuzzer, tmp_path):
     assert probe.startswith("probe in room 8002: served")
     _, out = fuzzer.command(*words, "--json")
     assert [request["cause"] for request in json.loads(out)["requests"]] == ["expired", None, None]
-
-
-def test_new_cases_get_most_of_a_budget_however_many_severe_violations_wait():
-    search = Search(toy_engines.Correct, seed=0, began=0, budget_s=100, coverage=False)
-    report = search.report
-    for second in range(100):
-        report.elapsed_s = second
-        if search._may_shrink(is_urgent=True, is_familiar=False):
-            report.shrinking_cpu_s += 1
-        else:
-            report.exploring_cpu_s += 1
-    assert 60 <= report.exploring_cpu_s <= 80
-
-
-@pytest.mark.parametrize(
-    ("budget_s", "is_familiar", "allowed_s"),
-    [(60, False, 12), (300, False, 60), (86400, False, 60), (300, True, 0)],
-)
-def test_the_first_new_violations_do_not_wait_for_further_cases(budget_s, is_familiar, allowed_s):
-    search = Search(toy_engines.Correct, seed=0, began=0, budget_s=budget_s, coverage=False)
-    report = search.report
-    report.elapsed_s = report.exploring_cpu_s = 1
-    while search._may_shrink(is_urgent=False, is_familiar=is_familiar):
-        report.shrinking_cpu_s += 1
-        report.elapsed_s += 1
-    assert report.shrinking_cpu_s == pytest.approx(allowed_s, abs=1)
 
 
 def interrupt_after_a_case(report):

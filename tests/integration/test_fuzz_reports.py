@@ -16,7 +16,7 @@ from kvpoll.fuzzing.system.namespace import isolated
 
 @pytest.mark.slow
 def test_a_symptom_that_needs_an_earlier_violation_joins_its_report(fuzzer, tmp_path):
-    words = [f"{toy_engines.__file__}:ReportsEarly", "--cases=60", "--seed=1", f"--out={tmp_path}"]
+    words = [f"{toy_engines.__file__}:ReportsEarly", "--sweep", f"--out={tmp_path}"]
     status, printed = fuzzer.command(*words)
     assert status == 1
     (path,) = tmp_path.glob("*.md")

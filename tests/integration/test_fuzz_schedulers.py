@@ -439,3 +439,34 @@ def test_a_cause_is_where_the_request_is_left_and_not_what_has_triggered_it(play
         "D",
         "the decode_prealloc queue with the status Bootstrapping",
     )
+
+
+class KeepsMissedHeartbeats(Mooncake):
+    def make_manager(self, *arguments):
+        manager = super().make_manager(*arguments)
+        drop = manager._handle_node_failure
+
+        def drop_and_keep_the_count(address):
+            counts = dict(manager.heartbeat_failures)
+            drop(address)
+            manager.heartbeat_failures.update(counts)
+
+        manager._handle_node_failure = drop_and_keep_the_count
+        return manager
+
+
+def test_a_prefill_that_has_returned_may_miss_a_heartbeat_again(played):
+    outage = Wait(until="answer"), Fault("pause", "bootstrap", 20), Wait(for_s=21)
+    cases = [Case(steps=(Request(1), *outage, Request(2), *outage))]
+    assert played("mooncake", cases)[0].broken == []
+    assert "too few missed heartbeats" in repr(played(KeepsMissedHeartbeats, cases)[0])
+
+
+def test_the_model_with_three_pools_survives_a_load_from_hicache(played):
+    requests = Request(1, tokens=70, shared=70), Request(2, tokens=100), Request(3, tokens=100)
+    steps = tuple(step for request in requests for step in (request, Wait(5, until="answer")))
+    setup = Setup(prefill_pages=10, slots=2, options=("hicache", "mamba", "prefix_cache", "window"))
+    (found,) = played("kvpoll", [Case(steps=steps, setup=setup)])
+    # The probe shares the evicted prompt, and computes only its last chunk.
+    *_, probe = (event for event in found.events if isinstance(event, Computed))
+    assert (found.broken, probe.chunk) == ([], 2)

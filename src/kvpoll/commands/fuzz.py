@@ -10,6 +10,7 @@ import shlex
 import signal
 import sys
 from collections import defaultdict
+from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -22,11 +23,17 @@ from kvpoll.staging.signals import hearing
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.findings.finding import Finding
-    from kvpoll.fuzzing.searching.search import Report
+    from kvpoll.fuzzing.searching.report import Report, SweptStage
 
 BUDGET_S: Final = 60.0
 PROGRESS_S: Final = 30.0
 """The interval of progress lines where standard error is no terminal."""
+
+SEARCH_OPTIONS: Final = (
+    "budget", "cases", "seed", "jobs", "known", "corpus", "no_coverage", "sweep", "no_sweep",
+)  # fmt: skip
+
+SIGHTINGS_FOLDER: Final = "unshrunk"
 
 FILES_SHOWN, NAMES_SHOWN = 25, 40
 """The most files, and names in each, in the list of functions that never ran."""
@@ -70,6 +77,16 @@ def _add_search_options(parser: argparse.ArgumentParser) -> None:
     length.add_argument(
         "--cases", metavar="N", type=whole, help="run so many cases, however long they take"
     )
+    sweep = parser.add_mutually_exclusive_group()
+    sweep.add_argument(
+        "--sweep",
+        action="store_true",
+        default=None,
+        help="play every small case and no random one, however long that takes",
+    )
+    sweep.add_argument(
+        "--no-sweep", action="store_true", default=None, help="play only random cases"
+    )
     parser.add_argument(
         "--jobs", metavar="N", type=whole, help="how many cores to use (default: 1)"
     )
@@ -93,7 +110,7 @@ def _add_search_options(parser: argparse.ArgumentParser) -> None:
     says = "do not trace the branches of the tested code"
     guidance.add_argument("--no-coverage", action="store_true", default=None, help=says)
     parser.add_argument(
-        "--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)"
+        "--seed", metavar="N", type=whole, help="selects the random cases (default: 0)"
     )
     parser.add_argument(
         "--out",
@@ -115,7 +132,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Search or replay."""
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
-    for name in ("budget", "cases", "seed", "jobs", "known", "corpus", "no_coverage"):
+    for name in ("budget", "seed", "corpus"):
+        if arguments.sweep and getattr(arguments, name) is not None:
+            raise BadInput(f"--sweep always plays the same cases; leave out --{name}, or --sweep")
+    for name in SEARCH_OPTIONS:
         if arguments.replay is not None and getattr(arguments, name) is not None:
             raise BadInput(
                 f"--{name.replace('_', '-')} applies to a search; leave it out with --replay"
@@ -187,88 +207,108 @@ def _module(name: str) -> dict[str, Any]:
         raise BadInput(f"{name} cannot be imported: {type(error).__name__}: {error}") from None
 
 
+class _Saver:
+    """Saves and prints what a search reports, as it comes.
+
+    * paths, sightings: the files of the report's findings, and of its sightings.
+    * variants: the files of each finding's variants.
+    """
+
+    def __init__(self, arguments: argparse.Namespace, screen: Screen) -> None:
+        self._arguments = arguments
+        self._screen = screen
+        self._folder = folder_to_write(Path(arguments.out or "findings"))
+        self.paths: list[Path] = []
+        self.sightings: list[Path] = []
+        self.variants: defaultdict[Path, list[Path]] = defaultdict(list)
+
+    def save_new(self, report: Report) -> None:
+        for sighting in report.sightings[len(self.sightings) :]:
+            path = _save(
+                sighting, folder_to_write(self._folder / SIGHTINGS_FOLDER), self._arguments
+            )
+            self.sightings.append(path)
+            first = sighting.violations[0]
+            self._say(f"seen: {first.invariant} on {first.node}: {first.text}\n  saved as {path}")
+        for finding in report.findings[len(self.paths) :]:
+            path = _save(finding, self._folder, self._arguments)
+            self.paths.append(path)
+            self._say(
+                f"\n{finding!r}\n  saved as {path}\n  bug report: {path.with_suffix('.md')}\n"
+            )
+        for finding, path in zip(report.findings, self.paths, strict=True):
+            for variant in finding.variants[len(self.variants[path]) :]:
+                saved = _save(variant, folder_to_write(path.with_suffix("")), self._arguments)
+                self.variants[path].append(saved)
+                _write_report(finding, path, self._arguments)
+                more = ", ".join(name for name in variant.broken if name not in finding.broken)
+                remark = f", and it also breaks {more}" if more else ""
+                self._say(f"probably the same cause as {path.name}{remark}: {saved}")
+
+    def _say(self, text: str) -> None:
+        if not self._arguments.json:
+            self._screen.say(text)
+
+
 def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     api.driver_of(backend)
-    folder, budget_s = (
-        folder_to_write(Path(arguments.out or "findings")),
-        arguments.budget or BUDGET_S,
-    )
+    saver = _Saver(arguments, screen)
+    budget_s = arguments.budget or BUDGET_S
     add_known = import_module("kvpoll.fuzzing.findings.known").add_known
     if arguments.update_known:
         add_known(arguments.known, [])
-    paths: list[Path] = []
-    variants: defaultdict[Path, list[Path]] = defaultdict(list)
+    names = ("seed", "cases", "jobs", "known", "log", "corpus")
+    options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    if arguments.sweep or arguments.no_sweep:
+        options["sweep"] = "only" if arguments.sweep else "skip"
+    limit = "" if arguments.cases or arguments.sweep else f" of {budget_s:,.0f}"
     printed_s = 0.0
     with screen.status("importing the backend") as tell:
 
         def progress(report: Report) -> None:
             nonlocal printed_s
-            for finding in report.findings[len(paths) :]:
-                paths.append(_save(finding, folder, arguments))
-                if not arguments.json:
-                    screen.say(
-                        f"{finding!r}\n  saved as {paths[-1]}\n  bug report: "
-                        f"{paths[-1].with_suffix('.md')}\n"
-                    )
-            for finding, path in zip(report.findings, paths, strict=True):
-                for variant in finding.variants[len(variants[path]) :]:
-                    variants[path].append(
-                        _save(variant, folder_to_write(path.with_suffix("")), arguments)
-                    )
-                    _write_report(finding, path, arguments)
-                    if not arguments.json:
-                        more = ", ".join(
-                            each for each in variant.broken if each not in finding.broken
-                        )
-                        more = f", and it also breaks {more}" * bool(more)
-                        screen.say(
-                            f"probably the same cause as {path.name}{more}: {variants[path][-1]}\n"
-                        )
-            limit = "" if arguments.cases else f" of {budget_s:,.0f}"
-            tell(line := f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}")
+            saver.save_new(report)
+            line = f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}"
+            if report.sweep:
+                line += f"; {_sweep_counts(report)}"
+            tell(line)
             if screen.err is None and report.elapsed_s >= printed_s + PROGRESS_S:
                 printed_s = report.elapsed_s
                 print(line, file=sys.stderr, flush=True)
 
-        given = {
-            name: getattr(arguments, name)
-            for name in ("seed", "cases", "jobs", "known", "log", "corpus")
-        }
-        options = {name: value for name, value in given.items() if value is not None}
+        coverage = not arguments.no_coverage
         report = api.fuzz(
-            backend,
-            budget_s=budget_s,
-            progress=progress,
-            coverage=not arguments.no_coverage,
-            **options,
+            backend, budget_s=budget_s, progress=progress, coverage=coverage, **options
         )
-        if report.interrupted:
-            # The interruption has added the unshrunk findings, which must be saved too.
-            progress(report)
+        # An interruption adds the findings that were not shrunk yet.
+        saver.save_new(report)
     if arguments.update_known:
-        add_known(
-            arguments.known,
-            [cause for finding in report.findings for cause in finding.causes],
-            report.outcomes,
-        )
-    return _conclude(report, paths, variants, arguments, screen)
+        causes = [cause for finding in report.findings for cause in finding.causes]
+        add_known(arguments.known, causes, report.outcomes)
+    return _conclude(report, saver, arguments, screen)
 
 
 def _conclude(
     report: Report,
-    paths: list[Path],
-    variants: dict[Path, list[Path]],
+    saver: _Saver,
     arguments: argparse.Namespace,
     screen: Screen,
 ) -> int:
-    """Print the result of a search, whose findings are saved at these paths. Returns the status."""
+    """Print the result of a search. Returns the exit status."""
+    paths = saver.paths
     if arguments.json:
         findings = [
             _as_json(finding, path)
-            | {"variants": list(map(_as_json, finding.variants, variants[path]))}
+            | {"variants": list(map(_as_json, finding.variants, saver.variants[path]))}
             for finding, path in zip(report.findings, paths, strict=False)
         ]
-        screen.json(vars(report) | {"findings": findings, "corpus": len(report.corpus)})
+        converted = {
+            "findings": findings,
+            "sightings": list(map(_as_json, report.sightings, saver.sightings)),
+            "sweep": list(map(asdict, report.sweep)),
+            "corpus": len(report.corpus),
+        }
+        screen.json(vars(report) | converted)
     else:
         _summarize(report, arguments, screen)
         if paths:
@@ -312,8 +352,42 @@ def _show_coverage(report: Report, screen: Screen) -> None:
         screen.say(f"  and {left:,} more, which --json lists")
 
 
+def _sweep_counts(report: Report) -> str:
+    played = sum(stage.played for stage in report.sweep)
+    return (
+        f"the sweep has played {played:,} of {sum(stage.cases for stage in report.sweep):,} cases"
+    )
+
+
+def _show_sweep(report: Report, screen: Screen) -> None:
+    """Print what the sweep has covered, which is what a search without findings has shown."""
+    if not report.sweep:
+        return
+    screen.say(f"{_sweep_counts(report)}:")
+    for stage in report.sweep:
+        screen.say(f"  {_describe_stage(stage)}")
+    if any(stage.played + stage.refused < stage.cases for stage in report.sweep):
+        screen.say("--sweep without --cases plays them all")
+
+
+def _describe_stage(stage: SweptStage) -> str:
+    if stage.is_complete:
+        extent = "complete"
+    elif stage.played or stage.refused:
+        extent = "in part"
+    else:
+        extent = "not reached"
+    counts = f"{stage.played:,} of {stage.cases:,}"
+    if stage.refused:
+        counts += f"; {stage.refused:,} refused"
+    if stage.unfired:
+        counts += f"; in {stage.unfired:,} the fault met no call"
+    return f"{extent:<12} {stage.title} ({counts})"
+
+
 def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) -> None:
     _show_coverage(report, screen)
+    _show_sweep(report, screen)
     for reason, count in report.refused.items():
         verb = (
             "finish"

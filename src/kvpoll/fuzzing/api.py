@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -32,7 +32,9 @@ from kvpoll.fuzzing.playing.own_engine import OwnEngine as OwnEngine
 from kvpoll.fuzzing.playing.own_engine import Server as Server
 from kvpoll.fuzzing.playing.refusals import Explainer
 from kvpoll.fuzzing.playing.runner import Runner, prepare
-from kvpoll.fuzzing.searching.search import Report as Report
+from kvpoll.fuzzing.searching.budget import Budget, SweepMode
+from kvpoll.fuzzing.searching.report import Report as Report
+from kvpoll.fuzzing.searching.report import SweptStage as SweptStage
 from kvpoll.fuzzing.searching.search import Search
 from kvpoll.fuzzing.searching.updates import Follower, Update, updates_of
 from kvpoll.fuzzing.system.namespace import isolated
@@ -59,6 +61,16 @@ def _check_counts(jobs: int, cases: int | None) -> None:
         raise BadInput(f"cases must be at least 1, not {cases}")
 
 
+def _sweep_mode(sweep: SweepMode | None, has_corpus: bool) -> SweepMode:
+    if sweep is None:
+        return "skip" if has_corpus else "first"
+    if sweep not in get_args(SweepMode):
+        raise BadInput(f'sweep must be "first", "only" or "skip", not {sweep!r}')
+    if sweep == "only" and has_corpus:
+        raise BadInput("the sweep mutates no cases; leave out the corpus")
+    return sweep
+
+
 def fuzz(
     backend: Any,
     *,
@@ -72,6 +84,7 @@ def fuzz(
     known: Path | str | None = None,
     corpus: Path | str | None = None,
     coverage: bool = True,
+    sweep: SweepMode | None = None,
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
@@ -80,17 +93,18 @@ def fuzz(
       ``BackendConformance``. Or a subclass of ``Connector``, or a driver such as ``configured``
       returns.
     * budget_s: no run starts after this many seconds.
-    * seed: selects the generated cases.
+    * seed: selects the random cases.
     * until: stop at the first finding or variant for which this returns true.
     * progress: called with the report after each case, and once a second during a long step.
     * log: the file for the backend's output.
-    * cases: instead of the budget, generate so many cases, and shrink all that they find.
+    * cases: instead of the budget, run so many cases, and shrink all that they find.
     * jobs: the number of processes that run cases.
     * known: a file of known findings, which are counted but not reported.
     * corpus: also mutate the cases that reach new branches, and keep them in this file. It is
       created if it is missing.
-    * coverage: false leaves the tested code without probes, and the report without branches and
-      functions.
+    * coverage: false leaves the tested code without probes, and the report without branches.
+    * sweep: "first" plays the small cases before the random ones, and is the default without a
+      corpus. "only" plays all of them, or the first ``cases``, with no budget. "skip" plays none.
 
     Ctrl-C ends the search and returns its report, with the violations that were not shrunk yet.
     Raises BadInput if the backend cannot be imported, if it transfers no KV, or if no case has run.
@@ -98,17 +112,35 @@ def fuzz(
     _check_counts(jobs, cases)
     began = time.monotonic()
     driver = driver_of(backend)
-    follower = Follower()
-    limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
+    budget = Budget(
+        seconds=budget_s if cases is None and sweep != "only" else math.inf,
+        cases=cases or math.inf,
+        sweep=_sweep_mode(sweep, has_corpus=bool(corpus)),
+        shrinks_early=until is not None,
+    )
     causes = None if known is None else load_known(Path(known))
     stored = load_corpus(Path(corpus)) if corpus else None
 
     def search() -> Iterator[Update]:
         prepare(driver)
         kept = stored.cases_for(driver.title, Path(corpus)) if stored and corpus else None
-        return updates_of(
-            Search(driver, seed, began, *limits, jobs, causes, coverage, kept), driver
-        )
+        return updates_of(Search(driver, budget, began, seed, jobs, causes, coverage, kept), driver)
+
+    report = _follow(search, began, until, progress, log)
+    if corpus and report.corpus:
+        save_corpus(Path(corpus), report.tested, report.corpus)
+    return report
+
+
+def _follow(
+    search: Callable[[], Iterator[Update]],
+    began: float,
+    until: Callable[[Finding], bool] | None,
+    progress: Callable[[Report], None] | None,
+    log: Path | None,
+) -> Report:
+    """Run a search in its namespace, and keep a copy of its report in this process."""
+    follower = Follower()
 
     def tick() -> None:
         if progress:
@@ -124,10 +156,7 @@ def fuzz(
                     break
     except KeyboardInterrupt:
         follower.interrupt()
-    report = follower.report
-    if corpus and report.corpus:
-        save_corpus(Path(corpus), report.tested, report.corpus)
-    return report
+    return follower.report
 
 
 def replay(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import itertools
 import shlex
+from collections.abc import Iterable
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
@@ -20,6 +21,8 @@ from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.source import nearest
 
 Side = Literal["prefill", "decode"]
+Target = Literal["bootstrap", "prefill", "decode"]
+Part = Literal["aux", "window", "mamba", "cache"]
 FaultKind = str
 Route = Literal["both", "prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects", "local"]
 Pages = Annotated[int, Meta(ge=5, le=256)]
@@ -124,6 +127,11 @@ class Topology(Data, frozen=True):
     router_cancels: bool = True
     second: Side | None = None
     alone: bool = False
+
+    @property
+    def sides(self) -> tuple[Side, ...]:
+        """The sides that have an engine."""
+        return ("decode",) if self.alone else SIDES
 
     def engine(self, side: str) -> Engine:
         """The sizes of "prefill" or "decode". The bootstrap server belongs to prefill."""
@@ -263,11 +271,11 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     """
 
     kind: FaultKind
-    target: Literal["bootstrap", "prefill", "decode"]
+    target: Target
     for_s: Seconds
     rank: Annotated[int, Meta(ge=0)] = 0
     spared: Annotated[int, Meta(ge=0, le=1000)] = 0
-    part: Literal["aux", "window", "mamba", "cache"] | None = None
+    part: Part | None = None
     call: str | Annotated[int, Meta(ge=0)] | None = None
 
     def __post_init__(self) -> None:
@@ -301,6 +309,11 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
 Step = Request | Abort | Wait | Fault | Retry | Reset
 
 
+def count_requests(steps: Iterable[Step]) -> int:
+    """Return how many requests the router sends for these steps, including retries."""
+    return sum(isinstance(step, Request | Retry) for step in steps)
+
+
 class Case(Data, frozen=True):
     """What the fuzzer runs once.
 
@@ -319,7 +332,7 @@ class Case(Data, frozen=True):
     given: Given = Given()
 
     def __post_init__(self) -> None:
-        if sum(isinstance(step, Request | Retry) for step in self.steps) > REQUESTS_MAX:
+        if count_requests(self.steps) > REQUESTS_MAX:
             raise ValueError(f"a case has at most {REQUESTS_MAX} requests")
 
 

@@ -237,6 +237,13 @@ CONFLICTS: Final = (
     ),
     Conflict(
         scope="NixlConnector",
+        first="bidirectional",
+        second="larger_decode_blocks",
+        why="prefill cannot read larger blocks, which shows only in a second turn",
+        handling=Handling.NOT_GENERATED,
+    ),
+    Conflict(
+        scope="NixlConnector",
         first="permuted",
         second="window or mamba",
         why="it cannot permute a hybrid cache",

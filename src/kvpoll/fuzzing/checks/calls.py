@@ -8,7 +8,9 @@ by those.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
@@ -19,7 +21,13 @@ from kvpoll.spec.vocabulary import Incarnation
 STORE: Final = "request_status[room]"
 """How a write to the table of statuses of an SGLang backend is recorded."""
 
-ITEMS_MAX, TEXT_MAX = 16, 200
+NOBODY: Final = Incarnation(0, 0, 0)
+"""Stands for the request in an event that concerns none."""
+
+ITEMS_MAX: Final = 16
+TEXT_MAX: Final = 200
+"""How much of a value is recorded."""
+
 CALLS_MAX: Final = 5000
 """A livelock must not fill the trace."""
 
@@ -37,40 +45,42 @@ class Calls:
     """The record of one cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._moments = cluster, 0
+        self._cluster = cluster
+        self._numbers = itertools.count()
         self._events: list[tuple[Moment, trace.Event]] = []
-        self._latest: dict[tuple[str, trace.Pair | None, str], str] = {}
+        self._last_results: dict[tuple[str, trace.Pair | None, str], str] = {}
 
     def now(self, node: str = "") -> Moment:
-        """The present moment, on a node or else in the calling process."""
-        self._moments += 1
+        """Return the present moment, on a node or else in the calling process."""
         return Moment(
-            len(self._cluster.events),
-            self._moments,
-            self._cluster.processes.clock.now,
-            node or current().name,
+            events=len(self._cluster.events),
+            number=next(self._numbers),
+            t=self._cluster.processes.clock.now,
+            node=node or current().name,
         )
 
     def add(
         self, at: Moment, job: Job | None, call: str, result: str, code: str, is_poll: bool = False
     ) -> None:
-        """Record a call that began ``at``. is_poll: leave it out if it has the same result as last
-        time.
-        """
+        """Record a call that began ``at``. A poll is recorded only when its result changes."""
         pair = job.pair if job and job.room else None
-        if len(self._events) < CALLS_MAX and not (
-            is_poll and self._latest.get((at.node, pair, call)) == result
-        ):
-            self._latest[at.node, pair, call] = result
-            self.insert(at, trace.Called(at.t, at.node, pair, call, result, code))
+        is_repeated = is_poll and self._last_results.get((at.node, pair, call)) == result
+        if is_repeated or len(self._events) >= CALLS_MAX:
+            return
+        self._last_results[at.node, pair, call] = result
+        self.insert(at, trace.Called(at.t, at.node, pair, call, result, code))
 
     def breach(self, at: Moment, job: Job | None, rule: str, state: str, code: str) -> None:
-        """Record that the connector's ``code`` has done what ``rule`` describes, to a request in
-        ``state`` (S10).
+        """Record that the contract is broken (S10), once for each rank and rule.
+
+        * rule: what the connector has done, such as "reporting finished_sending twice".
+        * state: that of the request.
+        * code: the place in the connector that has done it.
         """
-        if (at.node, rule) not in self._cluster.evidence.blamed:
-            self._cluster.evidence.blamed[at.node, rule] = code
-            request = job.incarnation if job else Incarnation(0, 0, 0)
+        blamed = self._cluster.evidence.blamed
+        if (at.node, rule) not in blamed:
+            blamed[at.node, rule] = code
+            request = job.incarnation if job else NOBODY
             self.insert(at, trace.IllegalFactRaised(at.t, at.node, "request", request, rule, state))
 
     def insert(self, at: Moment, event: trace.Event) -> None:
@@ -79,36 +89,36 @@ class Calls:
 
     def merge(self) -> None:
         """Move the record into the cluster's events, at the end of a case."""
-        self._events.sort(key=lambda each: each[0])
-        while self._events:
-            at, event = self._events.pop()
+        # The latest goes first, so that the positions of the earlier ones stay valid.
+        for at, event in reversed(sorted(self._events, key=itemgetter(0))):  # noqa: C413
             self._cluster.events.insert(at.events, event)
+        self._events.clear()
 
 
 def brief(value: object) -> str:
-    """A value as Python prints it, shortened, and without addresses or the order of a set."""
-    value = value.tolist() if hasattr(value, "tolist") else value
+    """Return a short form of a value without what varies, such as an address."""
+    if hasattr(value, "tolist"):
+        value = value.tolist()
     if isinstance(value, enum.Enum):
         return value.name
     if value is None or isinstance(value, int | float | str):
         return repr(value)[:TEXT_MAX]
     if isinstance(value, Mapping):
-        items, ends = [f"{brief(key)}: {brief(each)}" for key, each in value.items()], "{}"
-    elif isinstance(value, set | frozenset):
-        items, ends = sorted(map(brief, value)), "{}"
-    elif isinstance(value, list | tuple):
-        items, ends = (
-            list(map(brief, value[: ITEMS_MAX + 1])),
-            "[]" if isinstance(value, list) else "()",
-        )
-    else:
-        return f"<{type(value).__name__}>"
-    items += [""] * (ends == "()" and len(items) == 1)
-    return (
-        ends[0]
-        + ", ".join(items[:ITEMS_MAX] + ["..."] * (len(items) > ITEMS_MAX)).rstrip()
-        + ends[1]
-    )
+        return "{" + _listed(f"{brief(key)}: {brief(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, set | frozenset):
+        return "{" + _listed(sorted(map(brief, value))) + "}"
+    if isinstance(value, list):
+        return f"[{_listed(map(brief, value))}]"
+    if isinstance(value, tuple):
+        return f"({brief(value[0])},)" if len(value) == 1 else f"({_listed(map(brief, value))})"
+    return f"<{type(value).__name__}>"
+
+
+def _listed(items: Iterable[str]) -> str:
+    shown = list(itertools.islice(items, ITEMS_MAX + 1))
+    if len(shown) > ITEMS_MAX:
+        shown[-1] = "..."
+    return ", ".join(shown)
 
 
 def signature(name: str, arguments: Sequence[object], named: Mapping[str, object]) -> str:

@@ -10,8 +10,10 @@ from kvpoll.fuzzing.checks.sources import Raised
 
 
 class Sent(NamedTuple):
-    """A client's request. answer: how many tokens it asks for. is_local: it goes to decode without
-    the proxy.
+    """A client's request.
+
+    * answer: how many tokens it asks for.
+    * is_local: it goes to decode without the proxy.
     """
 
     room: int
@@ -22,11 +24,11 @@ class Sent(NamedTuple):
 
 
 class Missed(NamedTuple):
-    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between
-    them.
+    """Requests for one prompt, of which the last has missed the cache of ``side``.
 
-    evicting: the rooms of other requests before the last. Without any, the prefix cache was flushed
-    instead.
+    * wait_s: the time between them.
+    * evicting: the rooms of the requests that have pushed the prompt out of the pool. Without any,
+      the prefix cache was flushed instead.
     """
 
     rooms: tuple[int, ...]
@@ -39,14 +41,17 @@ class Missed(NamedTuple):
 class Evidence:
     """The record of one run.
 
-    commands: by side, the command line that starts such an engine. raised: the exceptions that
-    nothing has handled.
-    left: by rank and table, the rooms of the entries that have leaked. blamed: by rank and broken
-    rule of the engine's contract, the connector's code that broke it. requests: all but the
-    retries. preempted: their rooms, in vLLM.
-    flushes_before_probes: decode's prefix cache was flushed before the probe requests.
-    hit_calls: the name of the library call that each fault has hit.
-    logged_errors: the exceptions that the tested code has caught and logged, one for each place.
+    * commands: by side, the command line that starts such an engine.
+    * raised: the exceptions that nothing has handled.
+    * left: by rank and table, the rooms of the entries that have leaked.
+    * blamed: by rank and broken rule of the engine's contract, the connector's code that broke it.
+    * requests: all but the retries.
+    * preempted: the rooms of the requests that vLLM has preempted.
+    * flushes_before_probes: decode's prefix cache was flushed before the probe requests.
+    * missed: the requests with which a cache has broken its promise.
+    * hit_calls: the name of the library call that each fault has hit.
+    * made_calls: the library calls of the started ranks, as (rank, name).
+    * logged_errors: the exceptions that the tested code has caught and logged, one for each place.
     """
 
     commands: dict[str, list[str]] = field(default_factory=dict)

@@ -37,14 +37,18 @@ class StandIn:
 
     def __getattr__(self, name: str) -> Any:
         real = self.real
-        assigned = getattr(getattr(real.__init__, "__code__", None), "co_names", ())  # type: ignore[misc]
-        if name.startswith("__") or not (
-            hasattr(real, name) or name in (*assigned, *real.__annotations__)
-        ):
+        if name.startswith("__") or not _has_attribute(real, name):
             raise AttributeError(f"{real.__name__!r} object has no attribute {name!r}")
         if callable(getattr(real, name, None)):
             return missing(f"{real.__name__}.{name}")
         raise AttributeError(f"{LACKS}{real.__name__}.{name}")
+
+
+def _has_attribute(real: type, name: str) -> bool:
+    """Return whether an instance would have an attribute, without making one."""
+    constructor = getattr(real.__init__, "__code__", None)  # type: ignore[misc]
+    named_in_constructor = constructor.co_names if constructor else ()
+    return hasattr(real, name) or name in named_in_constructor or name in real.__annotations__
 
 
 def refuse(errors: Iterable[str]) -> None:

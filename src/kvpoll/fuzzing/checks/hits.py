@@ -13,11 +13,12 @@ MISSING: Final = "missing KV that it should have stored"
 
 
 class Promise(NamedTuple):
-    """Once a prompt of ``tokens`` has been served on ``stored_by``, ``side`` loads at least
-    ``least`` of them.
+    """After a prompt of ``tokens`` has been served, ``side`` loads at least ``least`` of them.
 
-    code: the connector's lookup. evicting: the lengths of the other prompts that push it out of the
-    engine's own pool, where a flush would empty the cache too.
+    * stored_by: the route on which the prompt is served first.
+    * code: the connector's lookup, which is blamed for a miss.
+    * evicting: the lengths of other prompts that push it out of the engine's pool. They are for a
+      cache that a flush would empty too.
     """
 
     stored_by: Route

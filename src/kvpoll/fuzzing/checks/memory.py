@@ -1,4 +1,9 @@
-"""Watches the engines' memory: what each transfer writes to, and what each forward pass reads."""
+"""Watches the engines' memory: what each transfer writes to, and what each forward pass reads.
+
+A driver registers each pool with a function that asks the engine's own allocator who has a page.
+A write is late (S1) if its page is free when it lands, or has passed to other requests since it was
+posted. KV is wrong (S5) if a forward pass reads other ``tags`` than those of its request.
+"""
 
 from __future__ import annotations
 
@@ -6,27 +11,33 @@ import bisect
 import ctypes
 import itertools
 from collections.abc import Callable, Collection, Iterable, Sequence
-from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from kvpoll.fuzzing.case import CHUNK_TOKENS
 from kvpoll.fuzzing.checks import tags
+from kvpoll.fuzzing.checks.calls import NOBODY
+from kvpoll.fuzzing.checks.tags import Words
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.fuzzing.virtual.kernel import Process, current
 from kvpoll.spec import trace
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.vocabulary import Incarnation
 
 Holders = Callable[[int], Collection[Job] | None]
 """Returns the requests that have a page. None if the allocator may hand it out; empty if it is
 otherwise held.
 """
 
-Page = tuple[str, int]
-NOBODY: Final = Incarnation(0, 0, 0)
-_address: Final = attrgetter("address")
+Ranges = list[list[int]]
+"""The rows of a transfer, each (source address, target address, bytes)."""
+
+
+class Page(NamedTuple):
+    """A page of a pool such as "kv", or a row of the pool "aux"."""
+
+    pool: str
+    number: int
 
 
 class Region(NamedTuple):
@@ -53,13 +64,16 @@ class Memory:
     """The pools of all ranks of a cluster. posts: the number of transfers that have touched one."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._numbers, self.posts = cluster, itertools.count(), 0
+        self._cluster = cluster
+        self.posts = 0
+        # Each process's regions are sorted by address.
         self._regions: dict[Process, list[Region]] = {}
         self._holders: dict[tuple[Process, str], Holders] = {}
-        self._tags: dict[int, Any] = {}
+        # These identify a request by the number of its job.
+        self._tags: dict[int, Words] = {}
         self._pairs: dict[int, trace.Pair] = {}
-        self._begun: set[tuple[str, int]] = set()
-        self._reused: dict[tuple[str | None, int], int] = {}
+        self._decoding: set[tuple[str, int]] = set()
+        self._first_computed: dict[tuple[str | None, int], int] = {}
 
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
         """Register a pool of the calling process, such as "kv" or "aux".
@@ -74,66 +88,70 @@ class Memory:
 
     # -- forward passes, in the rank's process
 
-    def tags(self, job: Job) -> Any:
-        """``tags.of_tokens``, cached."""
+    def tags(self, job: Job) -> Words:
+        """Return the tag of each position of a request."""
         if job.number not in self._tags:
-            self._tags[job.number], self._pairs[job.number] = tags.of_tokens(job), job.pair
+            self._tags[job.number] = tags.of_tokens(job)
+            self._pairs[job.number] = job.pair
         return self._tags[job.number]
 
     def prompt(self, job: Job) -> list[int]:
-        """The token ids of a request's prompt, all below 1024."""
+        """Return the token ids of a request's prompt, all below 1024."""
         return tags.prompt(job)
 
-    def attend(self, job: Job, words: Any, pages: Sequence[int], begin: int, end: int) -> int:
-        """A whole forward pass: write the KV of positions ``begin`` to ``end``, check all before,
-        and return the token.
+    def attend(self, job: Job, words: Words, pages: Sequence[int], begin: int, end: int) -> int:
+        """Be a whole forward pass over the positions ``begin`` to ``end``. Returns the next token.
 
-        words: a NumPy view of the pool, int64 [page, token, ...]. pages: those of the request, in
-        order.
+        It writes the KV of those positions, and checks that of all before them.
+
+        * words: a NumPy view of the pool, int64 [page, token, ...].
+        * pages: those of the request, in order.
         """
         self.forward(job, begin)
-        vars(self._cluster)["is_active"] = True
-        column, token = np.divmod(np.arange(end), words.shape[1])
-        page, lanes = (
-            np.asarray(pages)[column],
-            np.arange(words[0, 0].size).reshape(words.shape[2:]) & 0xFFFF,
-        )
+        self._cluster.is_active = True
+        page_index, offset = np.divmod(np.arange(end), words.shape[1])
+        page = np.asarray(pages)[page_index]
+        lanes = np.arange(words[0, 0].size).reshape(words.shape[2:]) & tags.LANE_MASK
         expected = np.add.outer(self.tags(job)[:end], lanes)
-        words[page[begin:], token[begin:]] = expected[begin:]
-        self.check(job, "KV", words[page, token], expected)
+        words[page[begin:], offset[begin:]] = expected[begin:]
+        self.check(job, "KV", words[page, offset], expected)
         return tags.answer(job)
 
     def forward(self, job: Job, begin: int, token_ids: list[int] | None = None) -> None:
-        """A forward pass computes a request from position ``begin``. token_ids: its inputs, if they
-        are known.
-        """
-        node, request = current().name, job.request
-        key = (NodeName.parse(node).role, job.number)
-        self._reused[key] = min(begin, self._reused.get(key, begin))
+        """Record that a pass computes a request from position ``begin``, and check its inputs."""
+        node = current().name
+        name = NodeName.parse(node)
+        request = job.request
+        earlier = self._first_computed.get((name.role, job.number), begin)
+        self._first_computed[name.role, job.number] = min(begin, earlier)
         if begin < request.tokens:
             self._cluster.emit(trace.Computed, node, job.incarnation, begin // CHUNK_TOKENS, ())
-        if NodeName.parse(node).is_decode and (node, job.number) not in self._begun:
-            self._begun.add((node, job.number))
-            self._cluster.has_loaded |= begin > request.shared + request.answered
+        if name.is_decode and (node, job.number) not in self._decoding:
+            self._decoding.add((node, job.number))
+            # Decode's own prefix cache can have only the shared tokens.
+            if begin > request.shared + request.answered:
+                self._cluster.has_loaded = True
             self._cluster.emit(trace.Committed, node, job.incarnation, (), None, job.pair)
-        if (
-            token_ids is not None
-            and token_ids != (self.tags(job)[begin : begin + len(token_ids)] >> 32).tolist()
-        ):
-            self._misread(job, "input token", f"position {begin} has the id {token_ids[0]}")
+        if token_ids is not None:
+            expected = self.tags(job)[begin : begin + len(token_ids)] >> tags.TOKEN_SHIFT
+            if token_ids != expected.tolist():
+                self._misread(job, "input token", f"position {begin} has the id {token_ids[0]}")
 
     def reused(self, side: str, job: Job) -> int:
-        """How many tokens of a served request this side has not computed itself."""
-        return self._reused.get((NodeName.parse(side.upper()).role, job.number), job.request.tokens)
+        """Return how many tokens of a served request this side has not computed itself."""
+        return self._first_computed.get((side, job.number), job.request.tokens)
 
-    def check(self, job: Job, what: str, found: Any, expected: Any) -> None:
-        """Compare the tags that a pass reads with the right ones, which broadcast to them. what:
-        such as "KV".
+    def check(self, job: Job, what: str, found: Words, expected: Words) -> None:
+        """Compare the tags that a pass reads with the right ones, which broadcast to them.
+
+        * what: names them in a violation, such as "KV".
         """
-        if (is_wrong := found != expected).any():
+        is_wrong = found != expected
+        if is_wrong.any():
+            wrong = int(found[is_wrong][0])
             right = int(np.broadcast_to(expected, found.shape)[is_wrong][0])
-            place = f"{what} of token {right >> 16 & tags.POSITION}"
-            self._misread(job, place, tags.difference(int(found[is_wrong][0]), right, self._pairs))
+            place = f"{what} of token {tags.position_of(right)}"
+            self._misread(job, place, tags.difference(wrong, right, self._pairs))
 
     def check_output(self, job: Job, token_ids: Iterable[int]) -> None:
         """Compare the tokens that decode sends to a client with the model's."""
@@ -141,90 +159,91 @@ class Memory:
             self._misread(job, "output token", f"its id is {token}")
 
     def _misread(self, job: Job, what: str, found: str) -> None:
+        """Report wrong data, and end the case. Every later pass would only report it again."""
         if not self._cluster.is_broken:
             self._cluster.emit(trace.Misread, current().name, job.pair, what, found)
             self._cluster.is_broken = True
 
-    # -- transfers, as ranges of (source address, target address, bytes)
+    # -- transfers
 
     def posted(
         self,
         source: Process,
         target: Process,
-        ranges: list[list[int]],
+        ranges: Ranges,
         posted_by: str,
         is_read: bool = False,
     ) -> Write | None:
-        """Record a transfer. Returns None if it touches no pool, as a library's connection test
-        does.
-        """
-        reads, writes = self._pages(source, ranges, 0), self._pages(target, ranges, 1)
-        if not reads and not writes:
+        """Record a transfer. Returns None if it touches no pool, as a connection test does."""
+        read = self._source_pages(source, ranges)
+        written = self._target_pages(target, ranges)
+        if not read and not written:
             return None
-        holders = {page: tuple(self._holders_of(target, page) or ()) for page in writes}
-        owners = itertools.chain(
-            holders.values(), (self._holders_of(source, page) or () for page in reads)
-        )
-        job = next(itertools.chain.from_iterable(owners), None)
-        if any(self._holders_of(target, page) is None for page in writes if not holders[page]):
+        holders = {page: tuple(self._holders_of(target, page) or ()) for page in written}
+        receivers = (job for jobs in holders.values() for job in jobs)
+        senders = (job for page in read for job in self._holders_of(source, page) or ())
+        job = next(itertools.chain(receivers, senders), None)
+        if any(self._is_free(target, page) for page in written if not holders[page]):
             posted_by += ", whose target was already free,"
-        write = Write(next(self._numbers), source, target, job, holders, posted_by)
-        row, self.posts = (
-            next((page for pool, page in writes if pool == "aux"), None),
-            self.posts + 1,
+        write = Write(
+            number=self.posts,
+            source=source,
+            target=target,
+            job=job,
+            holders=holders,
+            posted_by=posted_by,
         )
-        fields = target.name, 0, row is not None, _numbers(reads), _numbers(writes), row
+        self.posts += 1
+
+        aux_row = next((page.number for page in written if page.pool == "aux"), None)
         self._cluster.emit(
             trace.WritePosted,
             source.name,
-            write.number,
-            job.incarnation if job else NOBODY,
-            *fields,
+            write=write.number,
+            incarnation=job.incarnation if job else NOBODY,
+            target=target.name,
+            chunk=0,
+            last=aux_row is not None,
+            source_pages=_kv_numbers(read),
+            target_pages=_kv_numbers(written),
+            row=aux_row,
         )
-        # the event above shows it as a write of its source
-        if is_read and writes and source is not target:
+        if is_read and written and source is not target:
+            # A trace has no event for a read, so the one above shows a write of its source.
             self._cluster.emit(trace.Marked, target.name, f"reads from {source.name}")
         return write
 
-    def spoil(self, write: Write, ranges: list[list[int]]) -> None:
-        """Mark what these ranges have just copied from free pages, which another request could have
-        overwritten.
-        """
-        pages = self._pages(write.source, ranges, 0)
-        free = {
-            page
-            for page in pages
-            if page[0] != "aux" and self._holders_of(write.source, page) is None
-        }
-        for address, stride, _, pool in self._regions[write.source] if free else ():
-            starts = [address + page * stride for name, page in free if name == pool]
-            for start, (source, target, size) in itertools.product(starts, ranges):
-                begin, end = max(start, source), min(start + stride, source + size)
-                if begin < end:
-                    ctypes.memset(target + begin - source, tags.FREED, end - begin)
+    def spoil(self, write: Write, ranges: Ranges) -> None:
+        """Overwrite what these ranges have just copied from free pages.
 
-    def landed(self, write: Write, ranges: list[list[int]], is_ordered: bool = False) -> None:
-        """Record that these ranges of a transfer have been written, and report a page that has
-        changed hands.
-
-        is_ordered: the worker waits for the transfer, so the next owner of a page cannot have used
-        it.
+        Another request could have used those pages. This way, a case shows the bug without one.
         """
-        pages, node, job = self._pages(write.target, ranges, 1), write.target.name, write.job
-        self._cluster.emit(
-            trace.WriteLanded,
-            node,
-            write.number,
-            job.incarnation if job else NOBODY,
-            _numbers(pages),
-        )
-        for page in () if is_ordered else pages:
-            now = self._holders_of(write.target, page)
-            if now is None or (now and not any(each in write.holders[page] for each in now)):
-                holder = next(iter(now)).pair if now else None
-                self._cluster.emit(
-                    trace.Overwritten, node, job and job.pair, *page, holder, write.posted_by
-                )
+        for page in self._source_pages(write.source, ranges):
+            if page.pool != "aux" and self._is_free(write.source, page):
+                for region in self._regions[write.source]:
+                    if region.pool == page.pool:
+                        _spoil_copies(
+                            region.address + page.number * region.stride, region.stride, ranges
+                        )
+
+    def landed(self, write: Write, ranges: Ranges, is_ordered: bool = False) -> None:
+        """Record that these ranges have been written, and report a page that has changed hands.
+
+        * is_ordered: the worker waits for the transfer, so a page's next owner cannot have used it.
+        """
+        pages = self._target_pages(write.target, ranges)
+        node = write.target.name
+        incarnation = write.job.incarnation if write.job else NOBODY
+        self._cluster.emit(trace.WriteLanded, node, write.number, incarnation, _kv_numbers(pages))
+        if is_ordered:
+            return
+        for page in pages:
+            holders = self._holders_of(write.target, page)
+            has_changed_hands = holders and not any(job in write.holders[page] for job in holders)
+            if holders is None or has_changed_hands:
+                writer = write.job.pair if write.job else None
+                victim = next(iter(holders)).pair if holders else None
+                self._cluster.emit(trace.Overwritten, node, writer, *page, victim, write.posted_by)
                 return
 
     def settled(self, write: Write, is_complete: bool) -> None:
@@ -232,20 +251,41 @@ class Memory:
         self._cluster.emit(trace.WriteSettled, write.source.name, write.number, is_complete)
 
     def _holders_of(self, process: Process, page: Page) -> Collection[Job] | None:
-        return self._holders[process, page[0]](page[1])
+        return self._holders[process, page.pool](page.number)
 
-    def _pages(self, process: Process, ranges: list[list[int]], column: int) -> list[Page]:
-        regions, found = self._regions.get(process, []), set[Page]()
-        for each in ranges:
-            if (index := bisect.bisect(regions, each[column], key=_address)) and each[2]:
-                address, stride, pages, pool = regions[index - 1]
-                first, last = (
-                    (each[column] - address) // stride,
-                    (each[column] + each[2] - 1 - address) // stride,
-                )
-                found.update((pool, page) for page in range(first, min(last + 1, pages)))
+    def _is_free(self, process: Process, page: Page) -> bool:
+        return self._holders_of(process, page) is None
+
+    def _source_pages(self, process: Process, ranges: Ranges) -> list[Page]:
+        return self._pages(process, ((source, size) for source, _, size in ranges))
+
+    def _target_pages(self, process: Process, ranges: Ranges) -> list[Page]:
+        return self._pages(process, ((target, size) for _, target, size in ranges))
+
+    def _pages(self, process: Process, spans: Iterable[tuple[int, int]]) -> list[Page]:
+        """Return the pages that spans of (address, bytes) touch. Other memory is ignored."""
+        regions = self._regions.get(process, [])
+        starts = [region.address for region in regions]
+        found: set[Page] = set()
+        for address, size in spans:
+            index = bisect.bisect(starts, address) - 1
+            if index < 0 or not size:
+                continue
+            region = regions[index]
+            offset = address - region.address
+            end = min((offset + size - 1) // region.stride + 1, region.pages)
+            found.update(Page(region.pool, page) for page in range(offset // region.stride, end))
         return sorted(found)
 
 
-def _numbers(pages: list[Page]) -> tuple[int, ...]:
-    return tuple(page for pool, page in pages if pool != "aux")
+def _spoil_copies(address: int, length: int, ranges: Ranges) -> None:
+    """Fill the targets of the bytes that these ranges have read from one span."""
+    for source, target, size in ranges:
+        begin = max(address, source)
+        end = min(address + length, source + size)
+        if begin < end:
+            ctypes.memset(target + begin - source, tags.FREED, end - begin)
+
+
+def _kv_numbers(pages: list[Page]) -> tuple[int, ...]:
+    return tuple(page.number for page in pages if page.pool != "aux")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import Counter
-from collections.abc import Iterator
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
-from kvpoll.fuzzing.checks.memory import NOBODY
+from kvpoll.fuzzing.checks.calls import NOBODY
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.runtime.control.messages import MalformedMessage, decode
@@ -24,35 +23,45 @@ _HTTP: Final = re.compile(rb"HTTP/1\.\d \d+|[A-Z]+ /[\w/]*")
 _WORD: Final = re.compile(rb"[A-Za-z][A-Za-z_]{3,30}")
 
 
-def with_messages(cluster: EngineCluster, jobs: list[Job]) -> list[Any]:
-    """The cluster's events and messages in order of time. A message belongs to the request whose
-    room it mentions.
-    """
-    events, counts = list(cluster.events), Counter[Any]()
-    admitted_t = {each.pair: each.t for each in events if isinstance(each, trace.Admitted)}
+def with_messages(cluster: EngineCluster, jobs: list[Job]) -> list[trace.Event]:
+    """Return the cluster's events and its messages, in order of time."""
+    events = list(cluster.events)
+    admitted_t = {event.pair: event.t for event in events if isinstance(event, trace.Admitted)}
+    repeats: Counter[object] = Counter()
     for sender, receiver, frames, sent_t, arrived_t in cluster.kernel.messages:
+        admitted = [job for job in jobs if admitted_t[job.pair] <= sent_t]
         for name, text in _contents(cluster, frames):
-            named = [
-                job for job in jobs if admitted_t[job.pair] <= sent_t and b"%d" % job.room in text
-            ]
-            about = name, named[-1].incarnation if named else NOBODY
-            counts[sender, receiver, about] += 1
-            if name and counts[sender, receiver, about] <= REPEATS_MAX:
-                arrival, serial = trace.Lost if arrived_t is None else trace.Delivered, len(events)
-                events.append(trace.Sent(sent_t, sender, receiver, *about, serial))
-                events.append(arrival(arrived_t or sent_t, receiver, sender, *about, serial))
+            # Its format is unknown, so it belongs to the latest request whose room it mentions.
+            mentioned = (job.incarnation for job in reversed(admitted) if b"%d" % job.room in text)
+            request = next(mentioned, NOBODY)
+            repeats[sender, receiver, name, request] += 1
+            if repeats[sender, receiver, name, request] > REPEATS_MAX:
+                continue
+            serial = len(events)
+            events.append(trace.Sent(sent_t, sender, receiver, name, request, serial))
+            if arrived_t is None:
+                events.append(trace.Lost(sent_t, receiver, sender, name, request, serial))
+            else:
+                events.append(trace.Delivered(arrived_t, receiver, sender, name, request, serial))
     return sorted(events, key=attrgetter("t"))
 
 
-def _contents(cluster: EngineCluster, frames: tuple[bytes, ...]) -> Iterator[tuple[str, bytes]]:
-    """The name and the text of each message in some frames."""
+def _contents(cluster: EngineCluster, frames: tuple[bytes, ...]) -> list[tuple[str, bytes]]:
+    """Return the name and the text of each message in some frames that belongs in a trace."""
     text = b" ".join(frames)
-    if head := _HTTP.match(text):
-        yield head[0].decode(), text
-        return
+    if first_line := _HTTP.match(text):
+        return [(first_line[0].decode(), text)]
     with contextlib.suppress(MalformedMessage):
-        named = [(type(each).__name__, repr(each).encode()) for each in decode(frames[0])[1]]
-        yield from (each for each in named if each[0] not in ("Ping", "Pong"))
-        return
-    name, word = cluster.name_message(frames), _WORD.search(text)
-    yield name if name is not None else word[0].decode() if word else "message", text
+        return _kvpoll_contents(frames[0])
+    name = cluster.name_message(frames)
+    if name is None:
+        first_word = _WORD.search(text)
+        name = first_word[0].decode() if first_word else "message"
+    return [(name, text)] if name else []
+
+
+def _kvpoll_contents(frame: bytes) -> list[tuple[str, bytes]]:
+    """Decode a frame of kvpoll's own adapters. Raises MalformedMessage for any other."""
+    messages = decode(frame)[1]
+    named = [(type(message).__name__, repr(message).encode()) for message in messages]
+    return [(name, text) for name, text in named if name not in ("Ping", "Pong")]

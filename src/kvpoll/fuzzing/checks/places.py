@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,36 +19,33 @@ WAITS_IN: Final = "; it waits in "
 
 
 def placed(violations: Sequence[Violated], events: Sequence[Event]) -> list[Violated]:
-    """The violations of a run with their places, in order of time."""
+    """Return the violations of a run with their places, in order of time."""
+    has_shared_room = any(violated.invariant == "S12" for violated in violations)
     found: list[Violated] = []
-    for (invariant, pair), group in itertools.groupby(
-        violations, lambda each: (each.invariant, each.pair)
-    ):
-        same = list(group)
+    for (invariant, pair), group in itertools.groupby(violations, attrgetter("invariant", "pair")):
+        alike = list(group)
+        is_crash = invariant == "S10" and not pair
         if invariant == "L1":
-            same = _in_queues(same[0], events) or same
-        elif invariant == "L2" and _have_met(pair, events):
-            same = [replace(each, text=each.text + AFTER_HANDSHAKE) for each in same]
-        elif (
-            invariant == "S10" and not pair and all(each.invariant != "S12" for each in violations)
-        ):
-            same = _shared_rooms(same[0], events) + same
-        found += same
-    return sorted(found, key=lambda each: each.t)
+            found += _in_queues(alike[0], events) or alike
+        elif invariant == "L2" and _had_handshake(pair, events):
+            found += [replace(violated, text=violated.text + AFTER_HANDSHAKE) for violated in alike]
+        elif is_crash and not has_shared_room:
+            found += _shared_rooms(alike[0], events) + alike
+        else:
+            found += alike
+    return sorted(found, key=attrgetter("t"))
 
 
-def _have_met(pair: trace.Pair | None, events: Sequence[Event]) -> bool:
-    """Whether both sides of a request had left Bootstrapping before its first failure."""
-    steps = (
-        each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == pair
-    )
-    before = itertools.takewhile(lambda each: each.poll_after != "Failed", steps)
-    return (
-        len(
-            {each.role for each in before if each.poll_after in ("WaitingForInput", "Transferring")}
-        )
-        == 2
-    )
+def _had_handshake(pair: trace.Pair | None, events: Sequence[Event]) -> bool:
+    """Return whether both sides of a request had left Bootstrapping before its first failure."""
+    roles = set()
+    for event in events:
+        if isinstance(event, trace.Stepped) and event.incarnation.pair == pair:
+            if event.poll_after == "Failed":
+                break
+            if event.poll_after in ("WaitingForInput", "Transferring"):
+                roles.add(event.role)
+    return roles == {"sender", "receiver"}
 
 
 def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
@@ -57,7 +55,9 @@ def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
     scheduler clears it.
     """
     polls: dict[trace.Pair, str] = {}
-    for event in (each for each in events if each.node == crash.node and each.t <= crash.t):
+    for event in events:
+        if event.node != crash.node or event.t > crash.t:
+            continue
         if isinstance(event, trace.Stepped):
             polls[event.incarnation.pair] = event.poll_after
         elif isinstance(event, trace.NodeStarted):
@@ -67,9 +67,11 @@ def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
     )
     text = "room {} (attempt {}) was opened while attempt {} of the room was live"
     return [
-        replace(crash, invariant="S12", pair=second, text=text.format(*second, first[1]))
-        for first, second in itertools.pairwise(held)
-        if first[0] == second[0]
+        replace(
+            crash, invariant="S12", pair=(room, attempt), text=text.format(room, attempt, earlier)
+        )
+        for (earlier_room, earlier), (room, attempt) in itertools.pairwise(held)
+        if earlier_room == room
     ]
 
 
@@ -80,10 +82,13 @@ def _in_queues(hang: Violated, events: Sequence[Event]) -> list[Violated]:
     that never had it.
     """
     admitted = next(
-        each for each in events if isinstance(each, trace.Admitted) and each.pair == hang.pair
+        event for event in events if isinstance(event, trace.Admitted) and event.pair == hang.pair
     )
-    queues, polls = dict[str, str](), dict[str, str]()
-    for event in (each for each in events if each.t <= hang.t):
+    queues: dict[str, str] = {}
+    polls: dict[str, str] = {}
+    for event in events:
+        if event.t > hang.t:
+            continue
         if isinstance(event, trace.Queued) and event.rid == admitted.rid:
             queues[event.node] = event.entered
         elif isinstance(event, trace.Stepped) and event.incarnation.pair == hang.pair:

@@ -1,125 +1,112 @@
-"""Turns what an SGLang backend shows into events: its polls and its table of statuses."""
+"""Turns what an SGLang backend shows into events: its polls and its table of statuses.
+
+The two can differ for a while. A background thread writes to the table, and ``poll`` may return an
+older or a remembered result. Only a change that a scheduler could act on becomes an event.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
-from kvpoll.spec import trace
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 from kvpoll.testing.backend_cluster import NAMES
 
+UNOPENED: Final = ("Absent", "Announced")
+"""The states without a sender or receiver. In the second, a message has created the room."""
+
 
 class Polls:
-    """The senders or receivers of one rank. jobs: all that an engine has been given, by their
-    number.
-    """
+    """The senders or receivers of one rank. Requests are identified by their number in ``jobs``."""
 
     def __init__(self, cluster: Cluster, node: str, jobs: Mapping[int, Job]) -> None:
-        self._cluster, self._node, self._jobs = cluster, node, jobs
+        self._cluster = cluster
+        self._node = node
+        self._jobs = jobs
+        # Each request's state in the trace, and the last result of its ``poll``.
         self._states: dict[int, str] = {}
-        self._polled: dict[int, int] = {}  # the latest result
-        self._revoked: set[int] = set()
-        self._owners: dict[int, int] = {}  # by room: the request that opened it last
+        self._results: dict[int, str] = {}
+        self._aborted_after_success: set[int] = set()
+        # The request that has opened each room last.
+        self._owners: dict[int, int] = {}
 
     def opened(self, number: int) -> None:
-        """A sender or receiver is about to be created."""
+        """Note that a sender or receiver is about to be created."""
         self._owners[self._jobs[number].room] = number
         self._states.pop(number, None)
 
     def polled(self, number: int, poll: int) -> None:
-        """``poll`` has returned. It may lag behind the table of statuses, but not behind its own
-        earlier result.
-        """
-        if (
-            NAMES[poll] == "Bootstrapping"
-            and number not in self._states
-            and self._has_rival(number)
-        ):
-            return  # a backend may take time to reject it
-        before, self._polled[number] = self._polled.get(number), poll
+        """Note a result of ``poll``."""
+        result = NAMES[poll]
         state = self._states.get(number)
-        is_ahead = state == "Failed" or POLL_NUMBERS.get(str(state), 0) > poll
-        is_lagging = (
-            is_ahead and NAMES[poll] not in TERMINAL_POLLS and (before is None or 0 < before < poll)
-        )
-        if poll != before and state != "Absent" and number not in self._revoked and not is_lagging:
-            self._move(number, "Polled", NAMES[poll])
+        if result == "Bootstrapping" and state is None and self._is_room_in_use(number):
+            # A backend may take some time to reject the second request of a room.
+            return
+        previous = self._results.get(number)
+        self._results[number] = result
+        if result == previous or state == "Absent" or number in self._aborted_after_success:
+            return
+        if not _lags(result, previous, state):
+            self._move(number, "Polled", result)
 
     def stored(self, room: int, poll: int) -> None:
-        """The manager's table has a new value. Without a live owner, a message has put it there."""
+        """Note a write to the manager's table."""
         owner = self._owners.get(room)
-        if owner is not None and self._states.get(owner) not in ("Absent", "Announced"):
-            if NAMES[self._polled.get(owner, 1)] not in TERMINAL_POLLS:
+        if owner is not None and self._states.get(owner) not in UNOPENED:
+            if self._results.get(owner) not in TERMINAL_POLLS:
                 self._move(owner, "StatusStored", NAMES[poll])
-        elif latest := [number for number, job in self._jobs.items() if job.room == room][-1:]:
-            is_destination = (
-                NAMES[poll] == "WaitingForInput" and NodeName.parse(self._node).is_prefill
-            )
-            self._move(
-                latest[0],
-                "DestinationRegistered" if is_destination else "StatusStored",
-                "Announced",
-            )
+            return
+        # No sender or receiver has the room, so a message has caused this.
+        numbers = [number for number, job in self._jobs.items() if job.room == room]
+        is_destination = NAMES[poll] == "WaitingForInput" and NodeName.parse(self._node).is_prefill
+        fact = "DestinationRegistered" if is_destination else "StatusStored"
+        if numbers:
+            self._move(numbers[-1], fact, "Announced")
 
     def dropped(self, number: int, cause: str) -> None:
-        """The scheduler has given a request up, whatever this rank has polled."""
-        self._polled[number] = 0
-        if self._states.get(number) not in (*TERMINAL_POLLS, "Absent", "Announced"):
+        """Note that the scheduler has given a request up, whatever this rank has polled."""
+        self._results[number] = "Failed"
+        if self._states.get(number) not in (*TERMINAL_POLLS, *UNOPENED):
             self._move(number, "GroupFailed", "Failed", cause)
 
     def rejected(self, number: int, cause: str) -> None:
-        """The scheduler has ended a request before it made a sender or receiver. That is a failure
-        of this side.
-        """
+        """Note that the scheduler has failed a request before it made a sender or receiver."""
         self._move(number, "RequestOpened", "Failed", cause)
         self.cleared(number, cause)
 
     def aborted(self, number: int) -> None:
-        """The scheduler calls ``abort``. If it has polled Success here and waits for other ranks,
-        it wants Failed.
-        """
-        if NAMES[self._polled.get(number, 0)] == "Success":
-            self._revoked.add(number)
+        """Note that the scheduler calls ``abort``."""
+        # It may still wait for other ranks, and then wants this one to go from Success to Failed.
+        if self._results.get(number) == "Success":
+            self._aborted_after_success.add(number)
 
     def cleared(self, number: int, cause: str | None = None) -> None:
-        """The scheduler is done with a sender or receiver."""
+        """Note that the scheduler is done with a sender or receiver."""
         self._move(number, "Cleared", "Absent", cause)
 
-    def _has_rival(self, number: int) -> bool:
-        room = self._jobs[number].room
-        return any(
-            self._jobs[other].room == room and state in POLL_NUMBERS
-            for other, state in self._states.items()
-        )
+    def _is_room_in_use(self, number: int) -> bool:
+        opened = (other for other, state in self._states.items() if state in POLL_NUMBERS)
+        return any(self._jobs[other].room == self._jobs[number].room for other in opened)
 
     def _move(self, number: int, fact: str, after: str, cause: str | None = None) -> None:
-        own, before = self._jobs[number].incarnation, self._states.get(number, "Absent")
-        if before != after:
-            self._states[number] = after
-            if before in ("Absent", "Announced") and after not in ("Absent", "Announced"):
-                fact = "RequestOpened"
-            role, lease = (
-                "sender" if NodeName.parse(self._node).is_prefill else "receiver",
-                "Unreserved",
-            )
-            self._cluster.emit(
-                trace.Stepped,
-                self._node,
-                role,
-                own,
-                fact,
-                own,
-                None,
-                before,
-                after,
-                lease,
-                lease,
-                cause,
-                (),
-            )
+        before = self._states.get(number, "Absent")
+        if before == after:
+            return
+        self._states[number] = after
+        if before in UNOPENED and after not in UNOPENED:
+            fact = "RequestOpened"
+        self._cluster.step(self._node, self._jobs[number], fact, before, after, cause)
+
+
+def _lags(result: str, previous: str | None, state: str | None) -> bool:
+    """Return whether a poll is only behind the table. Going back on itself is no such lag."""
+    if state is None or result in TERMINAL_POLLS or previous == "Failed":
+        return False
+    is_table_ahead = state == "Failed" or POLL_NUMBERS.get(state, 0) > POLL_NUMBERS[result]
+    has_advanced = previous is None or POLL_NUMBERS[previous] < POLL_NUMBERS[result]
+    return is_table_ahead and has_advanced
 
 
 def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:

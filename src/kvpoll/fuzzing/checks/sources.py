@@ -23,18 +23,30 @@ _ENGINES: Final = re.compile(
 )
 """The modules of an engine that belong to none of its connectors."""
 
+_PYDANTIC_NOISE: Final = re.compile(r"^\d+ validation errors? for \w+\s+| \[type=.*")
+"""pydantic, which checks vLLM's configuration, gives the reason only in its second line."""
+
+LINE_MAX: Final = 200
+
+Frames = Iterable[tuple[FrameType, int]]
+"""Frames with their line numbers, the innermost first."""
+
 
 class Raised(str):
-    """An exception in one line. code: its innermost place in a connector, if any. traceback: as
-    Python prints it.
+    """An exception in one line.
+
+    * code: its innermost place in a connector, if any.
+    * traceback: as Python prints it.
     """
 
-    code = traceback = ""
+    code = ""
+    traceback = ""
 
 
 def is_tested(file: str) -> bool:
     """False for the files of the fuzzer, of Python, and of general libraries."""
-    return not _LIBRARIES.search(file) and ("-packages/" in file or not file.startswith(_STANDARD))
+    is_standard = file.startswith(_STANDARD) and "-packages/" not in file
+    return not (is_standard or _LIBRARIES.search(file))
 
 
 def place(file: str, line: int, function: str) -> str:
@@ -47,7 +59,7 @@ def without_line(text: str) -> str:
     return re.sub(r"(?<=\.py):\d+", "", text)
 
 
-def innermost(frames: Iterable[tuple[FrameType, int]]) -> str:
+def innermost(frames: Frames) -> str:
     """The place of the first frame in tested code, or else of the first frame. Empty if there is
     none.
     """
@@ -60,17 +72,29 @@ def innermost(frames: Iterable[tuple[FrameType, int]]) -> str:
     return first
 
 
-def in_connector(frames: Iterable[tuple[FrameType, int]]) -> str:
-    """The place of the first frame in the connector's own code. Empty if there is none."""
-    tested = (each for each in frames if is_tested(each[0].f_code.co_filename))
-    own = [
-        (each, name)
-        for each in tested
-        if not _ENGINES.match(name := each[0].f_globals.get("__name__", ""))
+def in_connector(frames: Frames) -> str:
+    """Return the place of the first frame in the connector's own code. Empty if there is none."""
+    outside_engine = [
+        (frame, line)
+        for frame, line in frames
+        if is_tested(frame.f_code.co_filename) and not _ENGINES.match(_module_of(frame))
     ]
-    # the one that the engine has called, and not its libraries
-    package = own[-1][1].partition(".")[0] if own else ""
-    return innermost(each for each, name in own if name.partition(".")[0] == package)
+    if not outside_engine:
+        return ""
+    # The outermost is what the engine has called. Other packages are the connector's libraries.
+    entry, _ = outside_engine[-1]
+    package = _package_of(entry)
+    return innermost(
+        (frame, line) for frame, line in outside_engine if _package_of(frame) == package
+    )
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _package_of(frame: FrameType) -> str:
+    return _module_of(frame).partition(".")[0]
 
 
 def definition(function: Callable[..., object]) -> str:
@@ -80,25 +104,32 @@ def definition(function: Callable[..., object]) -> str:
 
 
 def describe_error(error: BaseException | None) -> Raised:
-    """An exception in one line, with the place that raised it. Without a message, it has the source
-    text.
-    """
+    """Return an exception in one line, with the place that has raised it."""
     frames = list(traceback.walk_tb(error.__traceback__))[::-1] if error else []
-    text = str(error).strip() or "".join(
-        linecache.getline(each.f_code.co_filename, line) for each, line in frames[:1]
-    )
-    # pydantic, which checks vLLM's configuration, gives the reason in its second line.
-    text = re.sub(r"^\d+ validation errors? for \w+\s+| \[type=.*", "", text)
+    message = str(error).strip()
+    if frames and not message:
+        # A bare assertion is best described by its source.
+        frame, line = frames[0]
+        message = linecache.getline(frame.f_code.co_filename, line)
+    message = first_line(_PYDANTIC_NOISE.sub("", message).strip())
     where = f" in {innermost(frames)}" if frames else ""
-    raised = Raised(f"{type(error).__name__}{where}: {text.strip().partition(chr(10))[0][:200]}")
+    raised = Raised(f"{type(error).__name__}{where}: {message}")
     if error is not None:
-        shown = traceback.TracebackException.from_exception(error)
-        shown.stack[:-1] = [each for each in shown.stack[:-1] if not _OURS.search(each.filename)]
-        raised.code, raised.traceback = (
-            in_connector(frames),
-            without_folders("".join(shown.format())),
-        )
+        raised.code = in_connector(frames)
+        raised.traceback = _traceback_of(error)
     return raised
+
+
+def first_line(text: str) -> str:
+    """Return as much of a message as a finding shows."""
+    return text.partition("\n")[0][:LINE_MAX]
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Format a traceback without the fuzzer's frames, unless one of those has raised it."""
+    shown = traceback.TracebackException.from_exception(error)
+    shown.stack[:-1] = [frame for frame in shown.stack[:-1] if not _OURS.search(frame.filename)]
+    return without_folders("".join(shown.format()))
 
 
 def without_folders(text: str) -> str:

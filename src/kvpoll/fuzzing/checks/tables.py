@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import OrderedDict, deque
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from kvpoll.fuzzing.case import ROOM_BASE
 
@@ -36,47 +36,49 @@ class Entries(int):
     __radd__ = __add__
 
 
-def is_room(key: Any) -> bool:
-    """Whether a key is one of SGLang's rooms, or a tuple with one."""
-    return (
-        any(map(is_room, key))
-        if type(key) is tuple
-        else type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE
-    )
+def is_room(key: object) -> bool:
+    """Return whether a key is one of SGLang's rooms, or a tuple with one."""
+    if type(key) is tuple:
+        return any(map(is_room, key))
+    return type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE
 
 
-def is_request_id(key: Any) -> bool:
-    """Whether a key contains one of vLLM's ids."""
+def is_request_id(key: object) -> bool:
+    """Return whether a key contains one of vLLM's ids."""
     return isinstance(key, str | bytes | tuple) and bool(_ID.search(str(key)))
 
 
-def _is_bounded(table: object) -> bool:
-    """An ``OrderedDict`` without values is the usual way to write a set that forgets its oldest
-    members.
-    """
-    if isinstance(table, OrderedDict):
-        return all(each is None for each in table.values())
-    return bool(getattr(table, "maxlen", None))
-
-
 def requests_in(
-    owner: Any, is_request: Callable[[Any], bool], is_deep: bool = True
+    owner: object, is_request: Callable[[object], bool], is_deep: bool = True
 ) -> dict[str, int]:
-    """For each unbounded container among an object's attributes, how many of its keys or items name
-    a request.
+    """Count the keys that name a request, in each attribute of an object that can grow for ever.
 
-    is_deep: also count in the sets and dictionaries that a dictionary holds. SGLang cleans those at
-    its next heartbeat.
+    * is_deep: also count in the sets and dictionaries that a dictionary holds.
     """
     found: dict[str, int] = {}
     for name, table in list(vars(owner).items()):
-        if isinstance(table, dict | set | list | deque) and table and not _is_bounded(table):
-            values = table.values() if is_deep and isinstance(table, dict) else ()
-            keys = [
-                *table,
-                *(key for each in values if isinstance(each, set | dict) for key in each),
-            ]
-            if (named := list(filter(is_request, keys))) and not _TOMBSTONES.search(name):
-                found[name] = entries = Entries(len(named))
-                entries.rooms = frozenset(map(int, _ROOM.findall(str(named))))
+        if not (isinstance(table, dict | set | list | deque) and table):
+            continue
+        if _is_bounded(table) or _TOMBSTONES.search(name):
+            continue
+        if leaked := [key for key in _keys(table, is_deep) if is_request(key)]:
+            entries = Entries(len(leaked))
+            entries.rooms = frozenset(map(int, _ROOM.findall(str(leaked))))
+            found[name] = entries
     return found
+
+
+def _is_bounded(table: object) -> bool:
+    if isinstance(table, OrderedDict):
+        # Without values, this is the usual way to write a set that forgets its oldest members.
+        return all(value is None for value in table.values())
+    return bool(getattr(table, "maxlen", None))
+
+
+def _keys(table: Iterable[object], is_deep: bool) -> list[object]:
+    keys = list(table)
+    if is_deep and isinstance(table, dict):
+        for value in list(table.values()):
+            if isinstance(value, set | dict):
+                keys += value
+    return keys

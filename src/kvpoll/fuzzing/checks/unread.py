@@ -29,40 +29,44 @@ class Unread:
     present: ClassVar[Unread]
 
     def __init__(self, cluster: Cluster, calls: Calls) -> None:
-        self._cluster, self._calls, Unread.present = cluster, calls, self
+        self._cluster = cluster
+        self._calls = calls
         self.failed: dict[Any, tuple[Moment, Process]] = {}
+        Unread.present = self
         _install()
 
     def ended(self, future: Any) -> None:
-        """Note a future of either kind that is done. Its public methods would mark the exception as
-        read.
-        """
+        """Note a future of either kind that is done."""
+        # The public methods would mark the exception as read.
         error = future._exception
-        frames = (
-            traceback.walk_tb(error.__traceback__)
-            if running.task and isinstance(error, Exception)
-            else ()
-        )
-        if any(sources.is_tested(frame.f_code.co_filename) for frame, _ in frames):
+        if not (running.task and isinstance(error, Exception)):
+            return
+        files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
+        if any(map(sources.is_tested, files)):
             self.failed[future] = self._calls.now(), current()
 
     def report(self) -> None:
         """Record each exception that is still unread, at the time when it was raised (S10)."""
-        cluster = self._cluster
         for future, (at, process) in self.failed.items():
-            is_early = cluster.is_broken and cluster.processes.clock.now < at.t + PATIENCE_S
-            could_read = not (
-                is_early or process.is_dead or process.is_paused or process.is_starved
-            )
-            if could_read and getattr(future, "_log_traceback", True):
-                cluster.evidence.raised.append(raised := sources.describe_error(future._exception))
-                self._calls.insert(
-                    at, trace.LoopStopped(at.t, at.node, "unawaited task's", str(raised))
-                )
+            # asyncio clears this flag on a read. Other futures leave ``failed`` when they are read.
+            is_unread = getattr(future, "_log_traceback", True)
+            if is_unread and self._could_have_read(process, at):
+                raised = sources.describe_error(future._exception)
+                self._cluster.evidence.raised.append(raised)
+                stopped = trace.LoopStopped(at.t, at.node, "unawaited task's", str(raised))
+                self._calls.insert(at, stopped)
+
+    def _could_have_read(self, process: Process, raised_at: Moment) -> bool:
+        is_recent = self._cluster.processes.clock.now < raised_at.t + PATIENCE_S
+        if self._cluster.is_broken and is_recent:
+            return False
+        return not (process.is_dead or process.is_paused or process.is_starved)
 
 
 @functools.cache
 def _install() -> None:
+    """Hook the futures of both kinds, once in a process."""
+
     def completing(original: Callable[..., None], future: Future[Any]) -> None:
         Unread.present.ended(future)
         original(future)

@@ -1,12 +1,12 @@
-"""Draws the topologies and set-ups of a search."""
+"""The deployments that a driver accepts under the user's flags, as cases without steps.
+
+A *choice* is one entry of a driver's ``options``: an option, or several joined by "+".
+"""
 
 from __future__ import annotations
 
-import itertools
-import random
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -14,194 +14,163 @@ from kvpoll.fuzzing.case import SIDES, Case, Engine, Setup, Topology
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.limits import Handling
 from kvpoll.fuzzing.playing.cluster import Cluster
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.playing.refusals import deployment_obstacle
 from kvpoll.spec.source import BadInput
 
-Card = TypeVar("Card")
+TP2: Final = Engine(tp=2)
+TP4: Final = Engine(tp=4)
+DP2: Final = Engine(dp=2)
+PP2: Final = Engine(pp=2)
 
-ONE, TP2, TP4, DP2, PP2 = Engine(), Engine(tp=2), Engine(tp=4), Engine(dp=2), Engine(pp=2)
 SMALL: Final = (
-    *[Topology()] * 3,
-    Topology(TP2),
-    *[Topology(ONE, TP2)] * 2,
-    Topology(TP2),
-    Topology(PP2),
-    Topology(DP2),
-    Topology(DP2, TP2, "round_robin"),
+    Topology(),
+    Topology(prefill=TP2),
+    Topology(decode=TP2),
+    Topology(prefill=PP2),
 )
-"""The least that has each kind of race: between the sides, between writers, between readers, and
-between stages.
-"""
+"""The least that has a race between the sides, between writers, readers, and pipeline stages."""
 
-VARIED: Final = (
-    *[Topology(), Topology(TP2), Topology(ONE, TP2)] * 3,
-    *[Topology(TP2, TP2), Topology(PP2)] * 2,
-    Topology(TP4),
-    Topology(ONE, TP4),
-    Topology(TP4, TP2),
-    Topology(TP2, TP4),
-    Topology(PP2, PP2),
-    Topology(PP2, TP2),
-    Topology(Engine(tp=2, pp=2)),
-    Topology(Engine(dp=2, pp=2)),
-    Topology(DP2, DP2, "round_robin"),
-    Topology(TP2, DP2),
-    Topology(Engine(2, 2)),
-    Topology(ONE, Engine(2, 2)),
+WITH_LOOKUP: Final = (
+    Topology(prefill=DP2),
+    Topology(prefill=DP2, decode=TP2, balance="round_robin"),
+)
+"""The least in which decode has to compute, or to ask, which DP rank of prefill has a room."""
+
+LARGE: Final = (
+    Topology(prefill=TP2, decode=TP2),
+    Topology(prefill=TP4),
+    Topology(decode=TP4),
     Topology(second="prefill"),
     Topology(second="decode"),
+    Topology(prefill=PP2, decode=PP2),
+    Topology(prefill=PP2, decode=TP2),
+    Topology(prefill=TP2, decode=DP2),
+    Topology(prefill=DP2, decode=DP2, balance="round_robin"),
+    Topology(prefill=Engine(tp=2, pp=2)),
+    Topology(prefill=Engine(dp=2, pp=2)),
+    Topology(prefill=Engine(tp=2, dp=2)),
+    Topology(decode=Engine(tp=2, dp=2)),
+    Topology(prefill=TP4, decode=TP2),
+    Topology(prefill=TP2, decode=TP4),
 )
 
-ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (ONE, ONE, ONE, TP2))
-LARGE_ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (TP4, PP2))
+SMALL_ALONE: Final = (Topology(alone=True), Topology(decode=TP2, alone=True))
+LARGE_ALONE: Final = (Topology(decode=PP2, alone=True), Topology(decode=TP4, alone=True))
+"""For a cache without a transfer connector."""
+
 SHARING: Final = (
     Topology(),
-    Topology(TP2, TP2),
-    Topology(TP2),
     Topology(second="decode", alone=True),
+    Topology(prefill=TP2),
+    Topology(prefill=TP2, decode=TP2),
 )
-"""For caches without a transfer connector: one engine, and engines that share a cache."""
+"""For a cache that several engines share."""
 
-CANDIDATES, DRAWS_MAX = 6, 1000
-
-DOUBTFUL: Final = 0.05
-"""The chance that a drawn deployment is kept although known releases refuse it."""
-
-COMBINED: Final = 0.25
-"""The share of the deployments that get one more of the driver's ``combinable`` options."""
-
-TIGHT_PAGES, TIGHT = (5, 6), 0.15
-"""Pools that the longest prompts do not fit into, and the share of the deployments in which one
-side has such.
-"""
-
-
-def deck(cards: Sequence[Card], order: random.Random) -> Iterator[Card]:
-    """All cards in a random order, again and again, so that none depends on luck."""
-    while True:
-        yield from order.sample(cards, len(cards))
+REAL_PROCESSES_MAX: Final = 5
+"""The largest cluster of a driver that starts real processes for every case."""
 
 
 def plain(driver: type[Cluster]) -> Case:
-    """The simplest deployment that a driver accepts. Raises BadInput if there is none."""
-    return Deployments(driver, random.Random(0)).plain
+    """Return the simplest deployment that a driver accepts. Raises BadInput if there is none."""
+    return Deployments(driver).plain
 
 
 class Deployments:
-    """Those that a driver accepts, as cases without steps. Raises BadInput if there is none."""
+    """Builds deployments for one driver. Raises BadInput if it accepts none.
 
-    def __init__(self, driver: type[Cluster], order: random.Random) -> None:
-        self._driver, self._random = driver, order
+    * small, large: each accepted topology, with the fewest options that it needs.
+    * plain: the first of those.
+    * groups: the driver's groups of choices.
+    """
+
+    def __init__(self, driver: type[Cluster]) -> None:
+        self._driver = driver
+        self.groups = driver.options
+        self._choices = list(dict.fromkeys(choice for group in self.groups for choice in group))
         flags = {name for side in SIDES for name in driver.given.flags(side)}
-        self._implied = {driver.implied[name] for name in flags & driver.implied.keys()}
-        self._implied &= {each for group in driver.options for each in group}
-        kinds: tuple[Sequence[Topology], ...] = SMALL, VARIED
-        if driver.is_cache:
-            kinds = ALONE, (*ALONE, *LARGE_ALONE, *SHARING * driver.is_cache_shared)
-        elif not getattr(driver, "has_rooms", True):
-            # Without rooms, a DP rank is only one more engine, and brings no race of its own.
-            kinds = [topology for topology in SMALL if topology.prefill.dp == 1], VARIED
-        small, varied = (
-            [each for each in map(self._sized, kind) if self._least(each)] for kind in kinds
-        )
-        if not small + varied:
+        implied = {option for flag, option in driver.implied.items() if flag in flags}
+        self._implied = implied.intersection(self._choices)
+
+        small, large = _topologies(driver)
+        self.small = self._accepted(small) or self._accepted(large)[:1]
+        self.large = [base for base in self._accepted(large) if base not in self.small]
+        if not self.small:
             raise BadInput(
                 "it supports none of the generated topologies; change the parallel sizes, "
                 "or its `accepts`"
             )
-        self._small, self._varied = deck(small or varied, order), deck(varied or small, order)
-        self.plain = self._least((small + varied)[0])[0]
-        self._tried = Counter[Any]()
+        self.plain = self.small[0]
 
-    def without_setup(self) -> Case:
-        """For a driver that has no pools or options."""
-        return Case(
-            next(
-                each
-                for each in self._random.choice((self._small, self._varied))
-                if len(each.nodes()) < 6
-            )
-        )
+    def build(
+        self, base: Case, choices: Iterable[str] = (), tries_conflicts: bool = False
+    ) -> Case | None:
+        """Return a deployment with further options, or None if the driver cannot run that.
 
-    def small(self) -> Case:
-        """Few ranks and options: its cases are cheap to run and to shrink, and no faulty option
-        ends them early.
+        * tries_conflicts: also allow what the known releases of the engine refuse.
         """
-        topology = next(self._small)
-        return self._draw(topology, 0.35, 0.35)
+        chosen = (choice.split("+") for choice in choices)
+        options = self._implied.union(base.setup.options, *chosen)
+        setup = replace(base.setup, options=tuple(sorted(options)))
+        allowed = (Handling.LIFTED, Handling.TRIED) if tries_conflicts else (Handling.LIFTED,)
+        conflicts = self._driver.conflicts(base.topology, setup).values()
+        if any(conflict.handling not in allowed for conflict in conflicts):
+            return None
+        case = Case(topology=base.topology, setup=setup, given=self._driver.given)
+        return None if deployment_obstacle(self._driver, case) else case
 
-    def varied(self) -> Case:
-        """Of some random ones, that whose pairs of sizes and options have been tried least."""
-        topology = next(self._varied)
-        cases = [self._draw(topology, 0.55, 0.7) for _ in range(CANDIDATES)]
-        best = max(
-            cases, key=lambda case: sum(1 / (1 + self._tried[pair]) for pair in self._pairs(case))
-        )
-        self._tried.update(self._pairs(best))
-        return best
+    def with_each_choice(self) -> list[Case]:
+        """Return the simplest deployment with each choice. Some need more ranks, or an option."""
+        found: list[Case] = []
+        for choice in self._choices:
+            candidates = (self._completed(base.topology, [choice]) for base in self.small)
+            simplest = next(filter(None, candidates), None)
+            if simplest and simplest not in (*self.small, *found):
+                found.append(simplest)
+        return sorted(found, key=lambda base: len(base.setup.options))
 
     def follows_flags(self, case: Case) -> bool:
-        """Whether a case from elsewhere has the sizes and options that the user's flags fix."""
-        return self._sized(case.topology) == case.topology and self._implied.issubset(
-            case.setup.options
-        )
+        """Return whether a stored case has the sizes and options that the user's flags fix."""
+        has_sizes = self._with_given_sizes(case.topology) == case.topology
+        return has_sizes and self._implied.issubset(case.setup.options)
 
-    def _sized(self, topology: Topology) -> Topology:
-        """With the sizes that the user's flags fix."""
-        sides, given = SIDES[topology.alone :], self._driver.given
-        return replace(
-            topology,
-            **{side: replace(topology.engine(side), **given.sizes(side)) for side in sides},
-        )
+    def _accepted(self, topologies: Iterable[Topology]) -> list[Case]:
+        found = []
+        for topology in dict.fromkeys(map(self._with_given_sizes, topologies)):
+            base = self._completed(topology)
+            if base is None and self._driver.given != Given():
+                # The user's flags may leave only such deployments, so the engine has to decide.
+                base = self._completed(topology, tries_conflicts=True)
+            if base is not None:
+                found.append(base)
+        return found
 
-    def _case(
-        self, topology: Topology, setup: Setup, cards: Sequence[str], tries_conflicts: bool = False
+    def _completed(
+        self, topology: Topology, choices: Sequence[str] = (), tries_conflicts: bool = False
     ) -> Case | None:
-        """A deployment with these options, if the driver accepts it."""
-        setup = replace(
-            setup, options=tuple(sorted(self._implied.union(*(each.split("+") for each in cards))))
-        )
-        conflicts = self._driver.conflicts(topology, setup).values()
-        allowed = (Handling.LIFTED, Handling.TRIED) if tries_conflicts else (Handling.LIFTED,)
-        if not all(conflict.handling in allowed for conflict in conflicts):
+        """Return a deployment with these choices, and with one more if it cannot do without."""
+        if not self._driver.accepts(topology):
             return None
-        is_accepted = self._driver.accepts(topology) and self._driver.accepts_setup(topology, setup)
-        return Case(topology, setup=setup, given=self._driver.given) if is_accepted else None
-
-    def _least(self, topology: Topology) -> list[Case]:
-        """The first accepted deployment of a topology with at most one option, if there is one."""
-        choices = [(), *((each,) for group in self._driver.options for each in group)]
-        # The user's flags may leave only such deployments, and then the engine has to decide.
-        for tries_conflicts in (False, self._driver.given != Given()):
-            for cards in choices:
-                if case := self._case(topology, Setup(), cards, tries_conflicts):
-                    return [case]
-        return []
-
-    def _draw(self, topology: Topology, single: float, several: float) -> Case:
-        """single, several: the chance that a group with so many options is used."""
-        pick, chance = self._random.choice, self._random.random
-        groups = [each for each in self._driver.options if self._implied.isdisjoint(each)]
-        combinable = sorted(self._driver.combinable.intersection(itertools.chain(*groups)))
-        for _ in range(DRAWS_MAX):
-            cards = [pick(each) for each in groups if chance() < (several if each[2:] else single)]
-            setup = Setup(pick((10, 14, 24, 40)), pick((10, 10, 14, 24)), pick((1, 2, 4, 4, 8)))
-            if getattr(self._driver, "has_limits", False) and chance() < TIGHT:
-                setup = replace(
-                    setup, **{f"{pick(SIDES[topology.alone :])}_pages": pick(TIGHT_PAGES)}
-                )
-            if combinable and chance() < COMBINED:
-                cards.append(pick(combinable))
-            case = self._case(topology, setup, cards)
-            doubtful = not case and self._case(topology, setup, cards, tries_conflicts=True)
-            if doubtful and chance() < DOUBTFUL:
-                return doubtful
-            if case:
+        base = Case(topology=topology, setup=Setup())
+        for attempt in (choices, *([*choices, other] for other in self._choices)):
+            if case := self.build(base, attempt, tries_conflicts):
                 return case
-        return self._least(topology)[0]
+        return None
 
-    def _pairs(self, case: Case) -> Iterator[Any]:
-        prefill, decode = case.topology.prefill, case.topology.decode
-        values = [
-            frozenset(group).intersection(case.setup.options) for group in self._driver.options
-        ]
-        return itertools.combinations(enumerate([prefill.tp / decode.tp, prefill.pp, *values]), 2)
+    def _with_given_sizes(self, topology: Topology) -> Topology:
+        for side in topology.sides:
+            engine = replace(topology.engine(side), **self._driver.given.sizes(side))
+            topology = replace(topology, **{side: engine})
+        return topology
+
+
+def _topologies(driver: type[Cluster]) -> tuple[Sequence[Topology], Sequence[Topology]]:
+    """Return the small and the large topologies for a kind of driver."""
+    if driver.is_cache:
+        shared = SHARING if driver.is_cache_shared else ()
+        return SMALL_ALONE, (*shared, *LARGE_ALONE)
+    # Without rooms, a DP rank is only one more engine, and brings no race of its own.
+    small = (*SMALL, *WITH_LOOKUP) if driver.has_rooms else SMALL
+    if issubclass(driver, EngineCluster):
+        return small, LARGE
+    return small, [topology for topology in LARGE if len(topology.nodes()) <= REAL_PROCESSES_MAX]

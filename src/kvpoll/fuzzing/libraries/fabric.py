@@ -21,6 +21,7 @@ import numpy as np
 from kvpoll.fuzzing.case import KINDS, Fault
 from kvpoll.fuzzing.checks import sources
 from kvpoll.fuzzing.checks.memory import Memory
+from kvpoll.fuzzing.checks.memory import Ranges as Ranges
 from kvpoll.fuzzing.virtual.kernel import (
     Kernel,
     Signal,
@@ -33,9 +34,6 @@ from kvpoll.fuzzing.virtual.kernel import (
 )
 
 LATENCY_S: Final = 0.005
-
-Ranges = list[list[int]]
-"""Rows of (source address, target address, bytes)."""
 
 Move = Callable[[], bool]
 """Has a real library do a transfer. Returns whether it has succeeded."""

@@ -1,6 +1,4 @@
-"""The interface between the player and the code under test. A driver is a subclass
-of ``Cluster``.
-"""
+"""The interface between the player and the tested code. A *driver* is a subclass of ``Cluster``."""
 
 from __future__ import annotations
 
@@ -8,15 +6,26 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple
 
-from kvpoll.fuzzing.case import ANSWER_MAX, PROMPT_MAX, Case, Node, Request, Setup, Topology
+from kvpoll.fuzzing.case import (
+    ANSWER_MAX,
+    PROMPT_MAX,
+    Case,
+    Node,
+    Part,
+    Request,
+    Route,
+    Setup,
+    Topology,
+)
 from kvpoll.fuzzing.checks.evidence import Evidence
 from kvpoll.fuzzing.checks.sources import Raised
 from kvpoll.fuzzing.checks.tables import Entries
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.limits import Conflict
 from kvpoll.fuzzing.system.processes import Processes
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Event, LoopStopped, Pair, Surveyed
+from kvpoll.spec.trace import Event, LoopStopped, Pair, Stepped, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 
 
@@ -26,11 +35,12 @@ def cannot_run(name: str, lacks: str) -> BadInput:
 
 
 class Job(NamedTuple):
-    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of
-    its room.
+    """A request as the router has dispatched it.
 
-    request: its step. second: the side on which the second engine has it. retries: the job of which
-    it repeats one leg.
+    * number: counts the requests of a case from 0. attempt: counts those of its room.
+    * request: its step.
+    * second: the side on which the second engine has it.
+    * retries: the job of which it repeats one leg.
     """
 
     number: int
@@ -67,34 +77,73 @@ class Job(NamedTuple):
 
 
 class Cluster(ABC):
-    """The schedulers of one case. The player starts, kills and pauses the processes, and is the
-    router.
+    """The schedulers of one case.
 
-    A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``:
-    (side, job, the cause of its failure or None). invariants: those that its events decide.
-    pipelines: it supports PP.
-    is_only_polling: the schedulers have no timers of their own now, so time may pass in larger
-    steps.
-    title: names the tested code and its release, after ``prepare``. targets, faults, routes: what
-    steps may name.
-    options: what ``Setup.options`` may name, in groups of which a case has at most one each; "a+b"
-    is both. combinable: options that are in a group only to be drawn less often, and go with any.
-    libraries: stand-ins, by module name. fields: what ``Request.fields`` may name, as in an HTTP
-    request.
-    given: the user's flags and fields. implied: the option that each flag turns on.
-    cache_faults: the faults of its cache's transfers; empty if it has no cache. is_cache: it has
-    nothing but caches.
-    token_limit: an engine may refuse a request whose prompt and answer are longer.
-    lookup_s: the longest search for prefill. SGLang's decode asks 15 times, and each can take 6 s.
-    is_prefill_first: decode gets a request when prefill has answered it.
-    logged: the source lines at which the tested code has logged warnings. has_loaded: decode has
-    used transferred KV.
+    The class attributes declare what cases may contain. The player starts, kills and pauses the
+    processes, and is the router. A driver reports back through these attributes:
+
+    * events: what its ranks have done.
+    * ended: the legs that have ended, as (side, job, the cause of its failure or None).
+    * is_broken: the case cannot go on, as after a crash or wrong KV.
+    * has_loaded: decode has used transferred KV.
+    * token_limit: an engine may refuse a request whose prompt and answer are longer.
+    * stops: times that the clock must not skip.
+    * is_active: an engine has made progress without an event in this turn.
+    * is_only_polling: the schedulers have no timers now, so time may pass in larger steps.
+    * fired: the aborts and library faults that have reached it, named as in ``ingredients``.
+    * logged: the first warning from each source line of the tested code.
     """
 
-    invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
-    pipelines: ClassVar[bool] = False
+    # -- the tested code
+
     title: ClassVar[str] = ""
+    """Its name and release, after ``prepare``."""
+
+    invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
+    """Those that its events decide."""
+
+    libraries: ClassVar[Mapping[str, object]] = {}
+    """Stand-ins, by module name."""
+
+    paths: ClassVar[tuple[str, ...]] = ()
+    """The files that its configuration names. Each case finds them as before the search."""
+
+    lookup_s: ClassVar[float] = 90.0
+    """The longest search for prefill. SGLang's decode asks 15 times, for up to 6 s each."""
+
+    has_rooms: ClassVar[bool] = True
+    """Whether the router chooses rooms, and so may reuse one."""
+
+    is_prefill_first = False
+    """Whether decode gets a request only when prefill has answered it."""
+
+    is_cache: ClassVar[bool] = False
+    """Whether it has nothing but caches."""
+
+    is_cache_shared: ClassVar[bool] = False
+    """Whether one engine can load what another has stored."""
+
+    # -- what a deployment may have
+
+    pipelines: ClassVar[bool] = False
+    """Whether it supports pipeline parallelism."""
+
+    options: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    """Groups of choices for ``Setup.options``. A case has at most one of each; "a+b" is both."""
+
+    combinable: ClassVar[frozenset[str]] = frozenset()
+    """The options that are in a group only to be drawn less often, and go with any other."""
+
+    given: ClassVar[Given] = Given()
+    """The user's flags and request fields."""
+
+    implied: ClassVar[Mapping[str, str]] = {}
+    """The option that each flag turns on."""
+
+    # -- what a step may name
+
     targets: ClassVar[tuple[str, ...]] = ("bootstrap", "prefill", "decode")
+    routes: ClassVar[tuple[Route, ...]] = ()
     faults: ClassVar[tuple[str, ...]] = (
         "crash",
         "message_drop",
@@ -103,40 +152,32 @@ class Cluster(ABC):
         "slow",
         "message_delay",
     )
-    routes: ClassVar[tuple[str, ...]] = ()
-    options: ClassVar[tuple[tuple[str, ...], ...]] = ()
-    combinable: ClassVar[frozenset[str]] = frozenset()
-    libraries: ClassVar[Mapping[str, object]] = {}
-    fields: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
-    given: ClassVar[Given] = Given()
-    implied: ClassVar[Mapping[str, str]] = {}
+
     cache_faults: ClassVar[tuple[str, ...]] = ()
-    is_cache: ClassVar[bool] = False
-    is_cache_shared: ClassVar[bool] = False
+    """The faults of its cache's transfers. Empty if it has no cache."""
+
+    fields: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
+    """For each name in ``Request.fields``, what it adds to an HTTP request."""
+
     token_limit = PROMPT_MAX + ANSWER_MAX
-    lookup_s: ClassVar[float] = 90.0
-    # that its configuration names; each case finds them as before the search
-    paths: ClassVar[tuple[str, ...]] = ()
-    is_prefill_first = False
     has_loaded = True
 
     def __init__(self, case: Case, processes: Processes) -> None:
-        self.case, self.processes = case, processes
+        self.case = case
+        self.processes = processes
         self.events: list[Any] = []
         self.ended: list[tuple[str, Job, str | None]] = []
         self.is_broken = False
         self.evidence = Evidence()
-        self.stops: list[float] = []  # times that the clock must not skip
+        self.stops: list[float] = []
+        self.is_active = False
         self.is_only_polling = False
-        # the aborts and library faults that have reached it, as ``ingredients``
         self.fired: set[str] = set()
-        self.logged: dict[str, str] = {}  # with the first message of each
+        self.logged: dict[str, str] = {}
 
     @classmethod  # noqa: B027
     def prepare(cls) -> None:
-        """Import the code under test. This is called once, in the namespace, and all processes are
-        forked after it.
-        """
+        """Import the tested code. This runs once, and all processes are forked after it."""
 
     @classmethod  # noqa: B027
     def prepare_deployment(cls, case: Case) -> None:
@@ -169,7 +210,7 @@ class Cluster(ABC):
         )
 
     @classmethod
-    def parts(cls, setup: Setup) -> tuple[str, ...]:
+    def parts(cls, setup: Setup) -> tuple[Part, ...]:
         """What a request transfers besides its KV, as ``Fault.part`` names it."""
         return ()
 
@@ -209,22 +250,38 @@ class Cluster(ABC):
     def survey(self) -> None:  # noqa: B027
         """All requests have ended: emit ``Surveyed`` for each rank."""
 
-    def emit(self, event: Callable[..., Event], node: str, *fields: Any) -> None:
+    def emit(self, event: Callable[..., Event], node: str, *fields: Any, **named: Any) -> None:
         """Record an event of this class at the present time."""
-        self.events.append(event(self.processes.clock.now, node, *fields))
+        self.events.append(event(self.processes.clock.now, node, *fields, **named))
+
+    def step(
+        self, node: str, job: Job, fact: str, before: str, after: str, cause: str | None = None
+    ) -> None:
+        """Record that a request's poll has changed on a rank."""
+        self.emit(
+            Stepped,
+            node,
+            role="sender" if NodeName.parse(node).is_prefill else "receiver",
+            incarnation=job.incarnation,
+            fact=fact,
+            fact_incarnation=job.incarnation,
+            detail=None,
+            poll_before=before,
+            poll_after=after,
+            # The tested code has no leases. ``Memory`` watches its pages instead.
+            lease_before="Unreserved",
+            lease_after="Unreserved",
+            cause=cause,
+            actions=(),
+        )
 
     def surveyed(self, node: str, tables: Mapping[str, int]) -> None:
         """Record how many entries each table of an idle rank has."""
-        self.emit(
-            Surveyed,
-            node,
-            tuple((name, int(count)) for name, count in sorted(tables.items()) if count),
-            (),
-            0,
-        )
-        self.evidence.left |= {
-            (node, name): each.rooms for name, each in tables.items() if isinstance(each, Entries)
-        }
+        sizes = tuple((name, int(count)) for name, count in sorted(tables.items()) if count)
+        self.emit(Surveyed, node, tables=sizes, gauges=(), overdue=0)
+        for name, count in tables.items():
+            if isinstance(count, Entries):
+                self.evidence.left[node, name] = count.rooms
 
     def crashed(self, node: str, loop: str, cause: str) -> None:
         """A thread or a process has ended by an exception. The case stops here."""

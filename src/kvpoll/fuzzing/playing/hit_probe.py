@@ -6,8 +6,8 @@ one, on idle engines.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+import itertools
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,78 +15,89 @@ from kvpoll.fuzzing.case import Request
 from kvpoll.fuzzing.checks.evidence import Missed
 from kvpoll.fuzzing.checks.hits import MISSING, Promise
 from kvpoll.fuzzing.playing.cluster import Job
-from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster, RunUntil
 from kvpoll.fuzzing.playing.router import Router
 
-ROOMS: Final = 2000
-FIRST_TEXT: Final = 10
-"""No step can name this shared text, or a later one."""
+FIRST_ROOM: Final = 2000
+FIRST_TEXT: Final = 11
+"""No step can name this room or this shared text, or a later one."""
 
-ROUNDS: Final = ((1, 0.1), (3, 15.0))
-"""How often a prompt is served before it must hit, and the wait after each time. Only a miss in the
-last round counts, which allows for leases on older entries, for caches that admit a prompt on its
-second use, and for deferred stores.
-"""
+
+class Round(NamedTuple):
+    """How often a prompt is served before it must hit, and the wait after each time."""
+
+    uses: int
+    wait_s: float
+
+
+QUICK: Final = Round(uses=1, wait_s=0.1)
+
+PATIENT: Final = Round(uses=3, wait_s=15.0)
+"""Allows for leases on older entries, for admission on second use, and for deferred stores."""
 
 
 class HitProbe:
-    """run: lets the engines run until a condition holds, for at most so many seconds."""
+    """Tests the ``promises`` of one cluster."""
 
-    def __init__(
-        self,
-        cluster: EngineCluster,
-        router: Router,
-        run: Callable[[Callable[[], bool], float], None],
-    ) -> None:
-        self._cluster, self._router, self._run, self._text = cluster, router, run, FIRST_TEXT
+    def __init__(self, cluster: EngineCluster, router: Router, run_until: RunUntil) -> None:
+        self._cluster = cluster
+        self._router = router
+        self._run_until = run_until
+        self._texts = itertools.count(FIRST_TEXT)
 
     def check(self) -> None:
-        """Report the first promise that is not kept."""
-        cluster = self._cluster
-        for promise in cluster.promises():
-            for count, wait_s in ROUNDS:
-                jobs = self._round(promise, count, wait_s)
-                if (
-                    not jobs
-                    or (loaded := cluster.memory.reused(promise.side, jobs[-1])) >= promise.least
-                ):
-                    break
-            else:
-                node = cluster.case.topology.ranks(promise.side)[0].name
-                state = (
-                    f"WAITING: it loaded {loaded} of its {promise.tokens} tokens instead of "
-                    f"{promise.least} or more"
-                )
-                cluster.calls.breach(
-                    cluster.calls.now(node), jobs[-1], MISSING, state, promise.code
-                )
-                rooms = tuple(job.room for job in jobs if job.request.shared)
-                evicting = tuple(job.room for job in jobs if not job.request.shared)
-                cluster.evidence.missed = Missed(rooms, promise.side, wait_s, evicting)
+        """Report the first promise that is not kept, even in a patient round."""
+        for promise in self._cluster.promises():
+            if self._miss(promise, QUICK) and (jobs := self._miss(promise, PATIENT)):
+                self._report(promise, jobs)
                 return
 
-    def _round(self, promise: Promise, count: int, wait_s: float) -> list[Job]:
-        """The requests of one round. Empty if one has failed, which other checks report."""
+    def _miss(self, promise: Promise, attempt: Round) -> list[Job] | None:
+        """Store a new prompt, and ask for it. Returns the requests if the last has missed.
+
+        A request that fails is no miss, because other checks report it.
+        """
         first = len(self._router.requests)
-        self._text += 1
         stored = Request(
-            tokens=promise.tokens, shared=promise.tokens, route=promise.stored_by, text=self._text
+            tokens=promise.tokens,
+            shared=promise.tokens,
+            route=promise.stored_by,
+            text=next(self._texts),
         )
-        for _ in range(count):
+        for _ in range(attempt.uses):
             if not self._serve(stored):
-                return []
-            self._run(lambda: False, wait_s)
+                return None
+            self._run_until(lambda: False, attempt.wait_s)
             if not promise.evicting:
                 self._cluster.command(promise.side, "flush", True)
-        loaded = replace(stored, route="local" if promise.side == "decode" else "both")
-        is_served = all(
-            map(self._serve, [*(Request(tokens=each) for each in promise.evicting), loaded])
-        )
-        return [each.job for each in self._router.requests[first:] if is_served]
+        evicting = [Request(tokens=tokens) for tokens in promise.evicting]
+        again = replace(stored, route="local" if promise.side == "decode" else "both")
+        for request in (*evicting, again):
+            if not self._serve(request):
+                return None
+        jobs = [routed.job for routed in self._router.requests[first:]]
+        has_hit = self._cluster.memory.reused(promise.side, jobs[-1]) >= promise.least
+        return None if has_hit else jobs
 
     def _serve(self, request: Request) -> bool:
         """Send a request in a new room, and wait for it. Returns whether it has succeeded."""
-        cluster, requests = self._cluster, self._router.requests
-        self._router.admit(replace(request, room=ROOMS + len(requests)))
-        self._run(lambda: not requests[-1].legs, cluster.case.timeout_s)
-        return not (cluster.is_broken or requests[-1].legs or requests[-1].cause)
+        self._router.admit(replace(request, room=FIRST_ROOM + len(self._router.requests)))
+        routed = self._router.requests[-1]
+        self._run_until(lambda: not routed.legs, self._cluster.case.timeout_s)
+        return not (self._cluster.is_broken or routed.legs or routed.cause)
+
+    def _report(self, promise: Promise, jobs: list[Job]) -> None:
+        cluster = self._cluster
+        loaded = cluster.memory.reused(promise.side, jobs[-1])
+        node = cluster.case.topology.ranks(promise.side)[0].name
+        state = (
+            f"WAITING: it loaded {loaded} of its {promise.tokens} tokens instead of "
+            f"{promise.least} or more"
+        )
+        cluster.calls.breach(cluster.calls.now(node), jobs[-1], MISSING, state, promise.code)
+        cluster.evidence.missed = Missed(
+            rooms=tuple(job.room for job in jobs if job.request.shared),
+            side=promise.side,
+            wait_s=PATIENT.wait_s,
+            evicting=tuple(job.room for job in jobs if not job.request.shared),
+        )

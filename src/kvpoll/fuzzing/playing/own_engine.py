@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Protocol
 
-from kvpoll.fuzzing.case import COMMANDS, SIDES, Case, Engine, Node, Topology
+from kvpoll.fuzzing.case import COMMANDS, SIDES, Case, Engine, Node, Route, Topology
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.spec import trace
@@ -49,7 +49,7 @@ class OwnEngine(EngineCluster):
     """
 
     targets: ClassVar[tuple[str, ...]] = SIDES
-    routes: ClassVar[tuple[str, ...]] = ("decode_lost",)
+    routes: ClassVar[tuple[Route, ...]] = ("decode_lost",)
     faults = tuple(
         kind for kind in EngineCluster.faults if kind not in (*COMMANDS, "busy", "late_start")
     )
@@ -71,7 +71,8 @@ class OwnEngine(EngineCluster):
         return topology.prefill == topology.decode == Engine() and topology.second is None
 
     def start(self, node: Node) -> Callable[[], None]:
-        rank = self._ranks[node.side, node.engine] = _Rank(self, node, self.create(node))
+        rank = _Rank(self, node, self.create(node))
+        self._ranks[node.side, node.engine] = rank
         return lambda: asyncio.run(rank.run())
 
     def submit(self, side: str, job: Job) -> None:
@@ -80,7 +81,7 @@ class OwnEngine(EngineCluster):
 
     def abort(self, side: str, job: Job) -> None:
         if rank := self._ranks.get((side, job.engine(side))):
-            rank.inbox.append(lambda: job in rank.legs and rank.legs[job].cancel())
+            rank.inbox.append(partial(rank.cancel, job))
 
     def command(self, side: str, kind: str, begins: bool) -> None:
         """No command is among its ``faults``."""
@@ -90,21 +91,26 @@ class OwnEngine(EngineCluster):
         self._ranks.pop((side, 0), None)
 
     def held(self) -> dict[str, dict[str, int]]:
-        return {each.node.name: each.server.held() for each in self._ranks.values()}
+        return {rank.node.name: rank.server.held() for rank in self._ranks.values()}
 
 
 class _Rank:
-    """Takes the place of a server's HTTP front end. inbox: what the router has sent. legs: the
-    running requests.
+    """Takes the place of a server's HTTP front end.
+
+    * inbox: what the router has sent. It is outside the process, so a thread here hands it over.
+    * legs: the running requests.
     """
 
     def __init__(self, cluster: OwnEngine, node: Node, server: Server) -> None:
-        self._cluster, self.node, self.server = cluster, node, server
+        self._cluster = cluster
+        self.node = node
+        self.server = server
         self.inbox: deque[Callable[[], object]] = deque()
         self.legs: dict[Job, asyncio.Task[str | None]] = {}
 
     async def run(self) -> None:
         self._loop = asyncio.get_running_loop()
+        # An exception in a request ends the whole loop through this, and so becomes a finding.
         self._crash = self._loop.create_future()
         threading.Thread(target=self._receive).start()
         await asyncio.gather(self.server.run(), self._crash)
@@ -120,20 +126,18 @@ class _Rank:
         self.legs[job] = asyncio.create_task(self.server.generate(job))
         self.legs[job].add_done_callback(partial(self._end, job))
 
+    def cancel(self, job: Job) -> None:
+        if job in self.legs:
+            self.legs[job].cancel()
+
     def _end(self, job: Job, leg: asyncio.Task[str | None]) -> None:
         del self.legs[job]
         if not leg.cancelled() and (error := leg.exception()):
             if not self._crash.done():
                 self._crash.set_exception(error)
             return
-        cluster, cause = self._cluster, "aborted" if leg.cancelled() else leg.result()
-        cluster.step(
-            self.node.name,
-            job,
-            "Answered",
-            "Bootstrapping",
-            "Failed" if cause else "Success",
-            cause,
-        )
-        cluster.emit(trace.Released, self.node.name, "kv", job.incarnation, (), 0)
-        cluster.ended.append((self.node.side, job, cause))
+        cause = "aborted" if leg.cancelled() else leg.result()
+        poll = "Failed" if cause else "Success"
+        self._cluster.step(self.node.name, job, "Answered", "Bootstrapping", poll, cause)
+        self._cluster.emit(trace.Released, self.node.name, "kv", job.incarnation, (), 0)
+        self._cluster.ended.append((self.node.side, job, cause))

@@ -1,8 +1,10 @@
-"""Performs the steps of one case on a cluster, moves its clock, and checks the events.
+"""Performs one case on a cluster, and checks its events.
 
-After the last step the player waits until all faults and requests have ended. Then it sends a probe
-request through every DP rank. If one fails, it waits ``GRACE_S`` and sends new ones, which must
-succeed (L4). Last, each cache must store and load a new prompt.
+1. The steps run, and the player waits until all faults and requests have ended.
+2. A probe request goes through every DP rank. If one fails, new ones follow ``GRACE_S`` later, and
+   those must succeed (L4).
+3. The idle ranks must hold nothing (R1), and each cache must store and load a new prompt.
+4. The invariants' monitors read the events.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import heapq
 import itertools
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from kvpoll.fuzzing.case import (
@@ -26,6 +28,7 @@ from kvpoll.fuzzing.case import (
     Setup,
     Step,
     Wait,
+    count_requests,
     late_starts,
 )
 from kvpoll.fuzzing.checks import gaps
@@ -33,55 +36,51 @@ from kvpoll.fuzzing.checks.evidence import Evidence
 from kvpoll.fuzzing.checks.message_events import with_messages
 from kvpoll.fuzzing.checks.places import placed
 from kvpoll.fuzzing.generation.interleavings import overlaps
-from kvpoll.fuzzing.guidance.tracer import Moment, take
+from kvpoll.fuzzing.guidance import tracer
+from kvpoll.fuzzing.guidance.tracer import Moment
 from kvpoll.fuzzing.playing import router
 from kvpoll.fuzzing.playing.cluster import Cluster
-from kvpoll.fuzzing.playing.engine_cluster import BUSY_STEP_S, EngineCluster
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.hit_probe import HitProbe
 from kvpoll.fuzzing.playing.injector import Injector
+from kvpoll.fuzzing.playing.pace import TURN_S, Pace
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
-TURN_S: Final = 0.01
-TICK_MAX_S, IDLE_TICK_MAX_S = 1.0, 4.0
-"""While nothing happens, the time between two scheduler steps grows to the first; to the second if
-no timer is due.
-"""
-
-HANG_S, HANG_TICK_S = 20.0, 6.0
-"""When nothing has happened for the timeout and the first of these, that time grows to the second,
-whatever is due.
-"""
-
-SETTLED_S, SETTLED_TICK_S = 12.0, 2.0
-"""The same after a shorter silence, by which every prompt reaction is overdue and only timeouts
-remain.
-"""
-
-BUSY_TURNS: Final = 300
-"""If no leg ends in so many steps that do something, the time between them grows too. That shortens
-a livelock.
-"""
-
-QUICK_TURNS: Final = 3
-"""An engine's scheduler gets so many turns after an event before that time grows."""
-
 GRACE_S: Final = 30.0
+"""The time that a deployment gets to recover from its last fault."""
+
 PROMPT_S: Final = 10.0
+"""The time for a reaction that needs no timeout."""
+
 START_S: Final = 90.0
-LAST_TURNS: Final = 3
-"""A fault of the library stays armed for so many steps after the last answer, for the calls that
-clean up.
-"""
+"""The longest start of a cluster."""
+
+UNTIL_S: Final = 1.0
+"""The longest wait for the condition in ``Wait.until``."""
+
+GAP_MIN_S: Final = 0.001
+
+CLEANUP_TURNS: Final = 3
+"""A fault of the library stays armed for so many turns after the last answer."""
 
 PROBE_ROOMS: Final = 1000
+"""The first room of the probes, above those that a step can name."""
+
+PROBE_TOKENS: Final = 4
+"""What a probe adds to a shared text."""
 
 
 class Run(NamedTuple):
-    """What happened in a case. violations: in order of time. trail: its turns. The others are as in
-    ``Cluster``.
+    """What happened in a case.
+
+    * violations: in order of time.
+    * overlaps: how close a case that has held came to a race; see ``interleavings``.
+    * trail: its turns.
+
+    The other fields are as in ``Cluster``.
     """
 
     events: list[Any]
@@ -95,11 +94,7 @@ class Run(NamedTuple):
 
 
 def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
-    """The bounds of the invariants. They are generous, because they must also hold on the real
-    clock.
-
-    In a small pool, each request may have to wait for the timeouts of all before it.
-    """
+    """Return the invariants' bounds. They are generous, because they also apply in real time."""
     faults_s = sum(step.for_s for step in case.steps if isinstance(step, Fault))
     late_s = max((step.late_s for step in case.steps if isinstance(step, Request)), default=0.0)
     end_s = 2 * case.timeout_s + driver.lookup_s + faults_s + late_s
@@ -109,9 +104,8 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
     if not issubclass(driver, EngineCluster):
         return bounds
     if case.setup != Setup(options=case.setup.options):
-        end_s += case.timeout_s * max(
-            0, sum(isinstance(step, Request | Retry) for step in case.steps) - 1
-        )
+        # In a small pool, each request may have to wait for the timeouts of all before it.
+        end_s += case.timeout_s * max(0, count_requests(case.steps) - 1)
     return bounds._replace(
         end_s=end_s,
         isolates=True,
@@ -121,257 +115,301 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
     )
 
 
+class _Planned(NamedTuple):
+    """Something that the router or the injector does later. number: orders those of one time."""
+
+    t: float
+    number: int
+    action: Callable[[], None]
+
+
 class Player:
-    """Plays one case. ``start`` needs only its deployment, so a copy of a started player can play
-    others too.
-    """
+    """Plays one case. ``start`` reads only its deployment, so a fork can play any case of that."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._processes, self._emit = cluster, cluster.processes, cluster.emit
+        self._cluster = cluster
+        self._processes = cluster.processes
         self._engines = cluster if isinstance(cluster, EngineCluster) else None
         self._router = router.Router(cluster, self._later)
         self._injector = Injector(cluster, self._router, self._later)
-        self._agenda: list[tuple[float, int, Callable[[], None]]] = []
+        self._pace = Pace(cluster)
+        self._agenda: list[_Planned] = []
         self._numbers = itertools.count()
-        self._tick_s, self._quiet_turns, self._busy_turns, self._end_t = TURN_S, 0, 0, math.inf
+        self._end_t = math.inf
         self._trail: list[Moment] = []
-        self._enter(None)
+        self._begin_step(None)
+
+    def start(self) -> None:
+        """Start the cluster. Raises BadInput if it cannot start although nothing was done to it."""
+        gaps.called.clear()
+        late = late_starts(self._cluster.case)
+        for fault in late:
+            self._injector.begin(fault)
+        self._injector.start()
+        if late:
+            return
+        self._run_until(self._is_up, START_S)
+        if self._cluster.is_broken:
+            stopped = self._cluster.events[-1]
+            gaps.refuse([stopped.cause])
+            raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
+        for name, process in self._processes.items():
+            if self._engines and not process.is_ready:
+                raise BadInput(f"{name} does not start: it waits in {self._engines.waits_in(name)}")
+
+    def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
+        """Play a case, and check it.
+
+        * is_traced: return the events even if all invariants hold.
+        * end_t: the case is cut off at this time.
+        """
+        self._cluster.case = case
+        self._end_t = end_t
+        bounds = bounds_of(case, type(self._cluster))
+        if self._engines and case.interleaving:
+            self._engines.kernel.order = random.Random(case.interleaving)
+        self._trail = [Moment(step=None, points=tracer.take())]
+
+        for index, step in enumerate(case.steps):
+            if step not in late_starts(case) and not self._cluster.is_broken:
+                self._begin_step(index)
+                self._perform(step)
+        self._begin_step(len(case.steps))
+        self._await_the_end(bounds.end_s)
+        self._begin_step(None)
+
+        # Probes would only queue behind a request that hangs.
+        if not self._hangs(bounds):
+            self._check_recovery()
+        if _have_ended(self._router.requests):
+            self._check_idle_ranks()
+        return self._conclude(bounds, is_traced)
+
+    # -- the steps
+
+    def _begin_step(self, index: int | None) -> None:
+        """Count the turns of the trail from here. With None, they are not recorded."""
+        self._step = index
+        self._step_t = self._now
+        self._turns = itertools.count(1)
+
+    def _perform(self, step: Step) -> None:
+        match step:
+            case Request():
+                self._router.admit(step)
+            case Abort():
+                self._router.abort(step)
+            case Retry():
+                self._router.retry(step)
+            case Reset():
+                self._reset(step)
+            case Wait():
+                self._wait(step)
+            case Fault():
+                self._injector.begin(step)
+                self._processes.settle()
+
+    def _reset(self, step: Reset) -> None:
+        if self._engines and self._router.is_up(step.side):
+            # A shared cache loses what any engine has found in it, so the fault is the router's.
+            name = f"reset{next(self._numbers)}"
+            self._cluster.emit(trace.FaultBegan, router.NAME, name, "flush", ())
+            self._engines.reset(step.side, step.preempts)
+            self._cluster.emit(trace.FaultEnded, router.NAME, name, "flush")
+
+    def _wait(self, step: Wait) -> None:
+        if step.until and self._engines and self._router.requests:
+            latest = self._router.requests[-1]
+            memory = self._engines.memory
+            earlier_posts = memory.posts
+
+            def is_reached() -> bool:
+                if step.until == "decode" and "decode" in latest.reached:
+                    return True
+                if step.until == "transfer" and memory.posts > earlier_posts:
+                    return True
+                return not latest.legs
+
+            self._run_until(is_reached, UNTIL_S)
+        for _ in range(step.turns):
+            self._turn(TURN_S)
+        self._run_for(step.for_s)
+
+    # -- after the steps
+
+    def _await_the_end(self, end_s: float) -> None:
+        """Wait until all faults have ended, and all requests have ended or are overdue."""
+        self._run_until(lambda: not self._agenda, math.inf)
+        self._run_until(lambda: self._is_up() and not self._agenda, START_S)
+        if waiting := [routed for routed in self._router.requests if routed.legs]:
+            overdue_t = waiting[-1].admitted_t + end_s + TURN_S
+            self._run_until(lambda: _have_ended(waiting), overdue_t - self._now)
+        if self._engines:
+            # A fault may still hit a call that cleans up, but must not hit the probes.
+            if self._engines.fabric.armed:
+                for _ in range(CLEANUP_TURNS):
+                    self._turn(TURN_S)
+            self._engines.fabric.armed.clear()
+            self._run_until(lambda: not self._agenda, math.inf)
+
+    def _hangs(self, bounds: Bounds) -> bool:
+        if not self._engines or _have_ended(self._router.requests):
+            return False
+        events = [*self._cluster.events, trace.Marked(self._now, router.NAME, "end")]
+        return bool(invariants.judge(events, bounds, ["L1"]).violations)
+
+    def _check_recovery(self) -> None:
+        probes = self._probe()
+        has_failed = any(routed.legs or routed.cause for routed in probes)
+        if has_failed and not self._cluster.is_broken:
+            self._run_for(GRACE_S)
+            self._cluster.emit(trace.Healed, router.NAME)
+            self._probe()
+
+    def _probe(self) -> list[router.Routed]:
+        """Send requests through every DP rank, and wait for them.
+
+        They begin with the shared texts of the case, so wrong KV that a cache has kept is found.
+        """
+        engines = self._engines
+        requests = self._router.requests
+        texts = self._shared_texts()
+        if engines and engines.cache_faults and texts and self._router.is_up("decode"):
+            # Otherwise the probes would hit the prefix cache instead of the connector's.
+            engines.command("decode", "flush", True)
+            engines.evidence.flushes_before_probes = True
+        if self._cluster.is_broken:
+            return []
+        case = self._cluster.case
+        first = len(requests)
+        for _ in range(max(case.topology.prefill.dp, case.topology.decode.dp)):
+            for text, shared in texts.items() or [(0, 0)]:
+                room = PROBE_ROOMS + len(requests)
+                tokens = _probe_length(shared)
+                self._router.admit(Request(room=room, tokens=tokens, shared=shared, text=text))
+        probes = requests[first:]
+        self._run_until(lambda: _have_ended(probes), case.timeout_s + PROMPT_S)
+        return probes
+
+    def _shared_texts(self) -> dict[int, int]:
+        """Return how much of each shared text has been sent, as far as it fits into a probe."""
+        longest = min(PROMPT_MAX, self._cluster.token_limit - Request().answer) - PROBE_TOKENS
+        texts: dict[int, int] = {}
+        for routed in self._router.requests:
+            request = routed.job.request
+            if request.shared:
+                texts[request.text] = max(texts.get(request.text, 0), min(longest, request.shared))
+        return texts
+
+    def _check_idle_ranks(self) -> None:
+        engines = self._engines
+        if engines:
+            # Pages that wait for a timeout are released some time after the answer.
+            limit_s = 2 * engines.case.timeout_s + GRACE_S
+            self._run_until(lambda: not engines.holds_anything(), limit_s)
+        if not self._cluster.is_broken:
+            self._cluster.survey()
+        if engines and not engines.is_broken:
+            HitProbe(engines, self._router, self._run_until).check()
+            engines.survey_caches(self._run_until)
+
+    def _conclude(self, bounds: Bounds, is_traced: bool) -> Run:
+        cluster = self._cluster
+        engines = self._engines
+        cluster.emit(trace.Marked, router.NAME, "end")
+        if engines:
+            engines.unread.report()
+            engines.calls.merge()
+        run = Run(
+            events=[],
+            violations=[],
+            logged=cluster.logged,
+            has_loaded=cluster.has_loaded,
+            fired=frozenset(cluster.fired),
+            trail=(*self._trail, Moment(step=None, points=tracer.take())),
+        )
+        events = cluster.events
+        if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
+            # Most cases hold, and their events would only be copied through three processes.
+            return run._replace(overlaps=overlaps(events))
+
+        jobs = [routed.job for routed in self._router.requests]
+        if engines:
+            events = with_messages(engines, jobs)
+        violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
+        if engines and violations:
+            tracebacks = [raised.traceback for raised in cluster.evidence.raised]
+            gaps.refuse([*tracebacks, *cluster.logged.values()])
+            cluster.evidence.requests = [engines.as_sent(job) for job in jobs if not job.retries]
+        return run._replace(events=events, violations=violations, evidence=cluster.evidence)
+
+    # -- time
 
     @property
     def _now(self) -> float:
         return self._processes.clock.now
 
-    def start(self) -> None:
-        """Start the cluster. Raises BadInput if it cannot start although nothing was done to it."""
-        gaps.called.clear()
-        for fault in (late := late_starts(self._cluster.case)):
-            self._injector.begin(fault)
-        self._injector.start()
-        if not late:
-            self._run(self._is_up, START_S)
-            if self._cluster.is_broken:
-                stopped = self._cluster.events[-1]
-                gaps.refuse([stopped.cause])
-                raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
-            if self._engines and (
-                waiting := [name for name, each in self._processes.items() if not each.is_ready]
-            ):
-                raise BadInput(
-                    f"{waiting[0]} does not start: it waits in {self._engines.waits_in(waiting[0])}"
-                )
-
-    def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
-        """Perform the steps, and probe. is_traced: return the events even if all invariants hold.
-
-        end_t: the case is cut off at this time.
-        """
-        cluster, engines, self._end_t = self._cluster, self._engines, end_t
-        cluster.case, bounds = case, bounds_of(case, type(cluster))
-        if engines and case.interleaving:
-            engines.kernel.order = random.Random(case.interleaving)
-        self._trail = [Moment(None, points=take())]
-        for index, step in enumerate(case.steps):
-            if step not in late_starts(case) and not cluster.is_broken:
-                self._enter(index)
-                self._perform(step)
-        self._enter(len(case.steps))
-        self._finish(bounds.end_s)
-        self._enter(None)
-        is_open = engines and any(routed.legs for routed in self._router.requests)
-        now = [trace.Marked(self._now, router.NAME, "end")]
-        hangs = is_open and invariants.judge(cluster.events + now, bounds, ["L1"]).violations
-        if not hangs and not self._probe():
-            self._run(lambda: False, GRACE_S)
-            self._emit(trace.Healed, router.NAME)
-            self._probe()
-        if not any(routed.legs for routed in self._router.requests):
-            self._drain()
-            if not cluster.is_broken:
-                cluster.survey()
-            if engines and not cluster.is_broken:
-                HitProbe(engines, self._router, self._run).check()
-                engines.survey_caches(self._run)
-        self._emit(trace.Marked, router.NAME, "end")
-        if engines:
-            engines.unread.report()
-            engines.calls.merge()
-        events, trail = cluster.events, (*self._trail, Moment(None, points=take()))
-        if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
-            return Run(
-                [], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events), trail=trail
-            )
-        events = (
-            with_messages(engines, [each.job for each in self._router.requests])
-            if engines
-            else events
-        )
-        violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
-        if engines and violations:
-            gaps.refuse(
-                [*(each.traceback for each in cluster.evidence.raised), *cluster.logged.values()]
-            )
-            jobs = [each.job for each in self._router.requests if not each.job.retries]
-            cluster.evidence.requests = list(map(engines.as_sent, jobs))
-        fired = frozenset(cluster.fired)
-        return Run(
-            events,
-            violations,
-            cluster.logged,
-            cluster.has_loaded,
-            fired,
-            cluster.evidence,
-            trail=trail,
-        )
-
-    def _enter(self, step: int | None) -> None:
-        """Count the turns of the trail from here."""
-        self._step, self._step_t, self._turns = step, self._now, itertools.count(1)
-
     def _is_up(self) -> bool:
         return all(process.is_ready for process in self._processes.values())
 
-    def _perform(self, step: Step) -> None:
-        if isinstance(step, Request):
-            self._router.admit(step)
-        elif isinstance(step, Abort):
-            self._router.abort(step)
-        elif isinstance(step, Retry):
-            self._router.retry(step)
-        elif isinstance(step, Reset):
-            self._reset(step)
-        elif isinstance(step, Wait):
-            self._await(step.until)
-            for _ in range(step.turns):
-                self._tick(TURN_S)
-            self._run(lambda: False, step.for_s)
-        else:
-            self._injector.begin(step)
-            self._processes.settle()
+    def _later(self, delay_s: float, action: Callable[[], None]) -> None:
+        due_t = round(self._now + delay_s, 6)
+        heapq.heappush(self._agenda, _Planned(t=due_t, number=next(self._numbers), action=action))
 
-    def _reset(self, step: Reset) -> None:
-        """A shared cache loses what the requests of every engine have found in it, so they may
-        fail.
-        """
-        if self._engines and self._router.is_up(step.side):
-            name = f"reset{next(self._numbers)}"
-            self._emit(trace.FaultBegan, router.NAME, name, "flush", ())
-            self._engines.reset(step.side, step.preempts)
-            self._emit(trace.FaultEnded, router.NAME, name, "flush")
+    def _run_for(self, duration_s: float) -> None:
+        self._run_until(lambda: False, duration_s)
 
-    def _await(self, until: str | None) -> None:
-        if until and self._engines and self._router.requests:
-            latest, memory, posts = (
-                self._router.requests[-1],
-                self._engines.memory,
-                self._engines.memory.posts,
-            )
-            tests = {
-                "decode": lambda: "decode" in latest.reached,
-                "transfer": lambda: memory.posts > posts,
-            }
-            self._run(lambda: not latest.legs or tests.get(until, bool)(), 1.0)
-
-    # -- time
-
-    def _run(self, is_done: Callable[[], bool], limit_s: float) -> None:
-        end_t, self._tick_s, self._quiet_turns = round(self._now + limit_s, 6), TURN_S, 0
+    def _run_until(self, is_done: Callable[[], bool], limit_s: float) -> None:
+        end_t = round(self._now + limit_s, 6)
+        self._pace.reset()
         while self._now < end_t and not self._cluster.is_broken and not is_done():
-            next_t = min(end_t, self._agenda[0][0] if self._agenda else math.inf)
-            next_t = min([next_t, *(t for t in self._cluster.stops if t > self._now)])
-            next_t = (
-                min(next_t, self._engines.kernel.next_timer() + TURN_S) if self._engines else next_t
-            )
-            self._tick(max(min(self._tick_s, next_t - self._now), 1e-3))
+            next_t = min([end_t, *self._due_times()])
+            self._turn(max(min(self._pace.gap_s, next_t - self._now), GAP_MIN_S))
 
-    def _tick(self, by_s: float) -> None:
-        cluster, engines, seen = self._cluster, self._engines, len(self._cluster.events)
+    def _due_times(self) -> Iterator[float]:
+        """Yield the times that the clock must not skip."""
+        if self._agenda:
+            yield self._agenda[0].t
+        yield from (t for t in self._cluster.stops if t > self._now)
+        if self._engines:
+            yield self._engines.kernel.next_timer() + TURN_S
+
+    def _turn(self, gap_s: float) -> None:
+        """Let time pass, do what is due, and give each scheduler one step."""
+        cluster = self._cluster
+        engines = self._engines
         if cluster.is_broken:
             return
+        earlier_events = len(cluster.events)
+        cluster.is_active = False
         if engines:
-            engines.is_active, engines.kernel.is_busy = False, by_s <= TURN_S
-        self._processes.advance(by_s)
+            engines.kernel.is_busy = gap_s <= TURN_S
+        self._processes.advance(gap_s)
         after_s = self._now - self._step_t
-        while self._agenda and self._agenda[0][0] <= self._now:
-            heapq.heappop(self._agenda)[2]()
+        while self._agenda and self._agenda[0].t <= self._now:
+            heapq.heappop(self._agenda).action()
             self._processes.settle()
+
         cluster.turn()
         self._injector.supervise()
-        self._busy_turns = (
-            0 if cluster.ended else self._busy_turns + (self._quiet_turns <= QUICK_TURNS)
-        )
+        has_ended_leg = bool(cluster.ended)
         self._router.collect()
-        is_quiet = len(cluster.events) == seen and not (engines and engines.is_active)
+
+        was_active = len(cluster.events) > earlier_events or cluster.is_active
         if self._step is not None:
-            self._trail.append(Moment(self._step, next(self._turns), after_s, not is_quiet, take()))
-        self._quiet_turns = self._quiet_turns + 1 if is_quiet else 0
-        longest_s = TICK_MAX_S if self._quiet_turns > (QUICK_TURNS if engines else 0) else TURN_S
-        if longest_s > TURN_S and cluster.is_only_polling and self._processes.clock.is_virtual:
-            longest_s = min(
-                max(TICK_MAX_S, self._processes.next_alarm() - self._now), IDLE_TICK_MAX_S
-            )
-        if longest_s > TURN_S and engines and self._processes.clock.is_virtual:
-            silent_s = self._now - cluster.events[-1].t
-            longest_s = max(longest_s, SETTLED_TICK_S * (silent_s > SETTLED_S))
-            longest_s = HANG_TICK_S if silent_s > cluster.case.timeout_s + HANG_S else longest_s
-        cluster.is_broken |= self._now > self._end_t
-        self._tick_s = min(3 * self._tick_s, longest_s)
-        if engines and engines.busy:
-            self._tick_s = BUSY_STEP_S
-        if self._busy_turns > BUSY_TURNS and self._processes.clock.is_virtual:
-            self._tick_s = max(
-                self._tick_s, min(TURN_S * (self._busy_turns - BUSY_TURNS), TICK_MAX_S)
-            )
+            moment = Moment(self._step, next(self._turns), after_s, was_active, tracer.take())
+            self._trail.append(moment)
+        self._pace.after_turn(was_active, has_ended_leg)
+        if self._now > self._end_t:
+            cluster.is_broken = True
 
-    def _later(self, delay_s: float, action: Callable[[], None]) -> None:
-        heapq.heappush(self._agenda, (round(self._now + delay_s, 6), next(self._numbers), action))
 
-    # -- the end
+def _have_ended(requests: Iterable[router.Routed]) -> bool:
+    return not any(routed.legs for routed in requests)
 
-    def _finish(self, end_s: float) -> None:
-        """Wait until all faults have ended, and all requests have ended or are overdue."""
-        self._run(lambda: not self._agenda, math.inf)
-        self._run(lambda: self._is_up() and not self._agenda, START_S)
-        if waiting := [routed for routed in self._router.requests if routed.legs]:
-            end_t = waiting[-1].admitted_t + end_s + TURN_S
-            self._run(lambda: not any(routed.legs for routed in waiting), end_t - self._now)
-        if self._engines:
-            for _ in range(LAST_TURNS * bool(self._engines.fabric.armed)):
-                self._tick(TURN_S)
-            self._engines.fabric.armed.clear()
-            self._run(lambda: not self._agenda, math.inf)
 
-    def _probe(self) -> bool:
-        """Send a request through every DP rank. Returns whether all have succeeded.
-
-        The probes read the shared text from the prefix caches, so wrong KV that was left there is
-        found.
-        """
-        case, requests, first = (
-            self._cluster.case,
-            self._router.requests,
-            len(self._router.requests),
-        )
-        longest, texts = min(PROMPT_MAX, self._cluster.token_limit - 2) - 4, dict[int, int]()
-        for request in (each.job.request for each in requests if each.job.request.shared):
-            texts[request.text] = max(texts.get(request.text, 0), min(longest, request.shared))
-        if self._engines and self._engines.cache_faults and texts and self._router.is_up("decode"):
-            # so that they load from the connector's cache
-            self._engines.command("decode", "flush", True)
-            self._engines.evidence.flushes_before_probes = True
-        count = (
-            0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)
-        )
-        for text, shared in ([*texts.items()] or [(0, 0)]) * count:
-            # a page's end has bugs of its own
-            tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)
-            self._router.admit(
-                Request(PROBE_ROOMS + len(requests), tokens=tokens, shared=shared, text=text)
-            )
-        probes = requests[first:]
-        self._run(lambda: not any(routed.legs for routed in probes), case.timeout_s + PROMPT_S)
-        return self._cluster.is_broken or not any(routed.legs or routed.cause for routed in probes)
-
-    def _drain(self) -> None:
-        """Pages that wait for a timeout are released some time after the answer."""
-        if engines := self._engines:
-            self._run(lambda: not engines.holds_anything(), 2 * engines.case.timeout_s + GRACE_S)
+def _probe_length(shared: int) -> int:
+    """Return a length that avoids the end of a page, which has bugs of its own."""
+    tokens = shared + PROBE_TOKENS
+    is_near_page_end = tokens % PAGE_TOKENS in (PAGE_TOKENS - 1, 0, 1)
+    return shared + 1 if is_near_page_end else tokens

@@ -46,28 +46,29 @@ def obstacle(driver: type[Cluster], case: Case) -> str | None:
     if case.given != Given():
         case.given.check()
         driver.check(case.given)
-    return (
-        _option_obstacle(driver, case)
-        or _deployment_obstacle(driver, case)
-        or _step_obstacle(driver, case)
-    )
+    return deployment_obstacle(driver, case) or step_obstacle(driver, case)
+
+
+def deployment_obstacle(driver: type[Cluster], case: Case) -> str | None:
+    """Return why a driver cannot run the topology and the options of a case, if so."""
+    return _option_obstacle(driver, case) or _combination_obstacle(driver, case)
 
 
 def _option_obstacle(driver: type[Cluster], case: Case) -> str | None:
-    groups = [[set(card.split("+")) for card in group] for group in driver.options]
-    offered = sorted({option for group in groups for card in group for option in card})
+    groups = [[set(choice.split("+")) for choice in group] for group in driver.options]
+    offered = sorted({option for group in groups for choice in group for option in choice})
     for option in case.setup.options:
         if option not in offered:
             return f"the option {option!r}{nearest(option, offered) if offered else ''}"
     for group in groups:
         chosen = set().union(*group).intersection(case.setup.options) - driver.combinable
         for first, second in itertools.combinations(sorted(chosen), 2):
-            if not any({first, second} <= card for card in group):
+            if not any({first, second} <= choice for choice in group):
                 return f"{first} and {second}: they are alternatives for one setting"
     return None
 
 
-def _deployment_obstacle(driver: type[Cluster], case: Case) -> str | None:
+def _combination_obstacle(driver: type[Cluster], case: Case) -> str | None:
     if case.topology.alone and (not driver.is_cache or case.topology.second == "prefill"):
         return "an engine that runs alone"
     for pair, conflict in driver.conflicts(case.topology, case.setup).items():
@@ -86,7 +87,8 @@ def _deployment_obstacle(driver: type[Cluster], case: Case) -> str | None:
     return f"{needed}: its declaration does not accept that"
 
 
-def _step_obstacle(driver: type[Cluster], case: Case) -> str | None:
+def step_obstacle(driver: type[Cluster], case: Case) -> str | None:
+    """Return why a driver cannot perform one of the steps of a case, if so."""
     for number, step in enumerate(case.steps, 1):
         if isinstance(step, Fault) and case.topology.alone and step.target != "decode":
             return "a fault of prefill where decode runs alone"

@@ -1,5 +1,7 @@
-"""The router and the clients of a case: it sends each request's legs to the engines, and answers
-when they end.
+"""The router and the clients of a case. It sends each request's legs, and answers when they end.
+
+It also records ``GivenUp`` for a request that it has disturbed itself. The invariants allow such a
+request to fail.
 """
 
 from __future__ import annotations
@@ -21,11 +23,17 @@ SKIPPED: Final = {"prefill_lost": "prefill", "decode_lost": "decode", "local": "
 HANDSHAKE_S: Final = 1.0
 """A late leg needs this much of the other side's timeout to get in touch."""
 
+Later = Callable[[float, Callable[[], None]], None]
+"""Calls a function after so many seconds."""
+
 
 @dataclass
 class Routed:
-    """A request in the router. legs: the sides that have not ended it. reached: those that have
-    received it.
+    """A request in the router.
+
+    * legs: the sides that have not ended it.
+    * reached: the sides that have received it.
+    * cause: that of its first failure.
     """
 
     job: Job
@@ -37,51 +45,55 @@ class Routed:
 
 
 class Router:
-    """requests: all so far, by their number. later: calls a function after a delay."""
+    """The router of one cluster. requests: all so far, by their number."""
 
-    def __init__(
-        self, cluster: Cluster, later: Callable[[float, Callable[[], None]], None]
-    ) -> None:
-        self._cluster, self._later, self._emit = cluster, later, cluster.emit
+    def __init__(self, cluster: Cluster, later: Later) -> None:
+        self._cluster = cluster
+        self._later = later
+        self._emit = cluster.emit
         self.requests: list[Routed] = []
 
     def admit(self, request: Request) -> None:
         """Send a new request."""
-        topology, number, room = (
-            self._cluster.case.topology,
-            len(self.requests),
-            ROOM_BASE + request.room,
-        )
-        chosen = room if topology.balance == "follow_bootstrap_room" else number
-        prefill_dp = (chosen + request.dp_shift) % topology.prefill.dp
-        second = topology.second if request.second else None
+        topology = self._cluster.case.topology
+        number = len(self.requests)
+        room = ROOM_BASE + request.room
+        balanced_by = room if topology.balance == "follow_bootstrap_room" else number
         job = Job(
-            number, room, self._uses(room), prefill_dp, number % topology.decode.dp, request, second
+            number=number,
+            room=room,
+            attempt=self._uses(room),
+            prefill_dp=(balanced_by + request.dp_shift) % topology.prefill.dp,
+            decode_dp=number % topology.decode.dp,
+            request=request,
+            second=topology.second if request.second else None,
         )
-        if prefill_dp != chosen % topology.prefill.dp:
+        if request.dp_shift % topology.prefill.dp:
             self._emit(trace.FaultBegan, NAME, job.rid, "dp_override", ())
             self._emit(trace.FaultEnded, NAME, job.rid, "dp_override")
-        routed = self._open(
-            job, [side for side in SIDES[topology.alone :] if side != SKIPPED.get(request.route)]
-        )
+        sides = [side for side in topology.sides if side != SKIPPED.get(request.route)]
+        routed = self._open(job, list(sides))
         if request.route not in ("both", "local"):
             self._emit(trace.GivenUp, NAME, job.pair, request.route)
         elif request.tokens + request.answer > self._cluster.token_limit:
             self._emit(trace.GivenUp, NAME, job.pair, "near a limit")
-        for side in routed.legs[: 1 if self._cluster.is_prefill_first else None]:
+        for side in sides[:1] if self._cluster.is_prefill_first else sides:
             self._dispatch(side, routed)
 
     def retry(self, step: Retry) -> None:
         """Send a leg again, if it has been sent before."""
-        if (first := self._earlier(step.back)) and step.side in first.reached:
-            job = first.job
-            again = job._replace(
-                number=len(self.requests), attempt=self._uses(job.room), retries=job.retries or job
-            )
-            routed = self._open(again, [step.side])
-            for each in (job, again):
-                self._emit(trace.GivenUp, NAME, each.pair, "retried")
-            self._deliver(step.side, routed)
+        earlier = self._earlier(step.back)
+        if earlier is None or step.side not in earlier.reached:
+            return
+        job = earlier.job
+        again = job._replace(
+            number=len(self.requests), attempt=self._uses(job.room), retries=job.retries or job
+        )
+        routed = self._open(again, [step.side])
+        # The other side has only one leg, so either attempt may lose.
+        self._emit(trace.GivenUp, NAME, job.pair, "retried")
+        self._emit(trace.GivenUp, NAME, again.pair, "retried")
+        self._deliver(step.side, routed)
 
     def abort(self, step: Abort) -> None:
         """Abort a leg, unless it has ended."""
@@ -103,10 +115,8 @@ class Router:
 
     def is_up(self, side: str, engine: int = 0) -> bool:
         """Whether all ranks of an engine have started."""
-        processes, ranks = (
-            self._cluster.processes,
-            self._cluster.case.topology.ranks(side, engine=engine),
-        )
+        processes = self._cluster.processes
+        ranks = self._cluster.case.topology.ranks(side, engine=engine)
         return all(node.name in processes and processes[node.name].is_ready for node in ranks)
 
     def _uses(self, room: int) -> int:
@@ -116,16 +126,25 @@ class Router:
         return self.requests[-1 - back] if back < len(self.requests) else None
 
     def _open(self, job: Job, legs: list[str]) -> Routed:
-        topology, setup = self._cluster.case.topology, self._cluster.case.setup
-        self.requests.append(Routed(job, self._cluster.processes.clock.now, legs))
-        ranks = [
-            tuple(node.name for node in topology.ranks(side, job.dp(side), job.engine(side)))
-            for side in SIDES
-        ]
+        routed = Routed(job=job, admitted_t=self._cluster.processes.clock.now, legs=legs)
+        self.requests.append(routed)
+        setup = self._cluster.case.setup
         pages = math.ceil((job.request.tokens + job.request.answer) / PAGE_TOKENS) + 1
-        share = max(pages / min(map(setup.pages, SIDES)), 1 / setup.slots)
-        self._emit(trace.Admitted, NAME, job.rid, job.pair, *ranks, (), share)
-        return self.requests[-1]
+        self._emit(
+            trace.Admitted,
+            NAME,
+            rid=job.rid,
+            pair=job.pair,
+            prefill=self._ranks_of(job, "prefill"),
+            decode=self._ranks_of(job, "decode"),
+            # The invariants allow a timeout if the shares of the open requests fill a pool.
+            share=max(pages / min(map(setup.pages, SIDES)), 1 / setup.slots),
+        )
+        return routed
+
+    def _ranks_of(self, job: Job, side: str) -> tuple[str, ...]:
+        ranks = self._cluster.case.topology.ranks(side, job.dp(side), job.engine(side))
+        return tuple(node.name for node in ranks)
 
     def _dispatch(self, side: str, routed: Routed) -> None:
         if side == routed.job.request.late:
@@ -161,17 +180,21 @@ class Router:
         if side not in routed.legs:
             return
         routed.legs.remove(side)
-        routed.cause, is_next = (
-            routed.cause or cause,
-            self._cluster.is_prefill_first and side == "prefill",
-        )
-        is_cancelled = cause is not None and (is_next or self._cluster.case.topology.router_cancels)
-        if not routed.is_answered and (is_cancelled or not routed.legs):
-            routed.is_answered, job = True, routed.job
-            self._emit(
-                trace.Resulted, NAME, job.rid, job.pair, routed.cause is None, routed.cause, None
-            )
-            for other in list(routed.legs):
-                self._abort(other, routed)
-        elif is_next:
+        routed.cause = routed.cause or cause
+        is_decode_next = self._cluster.is_prefill_first and side == "prefill"
+        fails_at_once = is_decode_next or self._cluster.case.topology.router_cancels
+        is_over = not routed.legs or (cause is not None and fails_at_once)
+        if is_over and not routed.is_answered:
+            self._answer(routed)
+        elif is_decode_next:
             self._dispatch("decode", routed)
+
+    def _answer(self, routed: Routed) -> None:
+        """Answer the client, and cancel the leg that is left."""
+        routed.is_answered = True
+        job = routed.job
+        self._emit(
+            trace.Resulted, NAME, job.rid, job.pair, routed.cause is None, routed.cause, None
+        )
+        for side in list(routed.legs):
+            self._abort(side, routed)

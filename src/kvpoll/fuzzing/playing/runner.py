@@ -6,7 +6,6 @@ fork of that.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import gc
 import math
@@ -14,6 +13,7 @@ import resource
 import signal
 import traceback
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -42,6 +42,8 @@ from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.worker import WorkerEnded
 
 TEMPLATES_MAX: Final = 8
+"""Most started clusters to keep."""
+
 HANDSHAKE_END_T: Final = 10.0
 """By this time, the first request of a case has met its peer."""
 
@@ -53,7 +55,8 @@ forget threads.
 
 def prepare(driver: type[Cluster], real_time: bool = False) -> None:
     """Import the tested code. Raises BadInput."""
-    gc.disable()  # collections would take a quarter of an engine's import
+    # Collections would take a quarter of an engine's import.
+    gc.disable()
     try:
         if issubclass(driver, EngineCluster):
             modules.install(real_time)
@@ -68,6 +71,7 @@ def prepare(driver: type[Cluster], real_time: bool = False) -> None:
     finally:
         gc.freeze()
         gc.enable()
+    # The protocol is cached, so no fork has to read it.
     load()
 
 
@@ -75,53 +79,67 @@ def _hint(error: Exception) -> str:
     """What to do about an error in the backend's import, or else where it was raised."""
     if isinstance(error, ModuleNotFoundError) and error.name in ("sglang", "vllm", "torch"):
         return "; run this in the engine's environment"
-    frames = [
-        each
-        for each in traceback.extract_tb(error.__traceback__)
-        if not each.filename.startswith("<")
-    ]
-    return f" ({frames[-1].filename}:{frames[-1].lineno})"
+    frames = traceback.extract_tb(error.__traceback__)
+    innermost = next(frame for frame in reversed(frames) if not frame.filename.startswith("<"))
+    return f" ({innermost.filename}:{innermost.lineno})"
 
 
 def cpu_s() -> float:
     """The CPU time of this process, and of its children that have ended."""
-    return sum(
-        sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
-    )
+    usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
+
+
+@dataclass
+class _Template:
+    """A process with a started cluster, and the CPU time that it and its forks have used."""
+
+    process: Child
+    cpu_s: float = 0.0
 
 
 class Runner:
-    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code
-    does not start.
+    """Plays cases, after ``prepare``. It takes over the clocks of this process.
 
-    cases: about how many it will run.
-    warmed: the driver's warm-up cases, with their runs.
+    * cases: about how many it will run.
+    * warmed: the driver's warm-up cases, with their runs.
+
+    Raises BadInput if the tested code does not start.
     """
 
     def __init__(
         self, driver: type[Cluster], real_time: bool = False, cases: float = math.inf
     ) -> None:
-        self._driver, self._real_time = driver, real_time
-        # with their CPU time; the latest used is last
-        self._templates: dict[Case, tuple[Child, float]] = {}
+        self._driver = driver
+        self._real_time = real_time
+        # By deployment, the least recently used first.
+        self._templates: dict[Case, _Template] = {}
         self._late_refusals: dict[Case, str | None] = {}
         self._disk = Disk(driver.paths)
         self.warmed: list[tuple[Case, Run]] = []
         if issubclass(driver, EngineCluster):
             patches.install()
-            supported = [each for each in driver.warm_up if not obstacle(driver, each)]
-            for number, case in enumerate(() if real_time else supported):
-                may_lack_a_feature = contextlib.suppress(*[BadInput] * bool(number))
-                with self._disk.scratch(), watchdog.watching(), may_lack_a_feature:
-                    self.warmed.append((case, self._started(case).play(case, is_traced=False)))
+            if not real_time:
+                self._warm_up([case for case in driver.warm_up if not obstacle(driver, case)])
         elif not real_time:
             clock.install()
         prepare_to_fork(cases)
 
+    def _warm_up(self, cases: list[Case]) -> None:
+        """Play cases in this process, so that all forks share what they import and cache."""
+        for case in cases:
+            try:
+                with self._disk.scratch(), watchdog.watching():
+                    self.warmed.append((case, self._started(case).play(case, is_traced=False)))
+            except BadInput:
+                # The first is a plain case. The others need features that a release may lack.
+                if not self.warmed:
+                    raise
+
     @property
     def cpu_s(self) -> float:
         """The CPU time of this process and of all that it has started."""
-        return cpu_s() + sum(used_s for _, used_s in self._templates.values())
+        return cpu_s() + sum(template.cpu_s for template in self._templates.values())
 
     def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
         """As ``Player.play``. Raises BadInput if the driver cannot run the case, or its cluster
@@ -147,6 +165,7 @@ class Runner:
             return str(error)
 
     def _late_refusal(self, case: Case) -> str | None:
+        """Return the error with which a plain request is refused in a case's deployment."""
         plain = replace(deployment(case), steps=(Request(tokens=40),))
         if plain not in self._late_refusals:
             run = self._on_engines(plain, is_traced=True, end_t=HANDSHAKE_END_T)
@@ -156,29 +175,32 @@ class Runner:
 
     def _on_engines(self, case: Case, is_traced: bool, end_t: float) -> Run:
         self._driver.prepare_deployment(case)
-        if self._real_time:  # a fork would lose the threads of the real libraries
+        if self._real_time:
+            # A fork of a started cluster would lose the threads of the real libraries.
             return self._in_copy(None, case, is_traced, end_t)
-        key = deployment(case)
-        if key not in self._templates and len(self._templates) == TEMPLATES_MAX:
-            self._templates.pop(next(iter(self._templates)))[0].close()
-        is_started = key in self._templates
-        template = (
-            self._templates.pop(key)[0]
-            if is_started
-            else Child(partial(self._serve, key), _copy_process)
-        )
+        base = deployment(case)
+        was_started = base in self._templates
+        template = self._templates.pop(base) if was_started else self._new_template(base)
         try:
-            template.send((case, is_traced, end_t))
-            run, used_s = template.receive()
+            template.process.send((case, is_traced, end_t))
+            run, template.cpu_s = template.process.receive()
         except WorkerEnded:
-            if is_started:  # it only forks, so the tested code has not ended it
+            if was_started:
+                # Since its start it has only forked, so the tested code has not ended it.
                 raise
-            raise BadInput(f"the engines do not start: {_death(template.close())}") from None
+            status = template.process.close()
+            raise BadInput(f"the engines do not start: {_death(status)}") from None
         except BadInput:
-            template.close()
+            template.process.close()
             raise
-        self._templates[key] = template, used_s
+        self._templates[base] = template
         return Run(*run)
+
+    def _new_template(self, base: Case) -> _Template:
+        if len(self._templates) == TEMPLATES_MAX:
+            oldest = next(iter(self._templates))
+            self._templates.pop(oldest).process.close()
+        return _Template(process=Child(partial(self._serve, base), _copy_process))
 
     def _in_processes(self, case: Case) -> Run:
         processes = Processes(clock.Clock() if self._real_time else clock.VirtualClock())
@@ -196,18 +218,21 @@ class Runner:
         return player
 
     def _serve(
-        self, key: Case, requests: Iterable[tuple[Case, bool, float]]
+        self, base: Case, requests: Iterable[tuple[Case, bool, float]]
     ) -> Iterator[tuple[Run, float]]:
-        # a case is short, and a collection would make it depend on the cases before it
+        """Be a template process: start the cluster, and fork for each case."""
+        # A case is short, and a collection would make it depend on the cases before it.
         gc.disable()
         self._disk.branch()
         with watchdog.watching():
-            player = self._started(key)
+            player = self._started(base)
         for request in requests:
             yield self._in_copy(player, *request), cpu_s()
 
     def _in_copy(self, player: Player | None, case: Case, is_traced: bool, end_t: float) -> Run:
-        def play(_: Any) -> Iterator[Run]:
+        """Play a case in a fork. If the fork dies, that is the case's violation."""
+
+        def play(_: object) -> Iterator[Run]:
             self._disk.branch()
             with watchdog.watching():
                 yield (player or self._started(case)).play(case, is_traced, end_t)
@@ -225,7 +250,8 @@ class Runner:
 def stopped(case: Case, cause: str) -> Run:
     """The run of a case whose engines have ended without leaving events."""
     events = [trace.LoopStopped(0.0, router.NAME, "process", cause)]
-    return Run(events, invariants.judge(events, bounds_of(case), ["S10"]).violations, {}, False)
+    violations = invariants.judge(events, bounds_of(case), ["S10"]).violations
+    return Run(events=events, violations=violations, logged={}, has_loaded=False)
 
 
 def _death(status: int) -> str:

@@ -12,12 +12,14 @@ from typing import NamedTuple
 from kvpoll.fuzzing.findings.causes import Cause
 from kvpoll.fuzzing.findings.finding import Finding, finding_of
 from kvpoll.fuzzing.playing.cluster import Cluster
-from kvpoll.fuzzing.searching.search import Report, Search, is_reported
-from kvpoll.fuzzing.searching.worker import Suspect
+from kvpoll.fuzzing.searching.report import Report
+from kvpoll.fuzzing.searching.search import Search
+from kvpoll.fuzzing.searching.tasks import Suspect
+from kvpoll.fuzzing.searching.triage import is_reported
 
 
 class Change(NamedTuple):
-    """These parts of a finding can change after it has been sent."""
+    """The parts of a finding that can change after it has been sent."""
 
     seen: int
     causes: tuple[Cause, ...]
@@ -25,15 +27,16 @@ class Change(NamedTuple):
 
 
 class Update(NamedTuple):
-    """This is what has happened since the last update.
+    """What has happened since the last update.
 
-    counts: the report without its findings.
-    changes: one for each earlier finding.
-    unshrunk: what to report for each cause if the search is interrupted, or None if unchanged.
+    * counts: the report without its findings and sightings.
+    * changes: one for each earlier finding.
+    * unshrunk: what to report for each cause if the search is interrupted, or None if unchanged.
     """
 
     counts: Report
     new_findings: list[Finding]
+    new_sightings: list[Finding]
     changes: list[Change]
     unshrunk: list[tuple[Cause, Finding]] | None
 
@@ -42,23 +45,26 @@ def updates_of(search: Search, driver: type[Cluster]) -> Iterator[Update]:
     """Run a search, and yield an update for each of its reports."""
     variants_sent: list[int] = []
     unreported_sent: list[Suspect] = []
+    sightings_sent = 0
     for report in search:
         changes = [
             Change(seen=finding.seen, causes=finding.causes, new_variants=finding.variants[sent:])
             for finding, sent in zip(report.findings, variants_sent, strict=False)
         ]
-        unreported = search.unreported()
+        unreported = search.triage.unreported()
         unshrunk = None
         if unreported != unreported_sent:
             unshrunk = [(cause, finding_of(driver, case, run)) for cause, case, run in unreported]
         yield Update(
-            counts=replace(report, findings=[]),
+            counts=replace(report, findings=[], sightings=[]),
+            new_sightings=report.sightings[sightings_sent:],
             new_findings=report.findings[len(changes) :],
             changes=changes,
             unshrunk=unshrunk,
         )
         variants_sent = [len(finding.variants) for finding in report.findings]
         unreported_sent = unreported
+        sightings_sent = len(report.sightings)
 
 
 class Follower:
@@ -71,7 +77,11 @@ class Follower:
     def apply(self, update: Update) -> list[Finding]:
         """Bring the report up to date. Returns the new findings and variants."""
         earlier = self.report.findings
-        self.report = replace(update.counts, findings=earlier + update.new_findings)
+        self.report = replace(
+            update.counts,
+            findings=earlier + update.new_findings,
+            sightings=self.report.sightings + update.new_sightings,
+        )
         new = list(update.new_findings)
         for finding, change in zip(earlier, update.changes, strict=True):
             finding.seen = change.seen

@@ -1,20 +1,18 @@
-"""One process of a search. It runs batches of generated cases, and shrinks the cases that the
-search sends back.
-"""
+"""One process of a search. It runs batches of cases, and shrinks those that fail."""
 
 from __future__ import annotations
 
 import math
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
-from kvpoll.fuzzing.case import Case, Request, late_starts
-from kvpoll.fuzzing.findings.causes import Cause, causes_of, symptoms
-from kvpoll.fuzzing.findings.known import Known
+from kvpoll.fuzzing.case import Case, late_starts
+from kvpoll.fuzzing.findings.causes import causes_of, symptoms
 from kvpoll.fuzzing.generation.deployments import plain
+from kvpoll.fuzzing.generation.disturbances import REQUEST, Healthy, healthy_request
 from kvpoll.fuzzing.generation.interleavings import Batch
 from kvpoll.fuzzing.generation.shrinker import as_it_ran, shrink
 from kvpoll.fuzzing.playing.cluster import Cluster
@@ -22,93 +20,88 @@ from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.fuzzing.playing.refusals import Explainer, is_expected
 from kvpoll.fuzzing.playing.runner import Runner
+from kvpoll.fuzzing.searching.tasks import (
+    Answer,
+    Confirm,
+    Confirmed,
+    Explore,
+    Idle,
+    Played,
+    Refused,
+    Result,
+    Shrink,
+    Shrunk,
+    Started,
+    Suspect,
+    Task,
+)
 from kvpoll.fuzzing.system import namespace
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted
-
-SHRINK_CPU_S: Final = 15.0
-"""In a search of an engine that has a budget, one violation is shrunk for at most this long."""
 
 LATER_S: Final = 5.0
 """A simpler case is cut off so long after the time of the violation that it is to show."""
 
 
-class Suspect(NamedTuple):
-    """A violation, with the case and the run that show it."""
-
-    cause: Cause
-    case: Case
-    run: Run
-
-    def repeats(self, found: Iterable[Cause], known: Known | None) -> bool:
-        """Whether it adds nothing to these causes. Without known findings, another way to a mistake
-        is of interest.
-        """
-        return any(
-            each.matches(self.cause) and each.is_listed if known else each.explains(self.cause)
-            for each in found
-        )
-
-
-class Answer(NamedTuple):
-    """what: "ran" or "warmed" with a case and its run; "refused" with the reason, the number of
-    cases, the first of them, and whether a declared conflict explains it;
-    "shrunk", "unshrunk", "unrepeatable" or "worsened" with a suspect;
-    or "idle".
-    runs, cpu_s: what this worker has used so far.
-    """
-
-    what: str
-    value: Any
-    runs: int
-    cpu_s: float
+def serve(
+    driver: type[Cluster], end_t: float, cases: float, tasks: Iterable[Task]
+) -> Iterator[Answer]:
+    """Be a worker's process. cases: about how many the whole search runs."""
+    # Cases use fixed ports, so each worker needs a network of its own.
+    namespace.enter()
+    worker = Worker(driver, Runner(driver, cases=cases), end_t)
+    yield worker.answer(worker.start())
+    yield worker.answer(Idle())
+    for task in tasks:
+        yield from map(worker.answer, worker.perform(task))
+        yield worker.answer(Idle())
 
 
 class Worker:
-    """end_t: on the monotonic clock; only a run that completes a finding starts later.
+    """Performs tasks. After ``end_t`` on the monotonic clock, it only completes a finding."""
 
-    cases: how many the whole search generates.
-    """
+    def __init__(self, driver: type[Cluster], runner: Runner, end_t: float = math.inf) -> None:
+        self._driver = driver
+        self._is_engine = issubclass(driver, EngineCluster)
+        self._runner = runner
+        self._explainer = Explainer(driver, runner.refusal)
+        self._end_t = end_t
+        self._runs = 0
 
-    def __init__(self, driver: type[Cluster], end_t: float, cases: float = math.inf) -> None:
-        self._cases = cases
-        self._driver, self._end_t, self._runs = driver, end_t, 0
+    def answer(self, result: Result) -> Answer:
+        """Add what this worker has used to a result."""
+        return Answer(result=result, runs=self._runs, cpu_s=self._runner.cpu_s)
 
-    def serve(self, tasks: Iterable[Any]) -> Iterator[Answer]:
-        """A task is a list of cases; a suspect with the causes that need no more shrinking; or one
-        to confirm.
-        """
-        namespace.enter()  # cases use fixed ports
-        self._runner = Runner(self._driver, cases=self._cases)
-        self._explainer = Explainer(self._driver, self._runner.refusal)
-        for checked in (*self._runner.warmed, self._check_plain_request()):
-            yield self._answer("warmed", checked)
-        yield self._answer("idle")
-        for task in tasks:
-            if isinstance(task, Suspect):
-                yield from self._confirm(task)
-            else:
-                yield from self._explore(task) if isinstance(task, list) else [self._shrink(*task)]
-            yield self._answer("idle")
+    def start(self) -> Started:
+        """Serve one healthy request. Raises BadInput if the tested code cannot."""
+        # Without schedulers, the probe that follows every case is as good as any request.
+        case = replace(plain(self._driver), steps=(REQUEST,) if self._is_engine else ())
+        self._runs += 1
+        run = self._runner.play(case)
+        self._check_set_up(run)
+        healthy = healthy_request(case, run) if self._is_engine else Healthy()
+        return Started(warm_ups=[*self._runner.warmed, (case, run)], healthy=healthy)
 
-    def _answer(self, what: str, value: Any = None) -> Answer:
-        return Answer(what, value, self._runs, self._runner.cpu_s)
+    def perform(self, task: Task) -> Iterator[Result]:
+        """Yield the results of a task as they come."""
+        match task:
+            case Explore():
+                yield from self._explore(task.cases)
+            case Shrink():
+                yield self._shrink(task)
+            case Confirm() if self._is_regression(task.suspect):
+                yield Confirmed(task.suspect)
 
     def _play(self, case: Case, end_t: float = math.inf) -> Run:
         self._runs += 1
         return self._runner.play(case, is_traced=False, end_t=end_t)
 
-    def _check_plain_request(self) -> tuple[Case, Run]:
-        """A backend that cannot transfer one request is not set up correctly, and its search would
-        mean nothing.
-        """
-        steps = (Request(tokens=40),) * issubclass(self._driver, EngineCluster)
-        run = self._play(case := replace(plain(self._driver), steps=steps))
-        has_served = run.evidence.missed or any(
-            isinstance(event, WritePosted) for event in run.events
-        )
-        if has_served:  # so its violation is a finding
-            return case, run
+    def _check_set_up(self, run: Run) -> None:
+        """Raise BadInput if a plain request transfers nothing. A search would then mean nothing."""
+        has_posted = any(isinstance(event, WritePosted) for event in run.events)
+        if run.violations and (has_posted or run.evidence.missed):
+            # The connector is at work, so this violation is a finding.
+            return
         for violated in run.violations:
             if violated.invariant in ("L8", "L4", "S10"):
                 raise BadInput(
@@ -120,69 +113,73 @@ class Worker:
                 "output with --log FILE. A cache, or a connector with a proxy of its own, "
                 "must be declared: see docs/fuzz-own.md"
             )
-        return case, run
 
-    def _explore(self, cases: list[Case]) -> Iterator[Answer]:
-        """A deployment that the tested code refuses is left out. In a late start, that would look
-        like a crash.
-        """
-        batch = Batch(sorted(cases, key=lambda case: bool(late_starts(case))))
-        for done, case in enumerate(batch):
-            try:
-                if time.monotonic() < self._end_t:
-                    batch.overlaps[case] = (run := self._play(case)).overlaps
-                    yield self._answer("ran", (case, run))
-            except BadInput as error:
-                is_declared = is_expected(self._driver, case, str(error))
-                reason = self._explainer.explain(case, str(error))
-                yield self._answer("refused", (reason, len(cases) - done, case, is_declared))
+    def _explore(self, cases: list[Case]) -> Iterator[Played | Refused]:
+        # In a late start, a refused deployment would look like a crash. So those cases come last.
+        cases = sorted(cases, key=lambda case: bool(late_starts(case)))
+        batch = Batch(cases)
+        for index, case in enumerate(batch):
+            if time.monotonic() >= self._end_t:
                 return
-
-    def _confirm(self, suspect: Suspect) -> Iterator[Answer]:
-        """A harmless edit can move a known race into another case. A regression shows in other
-        interleavings too.
-        """
-        others = (
-            replace(suspect.case, interleaving=suspect.case.interleaving + by) for by in (1, 2)
-        )
-        if all(suspect.cause.key in causes_of(each, self._play(each)) for each in others):
-            yield self._answer("worsened", suspect)
-
-    def _shrink(self, suspect: Suspect, found: list[Cause], known: Known | None) -> Answer:
-        first, key = suspect, suspect.cause.key
-        violated = next(each for each in suspect.run.violations if key in symptoms(each))
-        has_limit = issubclass(self._driver, EngineCluster) and self._end_t < math.inf
-        limit_s = self._runner.cpu_s + (SHRINK_CPU_S if has_limit else math.inf)
-
-        def is_late() -> bool:
-            return time.monotonic() >= self._end_t or self._runner.cpu_s > limit_s
-
-        def shows(candidate: Case, end_t: float = math.inf) -> bool:
-            nonlocal suspect
             try:
-                run = self._play(candidate, end_t)
-            except BadInput:
+                run = self._play(case)
+            except BadInput as error:
+                yield Refused(
+                    cases=cases[index:],
+                    error=self._explainer.explain(case, str(error)),
+                    is_expected=is_expected(self._driver, case, str(error)),
+                )
+                return
+            batch.overlaps[case] = run.overlaps
+            yield Played(case, run)
+
+    def _is_regression(self, suspect: Suspect) -> bool:
+        """A harmless edit can move a known race into another case, but only in some orders."""
+        for offset in (1, 2):
+            case = replace(suspect.case, interleaving=suspect.case.interleaving + offset)
+            if suspect.cause.key not in causes_of(case, self._play(case)):
                 return False
-            cause = causes_of(candidate, run).get(key)
-            if not cause or not cause.is_same(first.cause) or cause.follows > first.cause.follows:
-                return False
-            suspect = Suspect(cause, candidate, run)
-            return True
+        return True
+
+    def _shrink(self, task: Shrink) -> Shrunk:
+        first = task.suspect
+        best = first
+        violated = next(each for each in first.run.violations if first.cause.key in symptoms(each))
+        cut_t = violated.t + LATER_S if violated.t else math.inf
+        # Real processes are so slow that a limit would leave every finding unshrunk.
+        end_cpu_s = self._runner.cpu_s + task.limit_cpu_s if self._is_engine else math.inf
+
+        def is_out_of_time() -> bool:
+            return time.monotonic() >= self._end_t or self._runner.cpu_s > end_cpu_s
 
         def fails(candidate: Case) -> bool:
-            is_over = (
-                is_late()
-                or suspect.repeats(found, known)
-                or (known and known.entry_for(suspect.cause, suspect.run))
-            )
-            return not is_over and shows(
-                candidate, violated.t + LATER_S if violated.t else math.inf
-            )
+            nonlocal best
+            is_known = task.known and task.known.entry_for(best.cause, best.run)
+            if is_known or best.repeats(task.found, task.known) or is_out_of_time():
+                return False
+            shown = self._reproduce(first, candidate, cut_t)
+            best = shown or best
+            return shown is not None
 
         trimmed = as_it_ran(first.case, first.run.fired, first.run.evidence.hit_calls)
         start = trimmed if trimmed != first.case and fails(trimmed) else first.case
-        smallest = shrink(start, fails, violated.pair[0] if violated.pair else None)
-        outcome = "unshrunk" if is_late() else "shrunk"
-        if shows(smallest) or shows(smallest):
-            return self._answer(outcome, suspect)
-        return self._answer("unrepeatable" if smallest == first.case else "unshrunk", first)
+        smallest = shrink(start, fails, room=violated.pair[0] if violated.pair else None)
+        is_minimal = not is_out_of_time()
+        # The finding needs a run that was not cut off. Real processes may need a second attempt.
+        if whole := self._reproduce(first, smallest) or self._reproduce(first, smallest):
+            return Shrunk(whole, is_minimal=is_minimal)
+        return Shrunk(first, is_minimal=False, is_repeatable=smallest != first.case)
+
+    def _reproduce(self, suspect: Suspect, case: Case, end_t: float = math.inf) -> Suspect | None:
+        """Run a case, and return its violation with the suspect's cause, if it has one."""
+        try:
+            run = self._play(case, end_t)
+        except BadInput:
+            return None
+        cause = causes_of(case, run).get(suspect.cause.key)
+        if cause is None or not cause.is_same(suspect.cause):
+            return None
+        if cause.follows and not suspect.cause.follows:
+            # Here it is only the effect of another violation.
+            return None
+        return Suspect(cause=cause, case=case, run=run)

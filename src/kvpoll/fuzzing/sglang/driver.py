@@ -11,12 +11,13 @@ from importlib import import_module
 from typing import Any, ClassVar, Final
 
 from kvpoll.fuzzing import architecture, limits
-from kvpoll.fuzzing.case import SIDES, Case, Engine, Node, Request, Setup, Topology
+from kvpoll.fuzzing.adapter_options import TRANSPORTS, kvpoll_paths
+from kvpoll.fuzzing.case import SIDES, Case, Engine, Node, Part, Request, Setup, Topology
 from kvpoll.fuzzing.checks.hits import Promise
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.fuzzing.playing.cluster import Job
-from kvpoll.fuzzing.playing.engine_cluster import TRANSPORTS, EngineCluster, kvpoll_paths
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.sglang import options
 from kvpoll.fuzzing.sglang.promises import promises_of
 from kvpoll.testing.backend import BackendConformance
@@ -69,7 +70,8 @@ class SchedulerCluster(EngineCluster):
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
-    pipelines, batch, has_limits = True, 20, True
+    pipelines = True
+    has_limits = True
     fields, implied = options.FIELDS, options.IMPLIED
     combinable = options.COMBINABLE
     warm_up = (
@@ -132,8 +134,9 @@ class SchedulerCluster(EngineCluster):
             _part("launch").check(given.words(side))
 
     @classmethod
-    def parts(cls, setup: Setup) -> tuple[str, ...]:
-        return "aux", *[each for each in setup.options if each in ("window", "mamba")] * 2
+    def parts(cls, setup: Setup) -> tuple[Part, ...]:
+        states: tuple[Part, ...] = ("window", "mamba")
+        return "aux", *(part for part in states if part in setup.options)
 
     @classmethod
     def evicting_pages(cls, case: Case) -> int:
@@ -246,9 +249,8 @@ class SchedulerCluster(EngineCluster):
         for name in (
             list(self._ranks) * TIMEOUT_TURNS * any(t <= kernel.clock.now for t in self.stops)
         ):
-            if name in self._waiting and not kernel[name].is_paused and self._waiting[name][0]():
-                self._waiting.pop(name)[1].notify()
-                kernel.settle()
+            if self._can_step(name):
+                self._give_turn(name)
         now = kernel.clock.now
         super().turn()
         due = (

@@ -1,6 +1,6 @@
 """Checks that decode gives a prefill up only after as many missed heartbeats as it should allow.
 
-The invariants cannot see this, because they allow a request to fail during any fault of its prefill.
+The invariants cannot see this: they allow a request to fail during any fault of its prefill.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def watch(manager: Any, calls: Calls) -> None:
         # A backend may also drop a prefill for other reasons than its heartbeats.
         is_by_count = manager.heartbeat_failures.get(address, 0) >= manager.max_failures
         if is_by_count and missed < manager.max_failures:
-            state = f"a prefill that has missed {missed} of {manager.max_failures}"
+            state = f"WaitingForInput: prefill has missed {missed} of {manager.max_failures}"
             calls.breach(calls.now(), None, RULE, state, sources.definition(original))
         return original(address, *rest, **more)
 

@@ -8,6 +8,7 @@ import json
 from typing import Any, Final, NamedTuple
 
 from kvpoll.fuzzing import architecture
+from kvpoll.fuzzing.adapter_options import kvpoll_options
 from kvpoll.fuzzing.case import (
     CHUNK_TOKENS,
     PAGE_TOKENS,
@@ -17,7 +18,6 @@ from kvpoll.fuzzing.case import (
 )
 from kvpoll.fuzzing.checks import tags
 from kvpoll.fuzzing.given import DP_ATTENTION, Given, merged
-from kvpoll.fuzzing.playing.engine_cluster import kvpoll_options
 from kvpoll.spec.source import BadInput
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000

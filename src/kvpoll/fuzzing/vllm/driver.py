@@ -89,7 +89,7 @@ class VllmCluster(EngineCluster):
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")
     has_rooms, has_limits, implied = False, True, IMPLIED
     combinable = COMBINABLE
-    batch, lookup_s = 20, 20.0
+    lookup_s = 20.0
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
@@ -139,12 +139,9 @@ class VllmCluster(EngineCluster):
             not is_concurrent,
             all(each.pipelines for each in connectors.all),
         )
-        cls.routes = (
-            "decode_lost",
-            "decode_rejects",
-            "local",
-            *["prefill_lost", "prefill_rejects"] * is_concurrent,
-        )
+        cls.routes = ("decode_lost", "decode_rejects", "local")
+        if is_concurrent:
+            cls.routes += ("prefill_lost", "prefill_rejects")
         cls.fields = merged(FIELDS, *(each.fields for each in connectors.all))
         cls.is_cache, cls.is_cache_shared = (
             caches == connectors.all,

@@ -7,8 +7,8 @@ from importlib import import_module
 from typing import Final
 from unittest.mock import patch
 
+from kvpoll.fuzzing.adapter_options import kvpoll_options, kvpoll_paths
 from kvpoll.fuzzing.libraries.device import current_stream
-from kvpoll.fuzzing.playing.engine_cluster import kvpoll_options, kvpoll_paths
 from kvpoll.fuzzing.vllm.declaration import (
     EXTRA,
     MODULE,

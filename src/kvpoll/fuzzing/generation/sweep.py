@@ -1,0 +1,148 @@
+"""Lists every small case once, simplest first. It needs no seed.
+
+Most bugs of a connector need one disturbance and at most two options. Those cases are few enough to
+play them all, and a random search would leave some of them to luck. They come in stages, so that a
+search that is cut short can say what it has covered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from kvpoll.fuzzing.case import Case, Request, Step
+from kvpoll.fuzzing.generation import traffic
+from kvpoll.fuzzing.generation.deployments import Deployments
+from kvpoll.fuzzing.generation.disturbances import REQUEST, Disturbances, Healthy
+from kvpoll.fuzzing.generation.pairs import Pairs
+from kvpoll.fuzzing.generation.traffic import POOL_PAGES, Script
+from kvpoll.fuzzing.given import CONTEXT
+from kvpoll.fuzzing.playing.cluster import Cluster
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.playing.refusals import step_obstacle
+
+RESERVED_TOKENS: Final = 8
+"""An engine may refuse a request that comes closer than this to its context length."""
+
+
+class Stage(NamedTuple):
+    """One kind of small case. title: what has been covered when all its cases have run."""
+
+    title: str
+    cases: list[Case]
+
+
+class Sweep:
+    """The small cases of one driver: its deployments, combined with scripts."""
+
+    def __init__(self, driver: type[Cluster], healthy: Healthy) -> None:
+        self._driver = driver
+        self._healthy = healthy
+        self._is_engine = issubclass(driver, EngineCluster)
+        self._deployments = Deployments(driver)
+        self._options = self._deployments.with_each_choice()
+        self._pairs = Pairs(self._deployments, [*self._deployments.small[1:], *self._options])
+        self._listed: set[Case] = set()
+        stages = (Stage(title, self._new(cases)) for title, cases in self._candidates().items())
+        self.stages = [stage for stage in stages if stage.cases]
+
+    def smaller_than(self, case: Case) -> list[Case]:
+        """Return the cases that test the pairs of a case again, after it has failed."""
+        base = replace(case, steps=())
+        if case not in self._served([base]):
+            return []
+        return self._new(self._served(self._pairs.smaller(base)))
+
+    def _new(self, candidates: Iterable[Case]) -> list[Case]:
+        """Return the candidates that the driver can perform, and that have not been listed yet."""
+        unlisted = (case for case in dict.fromkeys(candidates) if case not in self._listed)
+        cases = [case for case in unlisted if not step_obstacle(self._driver, case)]
+        self._listed.update(cases)
+        return cases
+
+    def _candidates(self) -> dict[str, Iterable[Case]]:
+        """Return the cases of each stage, in the order in which they run."""
+        deployments = self._deployments
+        plain = [deployments.plain]
+        small = deployments.small
+        options = self._options
+        combined = self._pairs.covering()
+        kinds = Disturbances
+        return {
+            "each small topology, without a fault": self._served(small),
+            "each brief disturbance": self._disturbed(plain, kinds.brief, kinds.at_start),
+            "a fault of each message and library call": self._disturbed(
+                plain, kinds.at_each_message, kinds.at_each_call
+            ),
+            "each small topology with the common disturbances": self._with_both_routers(
+                self._disturbed(small, kinds.common)
+            ),
+            "each option alone, without a fault": self._stressed([*plain, *options]),
+            "each disturbance that outlasts the timeouts": self._disturbed(plain, kinds.long),
+            "each large topology, without a fault": self._served(deployments.large),
+            "each disturbance at each scheduler step": self._disturbed(plain, kinds.at_each_step),
+            "all pairs of options and small topologies, without a fault": self._served(combined),
+            "each option with the common disturbances": self._disturbed(options, kinds.common),
+            "each way to end a request in a slow transfer or a queue": self._disturbed(
+                self._with_small_pools(small), kinds.in_slow_transfer, kinds.while_queued
+            ),
+            "each brief disturbance on each rank": self._disturbed(small, kinds.on_each_rank),
+            "each option with each brief disturbance": self._disturbed(options, kinds.brief),
+        }
+
+    def _served(self, bases: Iterable[Case]) -> Iterator[Case]:
+        script = traffic.shared_prefix() if self._is_engine else (REQUEST,)
+        return (_case(base, script) for base in bases)
+
+    def _stressed(self, bases: Iterable[Case]) -> Iterator[Case]:
+        """Yield the lengths, loads and request fields that an option has to cope with."""
+        for base in self._with_small_pools(bases):
+            yield _case(base, traffic.boundaries())
+            yield _case(base, traffic.conversation(self._driver, base))
+            for script in traffic.full_pool():
+                yield _case(base, script)
+            if self._driver.fields:
+                yield _case(base, traffic.fields(self._driver))
+
+    def _disturbed(
+        self, bases: Iterable[Case], *kinds: Callable[[Disturbances], Iterable[Script]]
+    ) -> Iterator[Case]:
+        for base in bases:
+            disturbances = Disturbances(self._driver, base, self._healthy)
+            # A router that cancels the other leg would hide a failure that does not reach the peer.
+            waiting = replace(base, topology=replace(base.topology, router_cancels=False))
+            for script in (script for kind in kinds for script in kind(disturbances)):
+                yield _case(waiting, script)
+                if self._driver.cache_faults:
+                    yield _case(waiting, disturbances.while_loading(script))
+
+    def _with_both_routers(self, cases: Iterable[Case]) -> Iterator[Case]:
+        for case in cases:
+            if not (case.topology.alone or self._driver.is_prefill_first):
+                yield replace(case, topology=replace(case.topology, router_cancels=True))
+            yield case
+
+    def _with_small_pools(self, bases: Iterable[Case]) -> Iterator[Case]:
+        """Yield deployments whose pools two requests can fill. Real processes have no pools."""
+        for base in bases if self._is_engine else ():
+            setup = replace(base.setup, prefill_pages=POOL_PAGES, decode_pages=POOL_PAGES, slots=4)
+            is_accepted = self._driver.accepts_setup(base.topology, setup)
+            yield replace(base, setup=setup) if is_accepted else base
+
+
+def _case(base: Case, script: Script) -> Case:
+    return replace(base, steps=tuple(_fitted(step, base) for step in script))
+
+
+def _fitted(step: Step, base: Case) -> Step:
+    """Return a step that suits a deployment, and the context length in the user's flags."""
+    if not isinstance(step, Request):
+        return step
+    tokens = step.tokens
+    for side in base.topology.sides:
+        if context := base.given.number(side, CONTEXT):
+            tokens = min(tokens, context - step.answer - RESERVED_TOKENS)
+    second = step.second and base.topology.second is not None
+    return replace(step, tokens=tokens, shared=min(step.shared, tokens), second=second)
