@@ -1,229 +1,143 @@
 """Searches released wheels for the bugs of bugs.toml, and writes reports/recall.md.
 
-    recall.py SEED [WORD...]
+    recall.py SEED [WORD...]         # one default search for each release and backend
+    recall.py witnesses [WORD...]    # replay each witness on the releases with and without its bug
 
-WORD selects the bugs with this engine, half, backend or release. Bugs with the same release and
-backend share a search. The fuzzer is told nothing about them. A finding or its variant counts if it
-fits a bug's `shows` and `needs`, and its case has no such violation in the release with the fix.
-
-With BASELINE=FOLDER, the fuzzer of that checkout runs instead, and its results are stored beside
-ours.
-With GUIDED=1, each search has a new corpus.
+WORD selects the bugs with this engine, group, backend or release. The fuzzer is told nothing about
+them. A reported case counts if it fits a bug's `shows` and `needs`, and has no such violation in the
+release with the fix.
 """
 
 import fcntl
-import itertools
 import json
-import os
-import re
-import subprocess
 import sys
-import tempfile
-import tomllib
-from pathlib import Path
 
+import known_bugs
+import measured_search
 import msgspec
+from known_bugs import BUGS, ROOT, as_lines, disturbances, in_release
 
-from kvpoll.fuzzing.case import Case, describe, ingredients
-from kvpoll.fuzzing.playing.runner import Runner, prepare
-from kvpoll.fuzzing.system.namespace import isolated
-from kvpoll.fuzzing.targets import driver_of
-from kvpoll.reports.pages.invariant_names import named
-from kvpoll.spec.source import BadInput
-from kvpoll.testing import fuzz
+from kvpoll.fuzzing.case import Case, describe
 
-ROOT = Path(__file__).resolve().parents[2]
-STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"
-BUGS = {
-    each["title"]: each
-    for each in tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"]
-}
-CPU_S = 300
-BASELINE, GUIDED = os.environ.get("BASELINE"), os.environ.get("GUIDED")
-BEGIN, END = "<!-- written by make recall -->", "<!-- end of the tables -->"
+STORE = ROOT / "reports" / "recall.json"
+PAGE = ROOT / "reports" / "recall.md"
+BEGIN = "<!-- written by make recall -->"
+END = "<!-- end of the tables -->"
 NAMES = {"sglang": "SGLang", "vllm": "vLLM"}
 
 
-def in_release(engine, release, *words):
-    """Run this script on one release, and return its exit status."""
-    folder = Path(f".venv-{engine}", "releases", release)
-    if not (ROOT / folder / ".unpacked").exists():
-        subprocess.run(["make", "-C", ROOT, folder / ".unpacked"], check=True)
-    path = os.pathsep.join([str(ROOT / folder), str(Path(BASELINE or ROOT, "src").resolve())])
-    variables = {
-        "PYTHONPATH": path,
-        "PYTHONHASHSEED": "0",
-        "TRITON_INTERPRET": "1",
-        "PYTHONWARNINGS": "ignore",
-    }
-    command = [ROOT / f".venv-{engine}" / "bin" / "python", __file__, *words]
-    return subprocess.run(command, env=os.environ | variables).returncode
+def replay_witnesses(bugs):
+    """Store what each witness shows before and after its fix. Returns whether all are valid."""
+    are_valid = True
+    for bug in sorted(bugs, key=lambda bug: (bug.backend, bug.present)):
+        if bug.witness:
+            before = known_bugs.violations(bug.engine, bug.present, bug.backend, bug.witness)
+            after = known_bugs.violations(bug.engine, bug.absent, bug.backend, bug.witness)
+            store(bug, "witness", {"before": before, "after": after})
+            is_valid = bug.shown_in(before or ()) and after is not None and not bug.shown_in(after)
+            print(f"{bug.title}: {'valid' if is_valid else 'INVALID'}", flush=True)
+            are_valid = are_valid and is_valid
+    return are_valid
 
 
-def shows(bug, finding):
-    return [
-        each
-        for each in finding.violations
-        if re.search(bug["shows"], f"{each.invariant} {each.node}: {each.text}")
-    ]
+def search(seed, bugs):
+    """Search the release on this process's path, until all of these bugs have been reported."""
+
+    def conclude(bug, progress, case):
+        result = {"seed": seed, "cpu_s": progress.cpu_s, "cases": progress.cases}
+        store(bug, "search", result | {"swept": progress.swept, "case": msgspec.to_builtins(case)})
+        print(f"{bug.title}: {'found' if case else 'missed'} at {progress.cpu_s} CPU s", flush=True)
+
+    left = list(bugs)
+    for progress in measured_search.search(bugs[0].backend, seed):
+        for finding in progress.reported:
+            for bug in list(left):
+                fits = bug.shown_in(as_lines(finding.violations)) and bug.has_trigger(finding.case)
+                if fits and bug.is_fixed_for(finding.case):
+                    conclude(bug, progress, finding.case)
+                    left.remove(bug)
+        if not left:
+            return
+    for bug in left:
+        conclude(bug, progress, None)
 
 
-def fits(bug, finding):
-    has = ", ".join(sorted(ingredients(finding.case)))
-    return shows(bug, finding) and all(re.search(each, has) for each in bug.get("needs", ()))
-
-
-def confirmed(titles, findings):
-    """For each bug, the first finding that fits it, and that the release with the fix does not
-    show.
-    """
-    found = {}
-    for release, group in itertools.groupby(sorted(titles, key=fixed_in), fixed_in):
-        if pairs := [
-            (title, each) for title in group for each in findings if fits(BUGS[title], each)
-        ]:
-            with tempfile.NamedTemporaryFile() as file:
-                Path(file.name).write_bytes(
-                    msgspec.json.encode([(title, each.case) for title, each in pairs])
-                )
-                if in_release(*release, "recheck", file.name):
-                    sys.exit(f"the replay on {release} has failed")
-                found |= dict(reversed(list(itertools.compress(pairs, json.load(file)))))
-    return found
-
-
-def fixed_in(title):
-    return BUGS[title]["engine"], BUGS[title]["absent"]
-
-
-def recheck(name):
-    """Replace each pair of a bug and a case in this file by whether the bug is gone. The engine is
-    imported once.
-    """
-    pairs = msgspec.json.decode(Path(name).read_bytes(), type=list[tuple[str, Case]])
-    driver = driver_of(BUGS[pairs[0][0]]["backend"])
-
-    def replay():
-        prepare(driver)
-        runner = Runner(driver)
-        for title, case in pairs:
-            try:
-                yield not shows(BUGS[title], runner.play(case))
-            except BadInput:  # a case that cannot run there proves nothing
-                yield False
-
-    Path(name).write_text(json.dumps(list(isolated(replay))))
-
-
-def search(seed, *titles):
-    """The limit is CPU time, so that a busy machine changes nothing. It includes the engine's
-    import.
-    """
-    findings = []
-
-    def note(finding):
-        print(f"at {finding.found_cpu_s:.0f} s: {finding!r}", file=sys.stderr, flush=True)
-        findings.extend([finding] * (finding.found_cpu_s <= CPU_S))
-
-    def stop_when_spent(report):
-        if report.cpu_s > CPU_S:
-            raise KeyboardInterrupt  # ends the search, and keeps its report
-
-    with tempfile.TemporaryDirectory() as folder:
-        more = {"seed": int(seed)} | ({"corpus": Path(folder, "corpus.json")} if GUIDED else {})
-        report = fuzz(
-            BUGS[titles[0]]["backend"], budget_s=1e6, until=note, progress=stop_when_spent, **more
-        )
-    if report.interrupted and report.cpu_s <= CPU_S:
-        raise KeyboardInterrupt
-    found = confirmed(titles, findings)
-    for title in titles:
-        result = {"cpu_s": round(report.cpu_s), "cases": report.cases, "branches": report.branches}
-        if finding := found.get(title):
-            broken = shows(BUGS[title], finding)[0].invariant
-            result |= {
-                "cpu_s": round(finding.found_cpu_s),
-                "broken": broken,
-                "case": msgspec.to_builtins(finding.case),
-            }
-        store(title, seed + ", baseline" * bool(BASELINE) + ", guided" * bool(GUIDED), result)
-        print(
-            f"{title}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s",
-            flush=True,
-        )
-
-
-def store(title, seed, result):
+def store(bug, key, result):
     with STORE.open("r+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         results = json.load(file)
-        results.setdefault(title, {})[seed] = result
-        STORE.write_text(
-            "{\n"
-            + ",\n".join(f"{json.dumps(key)}: {json.dumps(each)}" for key, each in results.items())
-            + "\n}\n"
-        )
+        results.setdefault(bug.title, {})[key] = result
+        lines = (f"{json.dumps(title)}: {json.dumps(each)}" for title, each in results.items())
+        STORE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
         PAGE.write_text(with_tables(PAGE.read_text(), results))
 
 
 def with_tables(page, results):
-    lines = []
-    for half in ("unscreened", "held out", "tuning"):
-        bugs = [each for each in BUGS.values() if each["half"] == half]
-        lines += [
-            f"## {half.capitalize()}",
-            "",
-            "| Bug | Kind | Release with the bug, with the fix | Seed: CPU time | Smallest case |",
-            "|---|---|---|---|---|",
-        ]
-        lines += [*(row(bug, results.get(bug["title"], {})) for bug in bugs), ""]
-        lines += [*branch_table(bugs, results), ""] if half == "held out" else []
-    return "\n".join([page.partition(BEGIN)[0] + BEGIN, "", *lines, END + page.partition(END)[2]])
-
-
-def branch_table(bugs, results):
-    yield "| Search | Seed | Cases | Branches of the connector | Of the scheduler |"
-    yield "|---|---|---:|---:|---:|"
-    searches = {
-        f"{NAMES[bug['engine']]} {bug['present']}; {bug.get('connector', bug['backend'])}": bug
-        for bug in bugs
+    """Return the page with the tables for these results."""
+    witnessed = [bug for bug in BUGS if bug.group == "known" and bug.witness]
+    sections = {
+        "Unscreened bugs": [bug for bug in BUGS if bug.group == "unscreened"],
+        "Known bugs that need no disturbance": [
+            bug for bug in witnessed if disturbances(bug.witness) == 0
+        ],
+        "Known bugs that need one disturbance": [
+            bug for bug in witnessed if disturbances(bug.witness) == 1
+        ],
+        "Known bugs that need several disturbances": [
+            bug for bug in witnessed if disturbances(bug.witness) > 1
+        ],
     }
-    for name, bug in searches.items():
-        for seed, each in sorted(results.get(bug["title"], {}).items()):
-            yield f"| {name} | {seed} | {each['cases']} | {' | '.join(map(str, each['branches'].values()))} |"
+    lines = []
+    for heading, bugs in sections.items():
+        searches = [results.get(bug.title, {}).get("search") for bug in bugs]
+        found = sum(bool(search and search["case"]) for search in searches)
+        unsearched = f" {searches.count(None)} were not searched for." if None in searches else ""
+        lines += [f"## {heading}", "", f"Found: {found} of {len(bugs)}.{unsearched}", ""]
+        lines += [
+            "| Bug | Release with it, with the fix | CPU time | Found by 0.6.0 | Reported case |"
+        ]
+        lines += ["|---|---|---|---|---|", *map(row, bugs, searches), ""]
+    lines += ["## Bugs without a witness", "", "| Bug | Why |", "|---|---|"]
+    lines += [f"| {bug.title} | {bug.no_witness} |" for bug in BUGS if not bug.witness]
+    return "\n".join(
+        [page.partition(BEGIN)[0] + BEGIN, "", *lines, "", END + page.partition(END)[2]]
+    )
 
 
-def row(bug, results):
-    times = [
-        f"{seed}: {each['cpu_s']} s" if "case" in each else f"{seed}: **missed**"
-        for seed, each in results.items()
+def row(bug, search):
+    title = f"{bug.title} (#{bug.pr})" if bug.pr else bug.title
+    releases = f"{NAMES[bug.engine]} {bug.present}, {bug.absent}; {bug.backend}"
+    result = "**missed**" if search else "not searched"
+    case = ""
+    if search and search["case"]:
+        phase = "sweep" if search["swept"] == search["cases"] else "after the sweep"
+        result = f"{search['cpu_s']} s, {phase}"
+        case = "; ".join(describe(msgspec.convert(search["case"], Case)))
+        case = case.replace("prefill with one rank, decode with one rank", "1P1D")
+    earlier = "yes" if bug.found_by_0_6_0 else "no" if bug.group == "known" else "not run"
+    return f"| {title} | {releases} | {result} | {earlier} | {case} |"
+
+
+def main(action, *words):
+    if action == "search-here":
+        seed, *titles = words
+        return search(int(seed), [bug for bug in BUGS if bug.title in titles])
+    bugs = [bug for bug in BUGS if set(words) <= {bug.engine, bug.group, bug.backend, bug.present}]
+    if not bugs or not (action.isdigit() or action == "witnesses"):
+        return __doc__
+    if action == "witnesses":
+        return not replay_witnesses(bugs)
+    together = {}
+    for bug in bugs:
+        # Without a witness, whatever fitted a known bug's rule would be another bug.
+        if bug.witness or bug.group == "unscreened":
+            together.setdefault((bug.engine, bug.present, bug.backend), []).append(bug.title)
+    statuses = [
+        in_release(engine, release, __file__, "search-here", action, *titles).wait()
+        for (engine, release, _), titles in together.items()
     ]
-    cases = [
-        f"{each['broken']}: {'; '.join(describe(msgspec.convert(each['case'], Case)))}"
-        for each in results.values()
-        if "case" in each
-    ]
-    smallest = named(min(cases, key=len, default="")).replace(
-        "prefill with one rank, decode with one rank", "1P1D"
-    )
-    title = bug["title"] + (f" (#{bug['pr']})" if "pr" in bug else "")
-    releases = f"{NAMES[bug['engine']]} {bug['present']}, {bug['absent']}; {bug.get('connector', bug['backend'])}"
-    return (
-        f"| {title} | {bug['kind']} | {releases} | {'; '.join(times) or 'not run'} | {smallest} |"
-    )
-
-
-def main(seed, *words):
-    groups = {}
-    for title, bug in BUGS.items():
-        if set(words) <= {bug[key] for key in ("engine", "half", "backend", "present")}:
-            groups.setdefault((bug["engine"], bug["present"], bug["backend"]), []).append(title)
-    return max(
-        in_release(engine, release, "search", seed, *titles)
-        for (engine, release, _), titles in groups.items()
-    )
+    return any(statuses)
 
 
 if __name__ == "__main__":
-    action = {"search": search, "recheck": recheck}.get(sys.argv[1])
-    sys.exit(action(*sys.argv[2:]) if action else main(*sys.argv[1:]))
+    sys.exit(main(*sys.argv[1:]) if sys.argv[1:] else __doc__)

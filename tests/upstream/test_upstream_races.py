@@ -15,11 +15,12 @@ SEARCH = """
 import sys
 from pathlib import Path
 from kvpoll.testing import fuzz
-from kvpoll.fuzzing.api import without_schedulers
 from upstream_races import RACES
 
 is_shown_by = RACES["25125"].is_shown_by
-next(filter(is_shown_by, fuzz(without_schedulers("mooncake"), cases=1, seed=33, until=is_shown_by).findings)).save(Path(sys.argv[1]))
+findings = fuzz("mooncake", sweep="only", cases=80).findings
+variants = [variant for finding in findings for variant in finding.variants]
+next(filter(is_shown_by, findings + variants)).save(Path(sys.argv[1]))
 """
 
 
