@@ -22,12 +22,20 @@ confirm-findings-sglang: $(lastword $(FOUND_IN))
 
 fuzz-gate: $(GATE_ON:%=fuzz-gate-%)
 
+# Writes a file of known findings, runs the gate with other jobs and another order of sets, and plants regressions.
+# $(1): the engine's Python, with its variables. $(2): the backend. SWEEP='--cases 300' shortens the sweep.
+define MEASURE_GATE
+mkdir -p out && rm -f out/known-$(2).json
+PYTHONHASHSEED=0 $(1) -P -m kvpoll fuzz $(2) --sweep $(SWEEP) --out out/gate --known out/known-$(2).json --update-known
+PYTHONHASHSEED=1 $(1) -P -m kvpoll fuzz $(2) --sweep $(SWEEP) --out out/gate --known out/known-$(2).json --jobs 2
+PYTHONHASHSEED=0 $(1) tests/upstream/gate.py $(2) out/known-$(2).json $(ARGS)
+endef
+
 fuzz-gate-vllm: $(firstword $(FOUND_IN))
-	@PYTHONHASHSEED=0 $(call ON_VLLM,0.36.0) $(VLLM)/bin/python tests/upstream/gate.py NixlConnector out/known-vllm.json $(ARGS)
+	@$(call MEASURE_GATE,$(call ON_VLLM,0.36.0) $(VLLM)/bin/python,NixlConnector)
 
 fuzz-gate-sglang: $(lastword $(FOUND_IN))
-	@PYTHONHASHSEED=0 $(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python tests/upstream/gate.py mooncake out/known-sglang.json \
-	    --cases 400 --seed-cases 60 $(ARGS)
+	@$(call MEASURE_GATE,$(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python,mooncake)
 
 test-mori: $(FULL_STAMP)
 	@$(VENV_PYTHON) -m pip download -qq --disable-pip-version-check --no-deps --only-binary :all: \

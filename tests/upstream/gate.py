@@ -1,5 +1,4 @@
-"""Measures whether a file of known findings hides regressions, and whether it reports known causes
-as new.
+"""Measures whether the sweep, with a file of known findings, reports planted regressions.
 
 Run it in the engine's environment. reports/fuzz-gate.md has the method and the results.
 """
@@ -7,25 +6,23 @@ Run it in the engine's environment. reports/fuzz-gate.md has the method and the 
 from __future__ import annotations
 
 import argparse
-import itertools
-import json
 import math
 import random
-import time
 from collections import Counter
 from pathlib import Path
 
 from planting import SITES_MAX, Planter
 
-from kvpoll.fuzzing.case import Case, Request, deployment, late_starts
+from kvpoll.fuzzing.case import deployment, late_starts
 from kvpoll.fuzzing.findings.causes import causes_of
-from kvpoll.fuzzing.findings.known import add_known, describe_entry, digest, load_known
-from kvpoll.fuzzing.generation.generator import generate
+from kvpoll.fuzzing.findings.known import load_known
+from kvpoll.fuzzing.generation.sweep import Sweep
 from kvpoll.fuzzing.playing.runner import Runner, prepare
-from kvpoll.fuzzing.searching.search import Search
+from kvpoll.fuzzing.searching.report import Report
+from kvpoll.fuzzing.searching.tasks import Shrink, Shrunk
+from kvpoll.fuzzing.searching.triage import Triage
 from kvpoll.fuzzing.searching.worker import Worker
 from kvpoll.fuzzing.system import namespace
-from kvpoll.fuzzing.system.forks import Child
 from kvpoll.fuzzing.targets import driver_of
 from kvpoll.spec.source import BadInput
 
@@ -34,198 +31,99 @@ FILES = {
     "mooncake": r"/disaggregation/(mooncake|common)/conn\.py",
 }
 TRIES = 6
-"""A regression that causes no new violation in so many of the cases that reach its line counts as
-harmless.
-"""
+"""A regression that causes no new violation in so many cases that reach it counts as harmless."""
 
 
-def searched(driver, seed, cases, path):
-    """Yields the progress of one search, and returns its report. Its processes end with it."""
+class Gate:
+    """A connector in which regressions can be switched on, and the first cases of its sweep."""
 
-    def serve(_):
-        shown_s = 0.0
-        for report in Search(
-            driver, seed, time.monotonic(), math.inf, cases, known=load_known(path)
-        ):
-            if report.elapsed_s > shown_s + 60:
-                shown_s = report.elapsed_s
-                yield f"  ... {report.cases} of {cases} cases, {report.runs} runs, {report.cpu_s:.0f} s of CPU"
-        yield report
+    def __init__(self, backend, known, count):
+        self.planter = Planter(FILES[backend])
+        self.known = known
+        self.driver = driver_of(backend)
+        prepare(self.driver)
+        self.runner = Runner(self.driver)
+        self.worker = Worker(self.driver, self.runner)
+        stages = Sweep(self.driver, self.worker.start().healthy).stages
+        cases = [case for stage in stages for case in stage.cases if not late_starts(case)]
+        # What each case shows and reaches without a regression.
+        self.symptoms = {}
+        self.sites = {}
+        for case in cases[:count]:
+            self._start_unchanged(case)
+            self.planter.reached[:] = bytes(SITES_MAX)
+            self.symptoms[case] = set(causes_of(case, self.runner.play(case, is_traced=False)))
+            self.sites[case] = {site for site, hit in enumerate(self.planter.reached[:]) if hit}
 
-    child = Child(serve)
-    try:
-        while isinstance(answer := child.receive(), str):
-            yield answer
-        return answer
-    finally:
-        child.close()
+    def verdict(self, site, rng):
+        """Return how the gate treats one regression."""
+        reaching = [case for case, sites in self.sites.items() if site in sites]
+        result = "harmless"
+        for tried, case in enumerate(rng.sample(reaching, len(reaching))):
+            # The gate runs all cases, so a regression that one has hidden gets the others too.
+            if result == "HIDDEN" or (result == "harmless" and tried < TRIES):
+                result = self._planted(site, case) or result
+        return result
 
+    def _start_unchanged(self, case):
+        self.runner.play(deployment(case), is_traced=False, end_t=0)
 
-def other_seeds(driver, seeds, cases, path):
-    """A new finding with the rule, side and code of an entry may be a known cause. Its steps are
-    printed to decide.
-    """
-    entries = load_known(path).known
-    for seed in seeds:
-        report = yield from searched(driver, seed, cases, path)
-        yield f"seed {seed}: {report.cases} cases, {report.known} known violations, {len(report.findings)} new findings"
-        for number, finding in enumerate(report.findings):
-            finding.save(path.with_name(f"{path.stem}-{seed}-{number}.jsonl"))
-            for entry in dict.fromkeys(each.entry() for each in finding.causes if not each.follows):
-                if not any(each.covers(entry) for each in entries):
-                    kind = (
-                        "like an entry"
-                        if any(each.is_same(entry) for each in entries)
-                        else "unlike all entries"
-                    )
-                    yield f"  {kind}: {describe_entry(entry)}"
-            yield "      " + repr(finding).partition("\n  logged")[0].replace("\n", "\n      ")
+    def _planted(self, site, case):
+        """Return the verdict on one case with one regression, or None if nothing new is violated."""
+        self._start_unchanged(case)
+        templates = self.runner._templates
+        unchanged = set(templates)
+        self.planter.active[site] = 1
+        try:
+            run = self.runner.play(case, is_traced=False)
+            is_worse = causes_of(case, run).keys() - self.symptoms[case]
+            return self._triage(case, run) if is_worse else None
+        except BadInput:
+            return None
+        finally:
+            self.planter.active[site] = 0
+            for base in templates.keys() - unchanged:
+                templates.pop(base).process.close()
 
-
-def verdict(worker, known, case, run):
-    """How a search treats one run. It shrinks only where that could change the outcome."""
-    search = Search(worker._driver, 0, 0, math.inf, 0, known=known, coverage=False)
-    search._examine(case, run)
-    for (suspect,) in search._suspects.values():
-        if any(each.is_same(suspect.cause) for each in known.known):
-            suspect = worker._shrink(suspect, [], known).value
-        if not search._is_explained(suspect):
-            return "no entry fits"
-    return (
-        "the case used to hold"
-        if any(list(worker._confirm(each)) for each in search._worsened)
-        else "HIDDEN"
-    )
-
-
-def regressions(driver, planter, first, count, seed, path):
-    """Half of the lines are drawn from those that a plain request runs, and half from
-    the others.
-    """
-    worker, known, draw = Worker(driver, math.inf), load_known(path), random.Random(seed)
-    later = itertools.islice(generate(seed, driver), len(known.cases))
-    cases = list(itertools.islice(later, first))
-    worker._runner, symptoms = Runner(driver), {}
-
-    def reached(case):
-        worker._runner.play(deployment(case), False, 0)  # the start of a cluster stays unchanged
-        planter.reached[:] = bytes(SITES_MAX)
-        symptoms[case] = set(causes_of(case, worker._play(case)))
-        return {site for site in range(len(planter.sites)) if planter.reached[site]}
-
-    plain = reached(Case(steps=(Request(tokens=40),)))
-    lines = {
-        case: reached(case)
-        for case in cases
-        if digest(driver.title, case) in known.cases and not late_starts(case)
-    }
-    rare = set().union(*lines.values()) - plain
-    chosen = [
-        site
-        for pool in (plain, rare)
-        for site in draw.sample(sorted(pool), min(len(pool), count // 2))
-    ]
-    reaching = {site: [case for case in lines if site in lines[case]] for site in chosen}
-    tried = {site: draw.sample(cases, min(TRIES, len(cases))) for site, cases in reaching.items()}
-    verdicts = {}
-    # a search would run all cases, so those that are still hidden get them
-    for is_second_round in (False, True):
-        for case in lines:
-            for site in chosen:
-                is_due = (
-                    verdicts.get(site) == "HIDDEN" and case in reaching[site]
-                    if is_second_round
-                    else case in tried[site]
-                )
-                if is_due and verdicts.get(site) != "no entry fits":
-                    found = _planted(worker, planter, site, known, case, symptoms[case])
-                    if (
-                        found
-                        and found != verdicts.get(site)
-                        and (found != "HIDDEN" or site not in verdicts)
-                    ):
-                        verdicts[site] = found
-                        yield f"{planter.sites[site]}: {found}" + " so far" * (found == "HIDDEN")
-    rest = list(later)
-    for site in [site for site, found in verdicts.items() if found == "HIDDEN"]:
-        verdicts[site] = in_any(worker, planter, site, known, rest)
-        yield f"{planter.sites[site]}, in the file's other cases: {verdicts[site]}"
-    yield from (
-        f"HIDDEN: {planter.sites[site]}" for site, found in verdicts.items() if found == "HIDDEN"
-    )
-    yield f"{len(chosen)} regressions, {len(verdicts)} with a new violation: {json.dumps(Counter(verdicts.values()))}"
+    def _triage(self, case, run):
+        """Treat one run as a search does, but shrink only where an entry might then fit."""
+        report = Report()
+        triage = Triage(self.driver, report, self.known)
+        triage.examine(case, run)
+        while not report.findings and (task := triage.next_task(self.worker, math.inf)):
+            may_fit = any(entry.is_same(task.suspect.cause) for entry in self.known.known)
+            if isinstance(task, Shrink) and not may_fit:
+                return "no entry fits"
+            for result in self.worker.perform(task):
+                if not isinstance(result, Shrunk):
+                    return "the case used to hold"
+                triage.add_shrunk(self.worker, result)
+        return "no entry fits" if report.findings else "HIDDEN"
 
 
-def in_any(worker, planter, site, known, cases):
-    """The first verdict by which one of these cases reports a regression that it does not report
-    without it.
-    """
-    for case in cases:
-        if digest(worker._driver.title, case) in known.cases and not late_starts(case):
-            found = _planted(worker, planter, site, known, case, set())
-            if (
-                found not in (None, "HIDDEN")
-                and verdict(worker, known, case, worker._play(case)) == "HIDDEN"
-            ):
-                return found
-    return "HIDDEN"
-
-
-def _planted(worker, planter, site, known, case, before):
-    """The verdict on one case with one regression, or None if it has no new violation."""
-    templates = worker._runner._templates
-    if deployment(case) not in templates:
-        worker._runner.play(deployment(case), False, 0)
-    unchanged, planter.active[site] = set(templates), 1
-    try:
-        run = worker._play(case)
-        return verdict(worker, known, case, run) if causes_of(case, run).keys() - before else None
-    except BadInput:
-        return None
-    finally:
-        planter.active[site] = 0
-        for key in templates.keys() - unchanged:
-            templates.pop(key)[0].close()
+def measure(given):
+    """Draw half of the lines from those that plain requests run, and half from the others."""
+    gate = Gate(given.backend, load_known(given.known), given.cases)
+    rng = random.Random(given.seed)
+    plain, *others = gate.sites.values()
+    verdicts = Counter()
+    for sites in (plain, set().union(*others) - plain):
+        for site in rng.sample(sorted(sites), min(len(sites), given.regressions // 2)):
+            verdict = gate.verdict(site, rng)
+            verdicts[verdict] += 1
+            yield f"{gate.planter.sites[site]}: {verdict}"
+    yield str(dict(verdicts))
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("backend", choices=FILES)
-    parser.add_argument("known", type=Path, help="the file of known findings to write")
-    parser.add_argument(
-        "--seed", type=int, default=100, help="of that file; the next ones are the new seeds"
-    )
-    parser.add_argument("--cases", type=int, default=500, help="for that file; 0 keeps it")
-    parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--seed-cases", type=int, default=100)
-    parser.add_argument("--regressions", type=int, default=60)
-    parser.add_argument(
-        "--regression-cases", type=int, default=80, help="the first so many of the file's cases"
-    )
+    parser.add_argument("known", type=Path, help="the file that `kvpoll fuzz --sweep` has written")
+    parser.add_argument("--seed", type=int, default=100, help="selects the regressions")
+    parser.add_argument("--regressions", type=int, default=30)
+    parser.add_argument("--cases", type=int, default=80, help="the first so many of the sweep")
     given = parser.parse_args()
-
-    def measure():
-        planter, path = Planter(FILES[given.backend]), given.known.resolve()
-        prepare(driver := driver_of(given.backend))
-        if given.cases:
-            path.parent.mkdir(exist_ok=True)
-            path.unlink(missing_ok=True)
-            add_known(path, [])
-            yield f"{driver.title}: searching {given.cases} cases, which takes some minutes"
-            report = yield from searched(driver, given.seed, given.cases, path)
-            add_known(
-                path, [cause for each in report.findings for cause in each.causes], report.outcomes
-            )
-        yield from map(describe_entry, load_known(path).known)
-        yield from other_seeds(
-            driver, range(given.seed + 1, given.seed + 1 + given.seeds), given.seed_cases, path
-        )
-        if given.regressions:
-            yield from regressions(
-                driver, planter, given.regression_cases, given.regressions, given.seed, path
-            )
-
-    for line in namespace.isolated(measure):
+    for line in namespace.isolated(lambda: measure(given)):
         print(line, flush=True)
 
 

@@ -3,8 +3,8 @@ invariants.
 
 Read in this order:
 
-* ``case``: a topology, a set-up and a list of steps. ``generation`` draws, mutates and shrinks
-  cases.
+* ``case``: a topology, a set-up and a list of steps. ``generation`` lists the small cases, draws
+  random ones, and shrinks those that fail.
 * ``playing``: performs a case on a cluster. ``checks`` observes the tested code meanwhile.
 * ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over
   stand-in ``libraries``.
