@@ -256,7 +256,7 @@ upstream: $(UPSTREAM_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@$(SGLANG)/bin/python tests/upstream/upstream_table.py $(ARGS)
 
 recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
-	@$(VENV_PYTHON) tests/upstream/recall.py $(or $(ARGS),1000)
+	@PYTHONPATH=tests $(VENV_PYTHON) tests/upstream/recall.py $(or $(ARGS),1000)
 
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)

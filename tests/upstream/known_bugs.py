@@ -3,7 +3,7 @@
 As a script, this is the process behind ``violations``: ``known_bugs.py BACKEND``.
 """
 
-import functools
+import atexit
 import json
 import os
 import re
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
+from support import processes
 
 from kvpoll.fuzzing.case import Case, Request, Wait, ingredients
 from kvpoll.fuzzing.playing.runner import Runner, prepare
@@ -22,6 +23,9 @@ from kvpoll.fuzzing.targets import driver_of
 from kvpoll.spec.source import BadInput
 
 ROOT = Path(__file__).resolve().parents[2]
+REPLAY_LIMIT_S = 900
+
+_replayers = {}
 
 
 class Bug(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -78,38 +82,34 @@ def as_lines(violations):
     return [f"{violated.invariant} {violated.node}: {violated.text}" for violated in violations]
 
 
-def in_release(engine, release, *words, **options):
-    """Start Python with a release of an engine on its path."""
+def in_release(engine, release, *words):
+    """Return the command that runs Python with a release of an engine, which it unpacks."""
     folder = Path(f".venv-{engine}", "releases", release)
     if not (ROOT / folder / ".unpacked").exists():
         subprocess.run(["make", "-C", ROOT, folder / ".unpacked"], check=True)
-    variables = {
-        "PYTHONPATH": os.pathsep.join([str(ROOT / folder), str(ROOT / "src")]),
-        "PYTHONHASHSEED": "0",
-        "TRITON_INTERPRET": "1",
-        "PYTHONWARNINGS": "ignore",
-    }
+    path = os.pathsep.join(str(ROOT / part) for part in (folder, "src", "tests"))
+    variables = ["PYTHONHASHSEED=0", "TRITON_INTERPRET=1", "PYTHONWARNINGS=ignore"]
     python = ROOT / f".venv-{engine}" / "bin" / "python"
-    return subprocess.Popen([python, *words], env=os.environ | variables, **options)
-
-
-@functools.lru_cache(maxsize=4)
-def _replayer(engine, release, backend):
-    """Return the pipes of a process that has imported a release. It ends when they are dropped."""
-    process = in_release(
-        engine, release, __file__, backend, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
-    pipes = process.stdin, process.stdout
-    process.stdin = process.stdout = None
-    return pipes
+    return ["env", f"PYTHONPATH={path}", *variables, python, *words]
 
 
 def violations(engine, release, backend, case):
     """Return the violations of a case on a release, as lines, or None if it cannot run there."""
-    cases, answers = _replayer(engine, release, backend)
-    cases.write(msgspec.json.encode(case) + b"\n")
-    cases.flush()
-    return json.loads(answers.readline())
+    if (release, backend) not in _replayers:
+        command = in_release(engine, release, __file__, backend)
+        _replayers[release, backend] = processes.Process(command)
+    replayer = _replayers[release, backend]
+    replayer.write_line(msgspec.json.encode(case).decode())
+    return json.loads(replayer.read_line(REPLAY_LIMIT_S))
+
+
+@atexit.register
+def close_replayers():
+    """End the processes of ``violations``. Each has imported an engine, and needs a gigabyte."""
+    while _replayers:
+        _, replayer = _replayers.popitem()
+        with replayer:
+            replayer.finish()
 
 
 def _serve(backend):

@@ -10,6 +10,7 @@ release with the fix.
 
 import fcntl
 import json
+import subprocess
 import sys
 
 import known_bugs
@@ -28,15 +29,27 @@ NAMES = {"sglang": "SGLang", "vllm": "vLLM"}
 
 def replay_witnesses(bugs):
     """Store what each witness shows before and after its fix. Returns whether all are valid."""
+    witnessed = [bug for bug in bugs if bug.witness]
+    # An import takes longer than all cases of a release, so each is imported once.
+    together = {}
+    for bug in witnessed:
+        for release in (bug.present, bug.absent):
+            together.setdefault((bug.engine, release, bug.backend), []).append(bug)
+    shown = {}
+    for (engine, release, backend), group in together.items():
+        print(f"replaying on {NAMES[engine]} {release}, {backend}", flush=True)
+        for bug in group:
+            shown[bug, release] = known_bugs.violations(engine, release, backend, bug.witness)
+        known_bugs.close_replayers()
+
     are_valid = True
-    for bug in sorted(bugs, key=lambda bug: (bug.backend, bug.present)):
-        if bug.witness:
-            before = known_bugs.violations(bug.engine, bug.present, bug.backend, bug.witness)
-            after = known_bugs.violations(bug.engine, bug.absent, bug.backend, bug.witness)
-            store(bug, "witness", {"before": before, "after": after})
-            is_valid = bug.shown_in(before or ()) and after is not None and not bug.shown_in(after)
-            print(f"{bug.title}: {'valid' if is_valid else 'INVALID'}", flush=True)
-            are_valid = are_valid and is_valid
+    for bug in witnessed:
+        before = shown[bug, bug.present]
+        after = shown[bug, bug.absent]
+        store(bug, "witness", {"before": before, "after": after})
+        is_valid = bug.shown_in(before or ()) and after is not None and not bug.shown_in(after)
+        print(f"{bug.title}: {'valid' if is_valid else 'INVALID'}", flush=True)
+        are_valid = are_valid and is_valid
     return are_valid
 
 
@@ -133,7 +146,7 @@ def main(action, *words):
         if bug.witness or bug.group == "unscreened":
             together.setdefault((bug.engine, bug.present, bug.backend), []).append(bug.title)
     statuses = [
-        in_release(engine, release, __file__, "search-here", action, *titles).wait()
+        subprocess.call(in_release(engine, release, __file__, "search-here", action, *titles))
         for (engine, release, _), titles in together.items()
     ]
     return any(statuses)

@@ -32,8 +32,8 @@ CALLS_MAX: Final = 5000
 """A livelock must not fill the trace."""
 
 
-class Moment(NamedTuple):
-    """A place in a trace: after so many of the cluster's events, and so many earlier moments."""
+class Position(NamedTuple):
+    """A place in a trace: after so many of the cluster's events, and so many earlier positions."""
 
     events: int
     number: int
@@ -47,12 +47,12 @@ class Calls:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._numbers = itertools.count()
-        self._events: list[tuple[Moment, trace.Event]] = []
+        self._events: list[tuple[Position, trace.Event]] = []
         self._last_results: dict[tuple[str, trace.Pair | None, str], str] = {}
 
-    def now(self, node: str = "") -> Moment:
-        """Return the present moment, on a node or else in the calling process."""
-        return Moment(
+    def now(self, node: str = "") -> Position:
+        """Return the present position, on a node or else in the calling process."""
+        return Position(
             events=len(self._cluster.events),
             number=next(self._numbers),
             t=self._cluster.processes.clock.now,
@@ -60,7 +60,13 @@ class Calls:
         )
 
     def add(
-        self, at: Moment, job: Job | None, call: str, result: str, code: str, is_poll: bool = False
+        self,
+        at: Position,
+        job: Job | None,
+        call: str,
+        result: str,
+        code: str,
+        is_poll: bool = False,
     ) -> None:
         """Record a call that began ``at``. A poll is recorded only when its result changes."""
         pair = job.pair if job and job.room else None
@@ -70,7 +76,7 @@ class Calls:
         self._last_results[at.node, pair, call] = result
         self.insert(at, trace.Called(at.t, at.node, pair, call, result, code))
 
-    def breach(self, at: Moment, job: Job | None, rule: str, state: str, code: str) -> None:
+    def breach(self, at: Position, job: Job | None, rule: str, state: str, code: str) -> None:
         """Record that the contract is broken (S10), once for each rank and rule.
 
         * rule: what the connector has done, such as "reporting finished_sending twice".
@@ -83,8 +89,8 @@ class Calls:
             request = job.incarnation if job else NOBODY
             self.insert(at, trace.IllegalFactRaised(at.t, at.node, "request", request, rule, state))
 
-    def insert(self, at: Moment, event: trace.Event) -> None:
-        """Put an event into the trace at an earlier moment."""
+    def insert(self, at: Position, event: trace.Event) -> None:
+        """Put an event into the trace at an earlier position."""
         self._events.append((at, event))
 
     def merge(self) -> None:

@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from typing import Any, ClassVar, Final
 
 from kvpoll.fuzzing.checks import sources
-from kvpoll.fuzzing.checks.calls import Calls, Moment
+from kvpoll.fuzzing.checks.calls import Calls, Position
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.system.rebinding import around
 from kvpoll.fuzzing.virtual.kernel import Process, current, running
@@ -31,7 +31,7 @@ class Unread:
     def __init__(self, cluster: Cluster, calls: Calls) -> None:
         self._cluster = cluster
         self._calls = calls
-        self.failed: dict[Any, tuple[Moment, Process]] = {}
+        self.failed: dict[Any, tuple[Position, Process]] = {}
         Unread.present = self
         _install()
 
@@ -56,7 +56,7 @@ class Unread:
                 stopped = trace.LoopStopped(at.t, at.node, "unawaited task's", str(raised))
                 self._calls.insert(at, stopped)
 
-    def _could_have_read(self, process: Process, raised_at: Moment) -> bool:
+    def _could_have_read(self, process: Process, raised_at: Position) -> bool:
         is_recent = self._cluster.processes.clock.now < raised_at.t + PATIENCE_S
         if self._cluster.is_broken and is_recent:
             return False

@@ -162,15 +162,6 @@ class Cause(Data, frozen=True):
             self.invariant, self.symptom, tuple(sorted(needs)), note=self.note, code=self.code
         )
 
-    def resembles(self, other: Cause) -> bool:
-        """The same, with any disturbance of each family and any warnings. The other is then
-        probably nothing new.
-        """
-        is_alike = self.key == other.key or self.invariant == other.invariant == "S1"
-        return is_alike and (
-            self.names_its_place or _families(self.needs) <= _families(other.needs)
-        )
-
     def _is_reached_by(self, shrunk: Cause) -> bool:
         """``explains`` for a shrunk case, which may reach the same warnings by other disturbances,
         or the same race without the delay that has widened it.

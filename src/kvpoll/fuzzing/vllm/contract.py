@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.fuzzing.checks.calls import Calls, Moment, brief, signature
+from kvpoll.fuzzing.checks.calls import Calls, Position, brief, signature
 from kvpoll.fuzzing.checks.sources import definition
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.system.rebinding import around
@@ -36,7 +36,7 @@ class Contract:
     ) -> None:
         self._calls, self._scheduler, self._jobs = calls, scheduler, jobs
         # by kind and request: when the scheduler got the report
-        self._reported: dict[tuple[str, str], Moment] = {}
+        self._reported: dict[tuple[str, str], Position] = {}
         self._reporters: dict[tuple[str, str], str] = {}  # the code that made it
         self._ranks: dict[tuple[str, str], set[str]] = {}  # the workers that have made it
         self._loading: set[str] = set()
@@ -156,7 +156,7 @@ class Contract:
                 if request is not None and request.is_finished():
                     freed.add(rid)
 
-    def _check(self, at: Moment, kind: str, rid: str, request: Any) -> None:
+    def _check(self, at: Position, kind: str, rid: str, request: Any) -> None:
         code = self._reporters.get((kind, rid), self._outer)
         other = self._reported.get((SENDING if kind == RECVING else RECVING, rid))
         if (kind, rid) in self._reported:
@@ -176,7 +176,7 @@ class Contract:
         elif kind == RECVING and not request.is_finished():
             self._loading.discard(rid)
 
-    def _breach(self, at: Moment, rid: str, rule: str, code: str) -> None:
+    def _breach(self, at: Position, rid: str, rule: str, code: str) -> None:
         request = self._scheduler.requests.get(rid)
         state = request.status.name if request else "freed" if rid in self._jobs else "unknown"
         self._calls.breach(at, self._jobs.get(rid), rule, state, code)
