@@ -21,6 +21,12 @@ def read_faults(path: Path) -> Source:
     return source
 
 
+def strike_facts() -> dict[str, str]:
+    """Return the ``strike`` of each kind that has one."""
+    entries = read_faults(FAULTS_PATH).data["fault"]
+    return {name: entry["strike"] for name, entry in entries.items() if "strike" in entry}
+
+
 def kinds_with(trait: str) -> tuple[str, ...]:
     """Return the names of the kinds that have this trait, in the order of the table."""
     source = read_faults(FAULTS_PATH)

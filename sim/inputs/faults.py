@@ -125,6 +125,7 @@ class Kind:
     traits: its properties among those that the table's ``[trait]`` explains.
     targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
     needs: the key in ``NEEDS`` of what a scenario must have for it, if anything.
+    strike: the sender's fact that shows which requests it has hit, if there is one.
     """
 
     name: str
@@ -138,6 +139,7 @@ class Kind:
     traits: Sequence[str] = ()
     targets: str = ""
     needs: str = ""
+    strike: str = ""
 
     def target_problem(self, target: str, activity: str) -> str | None:
         """Return why this kind cannot act on a node, or None if it can."""

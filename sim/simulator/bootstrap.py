@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvpoll.sim.simulator.world import World
-from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested
+from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested, Surveyed
 from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
 from kvpoll.statemachine.ranks.host import HttpDetail
 from kvpoll.statemachine.roles import Registry
@@ -29,6 +29,7 @@ class BootstrapServer:
     slow_s: the delay that faults add to each request.
     error_share: the share of requests that faults answer with 500.
     registry: the prefill ranks that have registered.
+    has_missed_exit: a rank's call to unregister has failed since the tables were last emptied.
     dp_table: the prefill DP rank of each room.
     """
 
@@ -40,6 +41,7 @@ class BootstrapServer:
         self.slow_s = 0.0
         self.error_share = 0.0
         self.registry = Registry()
+        self.has_missed_exit = False
         self.dp_table = DpTable(world.machines.dp_entry, world.profile)
         self._is_expiring = False
         self._draw = world.random(f"{name}/errors")
@@ -56,6 +58,7 @@ class BootstrapServer:
         world.alive[self.name] = True
         if amnesia:
             self.registry = Registry()
+            self.has_missed_exit = False
             self.dp_table.filed.clear()
         world.emit(NodeStarted(t=world.now, node=self.name, epoch=self.epoch))
         self._is_expiring = False
@@ -67,6 +70,14 @@ class BootstrapServer:
             self.up = False
             self.world.alive[self.name] = False
             self.world.emit(NodeStopped(t=self.world.now, node=self.name, epoch=self.epoch))
+
+    def survey_after_drain(self) -> None:
+        """Trace the ranks that are still listed, although all have unregistered (R1)."""
+        if self.up and self.registry.ranks and not self.has_missed_exit:
+            tables = (("listed_ranks", len(self.registry.ranks)),)
+            self.world.emit(
+                Surveyed(t=self.world.now, node=self.name, tables=tables, gauges=(), overdue=0)
+            )
 
     # -- HTTP as a client sees it
 
@@ -120,6 +131,8 @@ class BootstrapServer:
             world.emit(
                 Answered(t=world.now, node=client, server=self.name, route=route, status=status)
             )
+        if route == "DELETE /route" and status not in HTTP_STATUS.values():
+            self.has_missed_exit = True
         reply(status, body)
 
     # -- what the server does

@@ -137,7 +137,9 @@ class Cluster:
         self.router.engine_drained(engine.name)
         self.disturb(engine.name)
         if isinstance(engine, PrefillEngine):
-            self.server_of(engine.name).stop()
+            server = self.server_of(engine.name)
+            server.survey_after_drain()
+            server.stop()
 
     def restart(self, engine: Engine) -> None:
         """Start an engine that is down, and its bootstrap server with empty tables."""

@@ -330,7 +330,7 @@ class BoundedMaps(TimedMonitor):
 
 class RetryBudget(Monitor):
     """R3. In any second, a node sends one server at most ``repeats_per_s`` Requested events with
-    repeat > 0.
+    repeat > 0. Every registration of a rank counts too, because a healthy one registers once.
     """
 
     invariant = "R3"
@@ -342,9 +342,10 @@ class RetryBudget(Monitor):
         )
 
     def on_requested(self, event: trace.Requested) -> None:
-        if event.repeat <= 0:
+        if event.repeat > 0:
+            self._tally.count(event.node)
+        elif event.route != "PUT /route":
             return
-        self._tally.count(event.node)
         times = self._times[event.node, event.server]
         times.append(event.t)
         if len(times) == times.maxlen and event.t - times[0] < WINDOW_S:

@@ -361,7 +361,8 @@ class HonestTimer(RequestMonitor, OutageMonitor):
     A receiver's "waiting" timeout must follow an Addressed of that node and pair: before that, the
     peer had nowhere to write. At a sender's "bootstrap" timeout, no receiver of the pair may have
     been in WaitingForInput without an Addressed for ``NOTICE_S``: such a peer waits only for its
-    own memory, and has had the time to say so.
+    own memory, and has had the time to say so. Nor may a receiver report ``admission_timeout``
+    after an Addressed.
 
     A receiver that was paused at any time since it opened the room is excused, because its own
     timeout, which would have ended the request first, was paused too. The same holds if a rank of
@@ -424,6 +425,9 @@ class HonestTimer(RequestMonitor, OutageMonitor):
         if event.role == "receiver":
             if event.detail == "waiting" and (event.node, pair) not in self._addressed:
                 text = "gave up waiting for a peer that had not been told where to write"
+                self.violate(event.t, event.node, pair, text)
+            elif event.cause == "admission_timeout" and (event.node, pair) in self._addressed:
+                text = "blamed its own memory for a timeout, although it had published its pages"
                 self.violate(event.t, event.node, pair, text)
         elif event.detail == "bootstrap" and pair in self._holding:
             cut_t = self.cut_off_until(self._ranks.get(pair, ()))

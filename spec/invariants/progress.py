@@ -30,6 +30,8 @@ SLOWING: Final = kinds_with("slows")
 LOSS_DETECTORS: Final = ("Ping", "Missed")
 """The messages by which two ranks find out that another one was lost."""
 
+DEATH_HEARTBEATS: Final = 3
+
 
 class PatientMonitor(RequestMonitor, TimedMonitor):
     """Allows each request ``stall_s`` per step, and tracks which nodes a fault keeps from acting.
@@ -108,9 +110,11 @@ class _Moving:
     states: the poll of each rank that has opened it, or "Published" once decode sent its pages.
     computed: the prefill ranks that have computed a chunk.
     due: the deadline for its next step.
+    lost: the ranks that have stopped since the two sides met.
+    lost_t: since when the others have been able to notice that.
     """
 
-    __slots__ = ("computed", "decode", "due", "prefill", "rank_count", "states")
+    __slots__ = ("computed", "decode", "due", "lost", "lost_t", "prefill", "rank_count", "states")
 
     def __init__(self, event: trace.Admitted) -> None:
         self.prefill = event.prefill
@@ -119,6 +123,15 @@ class _Moving:
         self.states: dict[str, str] = {}
         self.computed: set[str] = set()
         self.due = 0.0
+        self.lost: tuple[str, ...] = ()
+        self.lost_t = 0.0
+
+    @property
+    def sides_have_met(self) -> bool:
+        """Return whether all ranks know their peers, and have not finished."""
+        polls = {self.states.get(node) for node in self.prefill}
+        has_published = all(self.states.get(node) == "Published" for node in self.decode)
+        return has_published and polls <= {"WaitingForInput", "Transferring"}
 
     @property
     def needs(self) -> Collection[str]:
@@ -139,7 +152,10 @@ class NoStall(PatientMonitor):
     Waiting for memory, for a computation or for a write that has started is no stall. Nothing is
     due while one of the request's ranks is down, slowed or cut off from the others; nor, until
     decode has found prefill, while that holds for its bootstrap server or prefill reports that it
-    is not ready. A request ends here when one of its ranks stops; L1 remains.
+    is not ready.
+
+    If a rank stops after the two sides have met, another must fail the request within
+    ``recover_s`` and ``DEATH_HEARTBEATS`` heartbeats. After any other stop, only L1 remains.
 
     The clock starts again when a heartbeat between two of its ranks, or the answer, is lost. Each
     such loss delays the repair of an earlier one.
@@ -202,7 +218,12 @@ class NoStall(PatientMonitor):
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         for pair, moving in list(self._moving.items()):
-            if event.node in (*moving.prefill, *moving.decode):
+            if event.node not in (*moving.prefill, *moving.decode):
+                continue
+            if moving.sides_have_met and self.bounds.has_clock:
+                moving.lost += (event.node,)
+                moving.lost_t = event.t
+            else:
                 self._exempt("rank_stopped", pair)
         super().on_node_stopped(event)
 
@@ -219,6 +240,9 @@ class NoStall(PatientMonitor):
         moving = self._moving.get(pair)
         if moving is None or moving.due != deadline:
             return
+        if moving.lost:
+            self._check_survivors(deadline, pair, moving)
+            return
         stall = _stall_of(moving)
         if stall is None:
             return
@@ -227,6 +251,26 @@ class NoStall(PatientMonitor):
             return
         node, reason = stall
         self.violate(deadline, node, pair, f"no progress for {self.bounds.stall_s:g} s: {reason}")
+
+    def _check_survivors(self, t: float, pair: Pair, moving: _Moving) -> None:
+        """Report a rank that has not noticed the death of its peer in time."""
+        waiting = [
+            node
+            for node, state in moving.states.items()
+            if node not in moving.lost and state != "Success"
+        ]
+        if not waiting:
+            return
+        if self.is_hindered(waiting):
+            moving.lost_t = t
+        bound_s = self.bounds.recover_s + DEATH_HEARTBEATS * self.bounds.heartbeat_s
+        if t < moving.lost_t + bound_s:
+            self._tally.relax("peer_stopped", pair)
+            moving.due = self.allow(t, pair)
+            return
+        self.violate(
+            t, waiting[0], pair, f"still live {bound_s:g} s after {moving.lost[0]} stopped"
+        )
 
 
 def _stall_of(moving: _Moving) -> tuple[str, str] | None:

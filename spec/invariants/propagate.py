@@ -8,6 +8,8 @@ from typing import Final
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
     LIVE_POLLS,
+    OPENING,
+    REJECTION,
     Cut,
     Kind,
     Recent,
@@ -26,7 +28,8 @@ LATE_FAILOVER_WAITS: Final = 2.5
 class Propagate(RequestMonitor, TimedMonitor):
     """L2. When a request fails on one side, the other side ends it within ``propagate_s``.
 
-    A violation is reported at the deadline, on the rank where the request is still live.
+    A violation is reported at the deadline, on the rank where the request is still live. With
+    attempt numbers, a prefill rank that refuses a retry for a busy room has failed it too.
 
     The countdown starts at the first Failed, except in these cases:
 
@@ -73,6 +76,8 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._unrelayed: Recent[Pair, set[str]] = Recent()
         # The requests that a draining decode has rejected, with the extended deadlines.
         self._rejected: Recent[Pair, dict[str, float]] = Recent()
+        # Whether refusals are checked, which needs a clock and attempt numbers.
+        self._checks_refusals = self.bounds.has_clock
 
     def on_admitted(self, event: trace.Admitted) -> None:
         """Record the ranks that a failure of this request must reach."""
@@ -84,12 +89,17 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
+        if step.role == "sender" and step.fact == OPENING:
+            return True
         if step.was_live and step.is_live:
             decode_moves = step.role == "receiver" and step.changes_poll
             return decode_moves or step.fact in ("ProgressMade", "MetadataSent")
         return step.changes_poll and (step.was_live or step.is_live or step.poll_after == "Failed")
 
     def on_stepped(self, event: trace.Stepped) -> None:
+        if REJECTION in event.actions:
+            self._refuse(event)
+            return
         before = event.poll_before
         after = event.poll_after
         pair = event.incarnation.pair
@@ -105,6 +115,17 @@ class Propagate(RequestMonitor, TimedMonitor):
             self._fail(event, pair)
         if before in LIVE_POLLS:
             self._remove_holder(pair, event.node)
+
+    def on_assigned(self, event: trace.Assigned) -> None:
+        super().on_assigned(event)
+        self._checks_refusals = False
+
+    def _refuse(self, event: trace.Stepped) -> None:
+        """Count prefill's refusal of a room as a failure, if attempts have numbers."""
+        pair = event.fact_incarnation.pair
+        is_retry = event.fact_incarnation.attempt > event.incarnation.attempt
+        if self._checks_refusals and is_retry and pair in self._admitted:
+            self._fail(event, pair)
 
     def _progress(self, event: trace.Stepped, pair: Pair) -> None:
         if event.role == "receiver" and event.poll_after != "Bootstrapping":

@@ -50,6 +50,7 @@ class _Running:
     failed_over_t: when its decode leg last went to another replica, or -inf.
     heard_t: when the first cause was due at the router, if a fault has begun since; else inf.
     is_relayed: the router passes a failure on to the other side.
+    met_t: otherwise, when decode last published its pages, or inf.
     is_shared: another request has used its room, on ranks without attempt numbers.
     """
 
@@ -62,6 +63,7 @@ class _Running:
         "heard_t",
         "is_relayed",
         "is_shared",
+        "met_t",
     )
 
     def __init__(self, admitted: trace.Admitted) -> None:
@@ -73,6 +75,7 @@ class _Running:
         self.heard_t = math.inf
         self.is_relayed = True
         self.is_shared = False
+        self.met_t = math.inf
 
     def first_cause(self) -> tuple[float, str]:
         """Return the earliest cause. A rejection before a failover counts only if it is alone."""
@@ -107,9 +110,10 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
 
     * It arose within ``propagate_s`` of the first, whose report could still be in transit. Reports
       make no progress while a fault cuts off one of the request's ranks.
-    * Dispatch is prefill-first. No router relays the first cause, so it may take any time.
+    * Dispatch is prefill-first. No router relays the first cause, so it is due only ``stall_s``
+      after decode has published its pages.
     * It belongs to another request with the same room, and a rank has received it. Ranks without
-      attempt numbers cannot tell the two requests apart.
+      attempt numbers cannot tell the two requests apart, for as long as they keep the room.
 
     A rejection that the router answers with a failover does not end the request, so the client may
     get the next cause instead.
@@ -123,8 +127,10 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     def begin(self) -> None:
         self._running: Recent[Pair, _Running] = Recent()
         self._causes: Recent[int, frozenset[str]] = Recent()  # by room: those of all its requests
+        self._failed_t: Recent[int, float] = Recent()  # by room: when the last was recorded
 
     def on_admitted(self, event: trace.Admitted) -> None:
+        self._forget_old_causes(event.t, event.pair[0])
         running = _Running(event)
         earlier = self._running.get(event.pair)
         # Its decode leg has gone to another replica.
@@ -146,6 +152,11 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             running = self._running.get((room, attempt))
             if running is not None:
                 running.is_shared = True
+
+    def on_addressed(self, event: trace.Addressed) -> None:
+        running = self._running.get(self.request_of(event.node, event.incarnation))
+        if running is not None and not running.is_relayed and self.bounds.has_clock:
+            running.met_t = event.t
 
     def on_committed(self, event: trace.Committed) -> None:
         running = self._running.get(self.request_of(event.node, event.incarnation))
@@ -178,7 +189,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         running = self._running.get(pair)
         cause = _cause_name(event.cause)
         if running is not None and running.has_left(event.node):
-            self._remember_for_room(pair[0], cause)
+            self._remember_for_room(event.t, pair[0], cause)
             return
         if running is not None:
             running.failed.setdefault(event.node, event.cause)
@@ -211,11 +222,20 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         running = self._running.get(pair)
         if running is not None:
             running.causes.append((t, cause))
-        self._remember_for_room(pair[0], cause)
+        self._remember_for_room(t, pair[0], cause)
 
-    def _remember_for_room(self, room: int, cause: str) -> None:
-        if self.bounds.reuses_rooms:
-            self._causes.remember(room, self._causes.get(room, frozenset()) | {cause})
+    def _remember_for_room(self, t: float, room: int, cause: str) -> None:
+        if not self.bounds.reuses_rooms:
+            return
+        self._causes.remember(room, self._causes.get(room, frozenset()) | {cause})
+        if self.bounds.has_clock:
+            self._failed_t.remember(room, t)
+
+    def _forget_old_causes(self, t: float, room: int) -> None:
+        """Drop the causes of a room whose announcement and tombstone must have expired."""
+        if t > self._failed_t.get(room, math.inf) + self.bounds.ownerless_s + self.bounds.end_s:
+            del self._failed_t[room]
+            self._causes.pop(room, None)
 
     def on_resulted(self, event: trace.Resulted) -> None:
         running = self._running.pop(event.pair, None)
@@ -229,7 +249,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             self.violate(event.t, event.node, event.pair, problem)
         elif not event.ok:
             # The router passes a cause such as a crash on to the other side, which keeps it.
-            self._remember_for_room(event.pair[0], _cause_name(event.cause))
+            self._remember_for_room(event.t, event.pair[0], _cause_name(event.cause))
 
     def _false_success(self, running: _Running) -> str | None:
         admitted = running.admitted
@@ -270,11 +290,16 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             if self.excuse(node, admitted.t):
                 stopped_at = max(admitted.t, self.stopped_at(node))
                 causes += [(stopped_at, cause) for cause in UNREACHABLE]
+                running.met_t = math.inf  # Decode may have met only the rank's successor.
         if not causes:
             return f"the client was told {told!r}, but nothing had failed by itself"
         first_t, first = running.first_cause()
         is_untimed = self.bounds.pulls or not running.is_relayed
-        heard_at = math.inf if is_untimed else self._report_due_t(running)
+        heard_at = self._report_due_t(running)
+        if is_untimed:
+            ranks = (*admitted.prefill, *admitted.decode)
+            connected_t = max(first_t, running.met_t, self.cut_off_until(ranks))
+            heard_at = connected_t + self.bounds.stall_s
         if times := [t for t, cause in causes if cause == _cause_name(told) and t <= heard_at]:
             if min(times) > first_t + self.bounds.propagate_s:
                 self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)

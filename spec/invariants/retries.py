@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.isolation import HealthyRequests
-from kvpoll.spec.invariants.monitor import OPENING, Kind, Recent, with_servers
+from kvpoll.spec.invariants.healthy import HealthyRequests
+from kvpoll.spec.invariants.monitor import LIVE_POLLS, OPENING, Kind, Recent, with_servers
 from kvpoll.spec.vocabulary import DRAINING, POLL_NUMBERS
 
 
@@ -19,10 +18,19 @@ class _RoomHistory:
     holders: the ranks on which some attempt has not been cleared.
     earlier_ranks: the ranks of the attempts before the last one.
     changed_t: when an attempt was last opened, cleared or answered.
+    doubt: the exemption of the last one, if it turns out to have no attempt number.
     rejected: the last attempt whose client got the rejection of a draining decode.
     """
 
-    __slots__ = ("changed_t", "earlier_ranks", "holders", "latest", "rejected", "unreached")
+    __slots__ = (
+        "changed_t",
+        "doubt",
+        "earlier_ranks",
+        "holders",
+        "latest",
+        "rejected",
+        "unreached",
+    )
 
     def __init__(self, first: trace.Admitted) -> None:
         self.latest = first
@@ -30,6 +38,7 @@ class _RoomHistory:
         self.holders: tuple[str, ...] = ()
         self.earlier_ranks: tuple[str, ...] = ()
         self.changed_t = first.t
+        self.doubt: str | None = None
         self.rejected: trace.Admitted | None = None
 
     @property
@@ -53,9 +62,10 @@ class RoomRecovers(HealthyRequests):
     earlier attempts ended, or which side the retry reaches first. A retry that hangs violates L9 or
     L1.
 
-    A room is idle once the previous attempt has reached all its ranks, all ranks have cleared all
-    attempts, and ``propagate_s`` has passed, so that no message is in flight. A fault on the ranks
-    of an earlier attempt can hold such a message back, so it counts as a fault on the retry's own.
+    A room is idle once all ranks have cleared all attempts. Without attempt numbers, the previous
+    attempt must also have reached all its ranks, and ``propagate_s`` must have passed, so that no
+    message is in flight. A fault on the ranks of an earlier attempt can hold such a message back,
+    so it counts as a fault on the retry's own.
     Prefill's wait for a failover does not keep a room busy once the router has answered the client.
 
     Without a clock, all rooms are idle at Healed, which the explorer emits only when nothing is in
@@ -91,10 +101,25 @@ class RoomRecovers(HealthyRequests):
         history = self._rooms.get(event.pair[0])
         if history is None:
             return "room_busy" if event.pair[0] in self._used_since_heal else None
-        idle_s = -math.inf if history.holders else event.t - history.changed_t
+        if history.holders:
+            return "room_busy"
+        # Only kvpoll's own ranks show whether the engine gives attempt numbers.
+        shows_numbers = event.writers and not self.bounds.pulls
+        return None if shows_numbers else self._doubt(history, event.t)
+
+    def _doubt(self, history: _RoomHistory, t: float) -> str | None:
+        """Return the exemption of a retry at this time, if it has no attempt number."""
+        idle_s = t - history.changed_t
         if idle_s < self.bounds.propagate_s:
             return "room_busy"
         return "one_sided_attempt" if history.unreached and idle_s < self.bounds.end_s else None
+
+    def keeps_room(self, holder: trace.Admitted, rival: trace.Admitted) -> bool:
+        """A request that all its ranks have opened also keeps its room against a rival there."""
+        history = self._rooms.get(holder.pair[0])
+        is_open = history is not None and history.latest is holder and not history.unreached
+        has_same_ranks = (holder.prefill, holder.decode) == (rival.prefill, rival.decode)
+        return (is_open and has_same_ranks) or super().keeps_room(holder, rival)
 
     def on_admitted(self, event: trace.Admitted) -> None:
         super().on_admitted(event)
@@ -102,6 +127,7 @@ class RoomRecovers(HealthyRequests):
             history = _RoomHistory(event)
             earlier = self._rooms.pop(event.pair[0], None)
             if earlier is not None:
+                history.doubt = self._doubt(earlier, event.t)
                 history.holders = earlier.holders
                 history.rejected = earlier.rejected
                 history.earlier_ranks = tuple(earlier.all_ranks)
@@ -113,9 +139,16 @@ class RoomRecovers(HealthyRequests):
     def heeds(step: Kind) -> bool:
         was_open = step.poll_before in POLL_NUMBERS
         is_open = step.poll_after in POLL_NUMBERS
-        return step.fact == OPENING or was_open != is_open
+        return step.fact == OPENING or was_open != is_open or HealthyRequests.heeds(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
+        if (
+            event.fact != OPENING
+            and event.poll_before in LIVE_POLLS
+            and event.poll_after == "Failed"
+        ):
+            super().on_stepped(event)
+            return
         node = event.node
         meant = event.fact_incarnation
         pair = self.request_of(node, meant) if self._requests else meant.pair
@@ -137,8 +170,12 @@ class RoomRecovers(HealthyRequests):
             history.unreached = _without(history.unreached, node)
 
     def on_assigned(self, event: trace.Assigned) -> None:
-        if self._isolates:
-            super().on_assigned(event)
+        if not self._isolates:
+            return
+        super().on_assigned(event)
+        history = self._rooms.get(event.request[0])
+        if history is not None and history.doubt is not None:
+            self.exempt(history.doubt, event.request)
 
     def on_resulted(self, event: trace.Resulted) -> None:
         super().on_resulted(event)

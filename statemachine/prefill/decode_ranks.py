@@ -81,8 +81,8 @@ class DecodeRanks:
         """Action: have the Success of this use report that its KV may be another request's."""
         number = inquiry.sender.room
         use = (replica_of(inquiry.node), inquiry.sender)
-        others = [other for other in self.ambiguous.get(number, ()) if other != use]
-        self.ambiguous[number] = (*others, use)[-USES_MAX:]
+        distinct = dict.fromkeys((*self.ambiguous.get(number, ()), use))
+        self.ambiguous[number] = tuple(distinct)[-USES_MAX:]
 
     def notify(self, own: Incarnation, outcome: Outcome) -> None:
         """Action: send the outcome to every decode rank that has published pages, and a failure to

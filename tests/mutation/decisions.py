@@ -59,7 +59,7 @@ class Search:
             if self.options.survivors or self._is_caught_by(mutant, known.check):
                 return known, ""
             known = UNEXAMINED
-        elif known.text and not self.options.survivors:
+        elif known.text and not self._searches_again(known):
             return known, ""
         if self.options.replay:
             return known, "has no witness"
@@ -70,6 +70,10 @@ class Search:
             return Record(WITNESS, caught), caught
         reaching = sum(baseline.reached >> mutant & 1 for baseline in self.baselines.values())
         return known, f"SURVIVES {len(names)} of the {reaching} checks that reach it"
+
+    def _searches_again(self, known: Record) -> bool:
+        is_wanted = known.section == NOT_CAUGHT or bool(self.options.only)
+        return self.options.survivors and is_wanted
 
     def _is_caught_by(self, mutant: int, name: str) -> bool:
         if name not in self.checks:
@@ -118,7 +122,11 @@ def main() -> int:
     add("--budget", type=float, default=3, help="CPU seconds for the search of each witness")
     add("--out", type=Path, default=Path("out/mutants"), help="keeps what each check reaches")
     mode = parser.add_mutually_exclusive_group().add_argument
-    mode("--survivors", action="store_true", help="search again for all that have no witness")
+    mode(
+        "--survivors",
+        action="store_true",
+        help="search again for those not caught, or named by --only",
+    )
     mode("--replay", action="store_true", help="only replay the witnesses, and write nothing")
     mode("--list", action="store_true", help="only print the decisions")
     options = parser.parse_args()

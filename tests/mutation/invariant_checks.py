@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
+from mutation import aimed_scripts
+from mutation.drawn_scripts import drawn_script
 from mutation.retry_runs import crowded_room, failover_runs, retry_run
 from mutation.small_runs import small_run
 from mutation.trials import Check
 from quality import generated
 from support.scripted import FAMILIES, cases
-from support.scripted.engines import ScriptedWorker
 
 from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.explorer.explore import Limits, explore
@@ -35,6 +35,7 @@ TESTS = Path(__file__).parents[1]
 AIMED = Path(__file__).with_name("aimed_runs.toml")
 
 SWARMS = 36
+DRAWN_SCRIPTS = 4000
 SMALL_RUNS = 1500
 RETRY_RUNS = 1000
 CROWDED_ROOMS = 2000
@@ -48,16 +49,19 @@ def bundled() -> Iterator[tuple[str, Scenario]]:
             yield folder, load_scenario(find(name), PROTOCOL)
 
 
-def _end_at_violation(stream: Stream) -> None:
+def _end_at_storm(stream: Stream) -> None:
+    """End a run whose ranks repeat a call without a pause, because it would take very long."""
+
     def end(event: Violated) -> None:
-        raise Enough
+        if event.invariant == "R3":
+            raise Enough
 
     stream.subscribe(Violated, end)
 
 
 def _run(scenario: Scenario, profile: Profile | None = None) -> str:
     profile = profile or PROTOCOL.profile(REFERENCE)
-    run = Run(PROTOCOL, scenario, profile, faults=scenario.schedule(0), listen=_end_at_violation)
+    run = Run(PROTOCOL, scenario, profile, faults=scenario.schedule(0), listen=_end_at_storm)
     return ", ".join(run().violations)
 
 
@@ -92,18 +96,24 @@ def _explore(scenario: Scenario) -> str:
 
 
 def _script(case: cases.Case) -> str:
-    events: list[Any] = []
+    stream = Stream()
+    broken: set[str] = set()
+    stream.subscribe(Violated, lambda event: broken.add(event.invariant))
+    _end_at_storm(stream)
     try:
-        # The audits are expectations, and take much of a script's time.
-        with mock.patch.object(ScriptedWorker, "audit", lambda worker: None):
-            cases.problems(case, events)
+        cases.watch(case, stream)
+    except Enough:
+        pass
     except Exception as error:
         # An exception in the scripted engine is one of its expectations, and no crash.
         raised_in = Path(traceback.extract_tb(error.__traceback__)[-1].filename)
         if not raised_in.is_relative_to(TESTS):
             raise
-    broken = [event.invariant for event in events if isinstance(event, Violated)]
-    return next((invariant for invariant in broken if invariant not in case.breaks), "")
+    return ", ".join(sorted(broken.difference(case.breaks)))
+
+
+def _drawn_script(number: int) -> str:
+    return _script(drawn_script(number))
 
 
 def checks() -> Iterator[tuple[str, Check]]:
@@ -126,6 +136,10 @@ def checks() -> Iterator[tuple[str, Check]]:
     for family in FAMILIES:
         for case in family():
             yield f"script '{case.name}'", partial(_script, case)
+    for case in aimed_scripts.cases():
+        yield f"aimed script '{case.name}'", partial(_script, case)
+    for number in range(DRAWN_SCRIPTS):
+        yield f"drawn script {number}", partial(_drawn_script, number)
     for number in range(SWARMS):
         yield f"swarm {number}", partial(_swarm, number)
     for number in range(SMALL_RUNS):

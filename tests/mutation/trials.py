@@ -35,6 +35,9 @@ proves a hang.
 
 HANGS_MAX = 3
 
+INVARIANT_IDS = re.compile(r"([SLRO]\d+(, |$))*")
+"""A check with only such problems on the unchanged code still counts for all other invariants."""
+
 BATCH, DIVERSE, CHEAP_S = 20, 40, 0.05
 """How many checks share a process, how many are chosen by the code they reach, and below which
 costs count as equal.
@@ -83,6 +86,13 @@ def _problem_of(check: Check, cpu_s: float) -> str:
         return f"crash ({type(error).__name__})"
 
 
+def _beyond(problem: str, unchanged: str) -> str:
+    """Return the part of a problem that the unchanged code does not have."""
+    if not INVARIANT_IDS.fullmatch(unchanged):
+        return ""
+    return ", ".join(part for part in problem.split(", ") if part not in unchanged.split(", "))
+
+
 def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]:
     """Run checks unchanged. A few share a process, since a fork costs as much as a small
     simulation.
@@ -105,33 +115,35 @@ def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]
 def stored_baselines(
     switches: Switches, checks: Mapping[str, Check], folder: Path
 ) -> dict[str, Baseline]:
-    """Return the baselines of the checks that pass on the unchanged code.
+    """Return the baselines of the checks that can catch a mutant (``INVARIANT_IDS``).
 
     They only select checks, so they are kept in ``folder`` until the list of mutants changes.
     """
     names = [mutant.name for mutant in switches.mutants.values()]
     digest = hashlib.sha256(repr(names).encode()).hexdigest()
     folder.mkdir(parents=True, exist_ok=True)
-    with (folder / f"baselines-{digest[:12]}.jsonl").open("a+", buffering=1) as store:
+    with (folder / f"reach-{digest[:12]}.jsonl").open("a+", buffering=1) as store:
         store.seek(0)
         known = {
-            name: Baseline("", cpu_s, int(bits, 16)) for name, cpu_s, bits in map(json.loads, store)
+            name: Baseline(problem, cpu_s, int(bits, 16))
+            for name, problem, cpu_s, bits in map(json.loads, store)
         }
         new = [name for name in checks if name not in known]
         for done, result in enumerate(baselines(switches, [checks[name] for name in new])):
             name = new[done]
             print(f"unchanged code: check {done + 1} of {len(new)}", end="\r", file=sys.stderr)
-            if result.problem:
+            if not INVARIANT_IDS.fullmatch(result.problem):
                 print(f"left out, as it fails unchanged: {name}: {result.problem}", flush=True)
             else:
                 known[name] = result
-                print(json.dumps([name, result.cpu_s, hex(result.reached)]), file=store)
+                row = [name, result.problem, result.cpu_s, hex(result.reached)]
+                print(json.dumps(row), file=store)
     print(file=sys.stderr)
     return {name: known[name] for name in checks if name in known}
 
 
 def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> list[str]:
-    """The passing checks that reach a mutant, up to a CPU budget.
+    """The usable checks that reach a mutant, up to a CPU budget.
 
     First come those that reach most new code for their time. The others follow by their cost, with
     the variants of one case (equal names before the first comma) ever later, because they have the
@@ -140,7 +152,7 @@ def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> l
     left = {
         name: each
         for name, each in baselines.items()
-        if each.reached >> mutant & 1 and not each.problem
+        if each.reached >> mutant & 1 and INVARIANT_IDS.fullmatch(each.problem)
     }
     names, covered = [], 0
     queue = sorted((-each.reached.bit_count() / each.cpu_s, name) for name, each in left.items())
@@ -170,7 +182,7 @@ def first_catch(
     """The first of these checks that fails with a mutant, as "check: problem"; or "" if the mutant
     survives.
 
-    A failure counts only if the check also fails alone, and passes again without the mutant. Alone
+    A failure counts only if the check also fails alone, and not so without the mutant. Alone
     it gets more time, since it may have to import what others had imported for its baseline.
 
     Without ``counts_hangs``, a run that never ends is no catch, and a few of them end the search.
@@ -180,9 +192,8 @@ def first_catch(
         def run() -> Iterator[str]:
             switches.active = active
             for check, unchanged in map(checks.get, names):
-                if problem := _problem_of(
-                    check, (20 if len(names) == 1 else 3) + 10 * unchanged.cpu_s
-                ):
+                problem = _problem_of(check, (20 if len(names) == 1 else 3) + 10 * unchanged.cpu_s)
+                if problem := _beyond(problem, unchanged.problem):
                     yield problem
                     return
                 yield ""
@@ -202,7 +213,7 @@ def first_catch(
             hangs += 1
         elif len(left) > 1:
             problem = next(problems([name], mutant))
-        if problem not in no_catch and not next(problems([name], None)):
+        if problem not in no_catch and (problem := _beyond(problem, next(problems([name], None)))):
             return f"{name}: {problem}"
         left = left[left.index(name) + 1 :]
     return ""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, field
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
 from functools import partial
 from unittest import mock
 
@@ -16,7 +16,8 @@ from kvpoll.sim.simulator.world import World
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
 from support.scripted import recounts
-from support.scripted.engines import START_S, Leg, ScriptedCluster
+from support.scripted.clients import Clients
+from support.scripted.engines import START_S, Leg, ScriptedCluster, ScriptedWorker
 
 P, D = partial(Leg, "P0"), partial(Leg, "D0")
 NEVER = float("inf")
@@ -71,13 +72,28 @@ def fault(kind, target, at, for_s, **parameters):
 
 def problems(case: Case, events: list | None = None) -> list[str]:
     """Simulate a case. Returns what was not as expected. events: receives the trace."""
+    with _limits_of(case):
+        return _check(case, [] if events is None else events)
+
+
+def watch(case: Case, stream: trace.Stream) -> None:
+    """Simulate a case with ``Clients``, for the invariants alone. Nothing is expected or audited."""
+    with _limits_of(case), mock.patch.object(ScriptedWorker, "_audit_soon", lambda worker: None):
+        stream.recording = True  # The scripted engines follow every step.
+        cluster = _cluster(case, stream)
+        cluster.clients = Clients(cluster, case.legs)
+        _play(replace(case, facts=()), cluster)
+
+
+@contextmanager
+def _limits_of(case: Case) -> Iterator[None]:
     with ExitStack() as stack:
         for name, value in case.limits.items():
             stack.enter_context(mock.patch(f"kvpoll.statemachine.{name}", value))
-        return _simulate(case, [] if events is None else events)
+        yield
 
 
-def _simulate(case: Case, events: list) -> list[str]:
+def _cluster(case: Case, stream: trace.Stream) -> ScriptedCluster:
     topology = {**case.topology}
     for side in ("prefill", "decode"):
         topology[side] = {
@@ -95,19 +111,17 @@ def _simulate(case: Case, events: list) -> list[str]:
         load(),
     )
     profile = scenario.tuned(load().changed(load().profile("reference"), (), case.values))
-    world, sent = World(load(), profile, scenario.topology, 0, trace.Stream()), []
+    world = World(load(), profile, scenario.topology, 0, stream)
     vars(world).update({"configured": lambda config: config, **case.host})
-    world.stream.subscribe_all(events.append)
-    world.stream.subscribe(
-        trace.Sent, lambda each: sent.append((each.t, each.message, each.node, each.to))
-    )
-    world.stream.subscribe(
-        trace.Requested, lambda each: sent.append((each.t, each.route, each.node, each.server))
-    )
     cluster = ScriptedCluster(world, case.stops)
+    cluster.injector = Injector(cluster, list(scenario.faults))
+    return cluster
+
+
+def _play(case: Case, cluster: ScriptedCluster) -> None:
+    world = cluster.world
     found = cluster.found
-    injector = Injector(cluster, list(scenario.faults))
-    injector.schedule()
+    cluster.injector.schedule()
     cluster.start()
     for at, call in case.calls:
         world.after(START_S + at, call, cluster)
@@ -123,16 +137,31 @@ def _simulate(case: Case, events: list) -> list[str]:
     world.env.run(until=max(max(leg.at, leg.by) for leg in case.legs) + QUIET_S)
     cluster.survey()
     world.watch.finish(world.now)
+
+
+def _check(case: Case, events: list) -> list[str]:
+    stream = trace.Stream()
+    sent = []
+    stream.subscribe_all(events.append)
+    stream.subscribe(
+        trace.Sent, lambda each: sent.append((each.t, each.message, each.node, each.to))
+    )
+    stream.subscribe(
+        trace.Requested, lambda each: sent.append((each.t, each.route, each.node, each.server))
+    )
+    cluster = _cluster(case, stream)
+    _play(case, cluster)
+    found = cluster.found
     found += [
         f"{name}: {each.text}"
-        for name, each in world.watch.first.items()
+        for name, each in cluster.world.watch.first.items()
         if name not in case.breaks
     ]
     found += [*_of_legs(case, cluster), *_of_traffic(case, sent)]
     if "R1" not in case.breaks:
         found += [*_of_rest(cluster), *_of_trace(cluster, events)]
     return found + [
-        f"fault {name} never fired" for name in (*injector.unfired, *cluster.stops[1:2])
+        f"fault {name} never fired" for name in (*cluster.injector.unfired, *cluster.stops[1:2])
     ]
 
 

@@ -63,6 +63,14 @@ class Leg:
     reason: str = ""  # a pattern for the explanation of its failure
     takes_held_pages: bool = False  # by mistake, decode publishes the pages of another request
 
+    @property
+    def pair(self):
+        return FIRST_ROOM + self.room, self.attempt
+
+    @property
+    def rid(self):
+        return f"{self.room}/{self.attempt}"
+
 
 class Part(Job):
     """One rank's part of a leg, with the methods of ``Transfer`` that ``RankGroup`` uses."""
@@ -325,10 +333,15 @@ class ScriptedWorker(Worker):
             worker.rank.drain()
 
     def begin(self, leg):
-        room = FIRST_ROOM + leg.room
-        request = Request(f"{leg.room}/{leg.attempt}", (room, leg.attempt), 0.0, 0, 0, 0, 0, 0, 0)
+        room, _ = leg.pair
+        request = Request(leg.rid, leg.pair, 0.0, 0, 0, 0, 0, 0, 0)
         if leg.declines and self.node[0] == "P":
-            self.rank.decline(room, leg.declines, "a reason", leg.named_dp)
+            self.rank.decline(
+                self.pair_of(request) if leg.attempt else room,
+                leg.declines,
+                "a reason",
+                leg.named_dp,
+            )
         elif leg.declines:
             self.rank.decline(self.pair_of(request), "P0", leg.named_dp)
         else:
@@ -403,7 +416,7 @@ class _Decode(_Scripted, DecodeEngine):
 
 class ScriptedCluster(Cluster):
     """ended: leg -> its result and time. freed: leg -> when its pages were free. found: the
-    problems so far.
+    problems so far. clients: traces the requests, if set.
     """
 
     def __init__(self, world, stops):
@@ -412,6 +425,7 @@ class ScriptedCluster(Cluster):
         world.stream.subscribe(
             HealthReported, lambda event: self.health.update({event.node: event.healthy})
         )
+        self.clients = None
         self.ended, self.freed, self._awake, self.found = {}, {}, set(), []
 
     def make_prefill(self, number):
@@ -426,14 +440,35 @@ class ScriptedCluster(Cluster):
 
     def begin(self, leg):
         workers = self.replica(leg.engine, leg.dp)
+        if self.clients:
+            self.clients.dispatched(leg)
         if not workers or workers[0].rank.stopped:
+            self._answer(leg, "connection_refused")
             return
+        if leg.declines and self.clients:
+            self.clients.given_up(leg, leg.declines)
+            self._answer(leg, leg.declines)
         *_, last = [worker.begin(leg) for worker in workers]
         if leg.abort_at is not None:
-            last.worker.later(
-                leg.abort_at - leg.at,
-                last.release if leg.releases else lambda: last.abort("aborted"),
-            )
+            last.worker.later(leg.abort_at - leg.at, self._give_up, last)
+
+    def _give_up(self, part):
+        if self.clients:
+            self.clients.given_up(part.leg, "released" if part.leg.releases else "aborted")
+        if part.leg.releases:
+            part.release()
+        else:
+            part.abort("aborted")
+
+    def _answer(self, leg, result):
+        if self.clients:  # All ranks of the engine finish their step first.
+            self.world.after(0.0, self.clients.ended, leg, result)
+
+    def crashed(self, engine):
+        super().crashed(engine)
+        for worker in self.engine(engine).workers.values():
+            for part in worker.jobs.values():
+                self._answer(part.leg, "engine_crashed")
 
     def sent(self, to, message):
         self.messages.append((self.world.now - START_S, to, message))
@@ -484,6 +519,7 @@ class ScriptedCluster(Cluster):
                 "ok" if event.kind == "succeeded" else event.cause.partition(":")[0],
                 now,
             )
+            self._answer(leg, self.ended[leg][0])
             reason = worker.rank.host.reasons.get(part.pair, event.cause or "")
             worker.require(
                 re.search(leg.reason, reason), f"the reason is {reason!r}, expected {leg.reason!r}"

@@ -60,7 +60,9 @@ def test_the_declared_exemptions_are_those_of_the_monitors() -> None:
         len({name for each in coverage.values() for name in (*each.exempted, *each.relaxed)}) >= 5
     )
     for name, scope in scopes().items():
-        source = inspect.getsource(inspect.getmodule(INVARIANTS[name].monitor))
+        monitor = INVARIANTS[name].monitor
+        modules = map(inspect.getmodule, (monitor, *monitor.__bases__))
+        source = "".join(map(inspect.getsource, modules))
         assert [
             each for each in (*scope.exempts, *scope.relaxes) if f'"{each}"' not in source
         ] == []
