@@ -166,6 +166,11 @@ class HealthyRequests(RequestMonitor):
 
     def on_admitted(self, event: trace.Admitted) -> None:
         is_followed = event.share and (self._isolates or not self._was_disturbed)
+        if self._draining and self._isolates:
+            # After a failover, the request must not count twice, nor as its own rival.
+            for load in self._loads.values():
+                if event.pair in load.shares:
+                    load.drop(event.pair, event.t, self.bounds.recover_s)
         if event.pair[1] and not is_followed:
             # A drain spares the earlier request in this room, which this one may still fail.
             for rival in self._unfinished_in(event.pair[0]):

@@ -27,7 +27,7 @@ TESTED = "Caught only by a unit test"
 TIMED = "Failed only a real-time test, which load can cause too"
 EQUIVALENT, MISSED = "Survived, equivalent", "Survived, not equivalent"
 UNEXPLAINED = "Survived, not examined"
-FEW = ("run ", "aimed run ", "explore ", "swarm ")
+FEW = ("run ", "aimed ", "script ", "explore ", "swarm ")
 """The kinds of check that --stride keeps whole."""
 
 REASONS = Path(__file__).with_name("survivors.toml")
@@ -152,7 +152,7 @@ def main() -> int:
         "--budget", type=float, default=20, help="CPU seconds for each mutant and kind of check"
     )
     parser.add_argument(
-        "--stride", type=int, default=1, help="use one in so many scripts and drawn scenarios"
+        "--stride", type=int, default=1, help="use one in so many drawn scripts and scenarios"
     )
     parser.add_argument("--no-unit-tests", action="store_true", help="only simulate and explore")
     parser.add_argument(

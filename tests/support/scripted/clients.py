@@ -1,6 +1,7 @@
 """Traces a script's requests as a router would, so that the invariants about clients apply.
 
-This router only watches. It cancels no leg, and answers when all legs of a request have ended.
+This router only watches. It cancels no leg, and answers when all legs of a request have ended. It
+reports the last leg's failure, so that S9 notices a leg which has only waited for its timeout.
 """
 
 from kvpoll.spec.trace import Admitted, GivenUp, Resulted
@@ -64,7 +65,7 @@ class Clients:
         ]
         if len(current) == 1:
             failures = ["leg_lost"]
-        cause = None if is_served else failures[0]
+        cause = None if is_served else failures[-1]
         self.world.emit(Resulted(self.world.now, "R", leg.rid, pair, is_served, cause, None))
 
     def _first(self, pair, side):

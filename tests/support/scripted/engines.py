@@ -91,9 +91,8 @@ class Part(Job):
 
     def poll(self):
         if not self.is_released and not self.entry.is_committed:
-            assert self.rank.report(self.entry) == self.seen, (
-                "the rank's events and its report differ"
-            )
+            is_same = self.rank.report(self.entry) == self.seen
+            self.worker.require(is_same, "the rank's events and its report differ")
         return self.seen[0]
 
     def aux(self):
@@ -126,7 +125,9 @@ class Part(Job):
         if self.is_released:
             return
         kv = self.worker.kv
-        assert self.setups == self.is_decode, "the end of decode's lookup must be reported once"
+        self.worker.require(
+            self.setups == self.is_decode, "the end of decode's lookup must be reported once"
+        )
         self.pages = kv.reserve(self.own, self.leg.pages)
         if self.is_decode:
             pages = kv.spread(self.pages)
