@@ -31,7 +31,16 @@ D1_DRAINS = [fault("drain", "D1", -2, 90)]
 
 
 def cases():
-    for family in (lost_messages, peers, registrations, drains, endings, announcers, retries):
+    for family in (
+        lost_messages,
+        peers,
+        registrations,
+        drains,
+        endings,
+        announcers,
+        guesses,
+        earlier_uses,
+    ):
         yield from family()
 
 
@@ -381,7 +390,7 @@ def announcers():
     )
 
 
-def retries():
+def guesses():
     stray = [P(), D(), D1(at=1, abort_at=1.1)]
     yield Case(
         "a retry without memory follows a stray abort",
@@ -405,6 +414,9 @@ def retries():
             ],
             UNCOUNTED,
         )
+
+
+def earlier_uses():
     aborted = [P(wait_s=9), D(abort_at=1)]
     yield Case(
         "an abort comes again after the tombstone",

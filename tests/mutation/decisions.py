@@ -103,12 +103,11 @@ def examine_part(search: Search, part: str) -> bool:
         if found != stored and not options.replay:
             records.write(part, found)  # An interrupted search keeps its results.
 
-    counts = Counter(record.section for record in found.values() if record.text)
+    counts = Counter(record.section for record in found.values() if record.is_explained)
     unexamined = len(found) - counts.total()
     print(
         f"{part}: of {len(found)} decisions, {counts[WITNESS]} have a witness, "
-        f"{counts[STAYS]} stay for a reason, {counts[NOT_CAUGHT]} are not caught yet, "
-        f"and {unexamined} need a reason"
+        f"{counts[STAYS]} stay for a reason, and {unexamined} have neither"
     )
     return not unexamined
 

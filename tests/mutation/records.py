@@ -14,7 +14,7 @@ WITNESS = "witness"
 STAYS = "stays"
 NOT_CAUGHT = "not_caught"
 SECTIONS = {
-    NOT_CAUGHT: "The removal may do harm that no check shows yet",
+    NOT_CAUGHT: "Each of these needs a witness or a reason",
     STAYS: "No invariant can break without it, and it stays for this reason",
     WITNESS: "The check that fails without it, and how",
 }
@@ -31,6 +31,11 @@ class Record(NamedTuple):
 
     section: str
     text: str
+
+    @property
+    def is_explained(self) -> bool:
+        """Return whether the decision has a witness, or a reason to stay without one."""
+        return self.section != NOT_CAUGHT and bool(self.text)
 
     @property
     def check(self) -> str:

@@ -22,6 +22,7 @@ from mutation import trials, unit_tests
 from mutation.switches import PACKAGE, Switches
 
 SIMULATED = "Caught by an invariant or a crash"
+AUDITED = "Caught only by an audit of a rank's tables and calls"
 EXPECTED = "Caught only by a written expectation"
 TESTED = "Caught only by a unit test"
 TIMED = "Failed only a real-time test, which load can cause too"
@@ -76,7 +77,7 @@ class Campaign:
             names = trials.chosen(mutant, baselines, self.budget_s)
             tried = {name: (checks[name], baselines[name]) for name in names}
             caught = trials.first_catch(
-                self.switches, mutant, tried, counts_hangs=if_caught != SIMULATED
+                self.switches, mutant, tried, counts_hangs=if_caught not in (SIMULATED, AUDITED)
             )
             if caught:
                 self.results[mutant] = if_caught, caught
@@ -98,7 +99,16 @@ class Campaign:
         counts, mutants = Counter(kind for kind, _ in self.results.values()), self.switches.mutants
         kinds = [
             each
-            for each in (SIMULATED, EXPECTED, TESTED, TIMED, EQUIVALENT, MISSED, UNEXPLAINED)
+            for each in (
+                SIMULATED,
+                AUDITED,
+                EXPECTED,
+                TESTED,
+                TIMED,
+                EQUIVALENT,
+                MISSED,
+                UNEXPLAINED,
+            )
             if counts[each]
         ]
         lines = [
@@ -183,6 +193,7 @@ def main() -> int:
         if name.startswith(FEW) or index % given.stride == 0
     }
     campaign.try_checks(checks, "simulations and explorations", SIMULATED)
+    campaign.try_checks(dict(simulated.audits()), "audits", AUDITED)
     if not given.invariants_only:
         campaign.try_checks(dict(simulated.checks()), "expectations", EXPECTED)
     runs_tests = not given.no_unit_tests and not given.invariants_only

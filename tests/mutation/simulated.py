@@ -53,6 +53,20 @@ def _defect(name: str, scenario: Scenario) -> str:
     )
 
 
+def _audit(case: cases.Case) -> str:
+    return next(iter(cases.audit(case)), "")
+
+
+def audits() -> Iterator[tuple[str, Check]]:
+    """The scripts, checked only by ``recounts``, ``checked_host`` and the scripted engines.
+
+    Each reaches the same code as in ``invariant_checks``, so it shares that name and baseline.
+    """
+    for family in FAMILIES:
+        for case in family():
+            yield f"script '{case.name}'", partial(_audit, case)
+
+
 def checks() -> Iterator[tuple[str, Check]]:
     """Every check with its name."""
     for _, scenario in bundled():

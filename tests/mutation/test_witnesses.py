@@ -18,7 +18,7 @@ def decisions(*options, limit_s=120):
 @pytest.mark.parametrize("part", records.PARTS)
 def test_each_decision_has_a_witness_or_a_reason(part):
     names = set(decisions("--list", "--part", part).stdout.splitlines())
-    explained = {name for name, record in records.read(part).items() if record.text}
+    explained = {name for name, record in records.read(part).items() if record.is_explained}
     assert names
     assert names == explained, "see 'A witness for each decision' in tests/README.md"
 

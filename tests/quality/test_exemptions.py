@@ -79,3 +79,34 @@ def test_the_reference_holds_on_every_scenario_that_the_pull_protocol_can_run(fo
                 raise
     assert results
     assert results == {name: set() for name in results}
+
+
+@pytest.mark.parametrize("kind", ["write_fail", "write_partial", "pp_abort", "message_duplicate"])
+def test_a_fault_that_hits_a_share_of_requests_excuses_only_those(kind):
+    result = sim.run(
+        scenario(
+            *({"at_s": 2 + number, "input_tokens": 4000} for number in range(12)),
+            topology={"prefill": {"pp": 2}},
+            timing={"probes": 0},
+            fault=[{"kind": kind, "target": "P0", "at_s": 1, "share": 0.3}],
+        )
+    )
+    assert result.holds
+    assert not result.outcome.unfired
+    assert result.coverage["L8"].checked == result.outcome.succeeded > 0
+
+
+def test_a_rival_does_not_excuse_the_failure_of_a_request_that_is_being_sent():
+    rows = {
+        "RivalOpened": [
+            "+ WaitingForInput, Transferring -> Failed because decode_lost: RejectRequest"
+        ]
+    }
+    shared = scenario(
+        {"at_s": 1, "room": 7},
+        {"at_s": 2, "room": 7},
+        topology={"link_bytes_per_s": 2e7},
+        defect={"evicts": {"title": "a rival fails the holder", "sender": rows}},
+    )
+    assert sim.run(shared).holds
+    assert "L8" in broken(sim.run(shared, profile="reference+evicts"))

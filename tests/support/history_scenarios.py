@@ -128,6 +128,8 @@ def known_limits(history, deployment):
         limits |= {"L2", "L9", "L11", "R1", "S9"}
     if can_mispair and deployment.identity == "neither":
         limits.add("S5")
+    if deployment.has_race(history):
+        limits |= {"L8", "L10"}  # The rejected leg's lookup can take the next request's entry.
     is_wait_over = any(is_in_order(history, end, "prefill2") for end in ("cancel", "timeout"))
     if deployment.identity == "neither" and "drain" in history and not is_wait_over:
         limits.add("L11")  # The retry fails with room_ambiguous.

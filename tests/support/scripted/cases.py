@@ -85,6 +85,18 @@ def watch(case: Case, stream: trace.Stream) -> None:
         _play(replace(case, facts=()), cluster)
 
 
+def audit(case: Case) -> list[str]:
+    """Simulate a case without its expectations. Returns what breaks the rules of all cases."""
+    legs = [replace(leg, reason="") for leg in case.legs]
+    stream = trace.Stream()
+    stream.recording = True
+    with _limits_of(case):
+        cluster = _cluster(case, stream)
+        _play(replace(case, legs=legs, facts=()), cluster)
+        at_rest = [] if "R1" in case.breaks else list(_of_rest(cluster))
+    return cluster.found + at_rest
+
+
 @contextmanager
 def _limits_of(case: Case) -> Iterator[None]:
     with ExitStack() as stack:
