@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvpoll.runtime.pools.axes import (
     Axis,
     Order,
+    adoption_remedy,
     fit,
     has_heads_in_place,
     parsed,
-    right_call,
     run_of,
 )
 from kvpoll.runtime.pools.layout import Layout, Plane
@@ -222,7 +222,7 @@ def _check_unnamed(what: str, tensor: Tensor, group: Layout) -> Found:
             "or name its axes with axes="
         )
     if not tensor[0].is_contiguous():
-        remedy = right_call(group.geometry._replace(tensor_shape=shape))
+        remedy = adoption_remedy(group.geometry._replace(tensor_shape=shape))
         raise BadInput(f"KV pool: {what}: a page is not contiguous; {remedy}")
     if pages > 1 and not tensor.stride(0):
         raise BadInput(

@@ -101,6 +101,8 @@ class Stamp(NamedTuple):
 class Offer(NamedTuple):
     """What prefill would like to put into an aux row, before it knows the size of decode's.
 
+    It is unrelated to the offers of the read path.
+
     optional: bytes that follow the payload only if there is room for all of them.
     """
 
@@ -109,7 +111,10 @@ class Offer(NamedTuple):
     stamp: Stamp | None = None
 
     def trailer(self, reads_stamps: bool) -> bytes:
-        """Return the bytes behind the payload. Raises BadInput if decode needs to read stamps."""
+        """Return the bytes behind the payload.
+
+        Raises BadInput if the stamp is required and decode cannot read stamps.
+        """
         if self.stamp is None:
             return b""
         if reads_stamps:

@@ -171,7 +171,7 @@ def _dense_strides(shape: Sequence[int]) -> list[int]:
 
 
 def run_of(layout: Geometry) -> int:
-    """Return how many consecutive pages hold whole tokens only together.
+    """Return how many consecutive pages must be transferred together.
 
     That is 1, unless the axis of heads or of keys and values lies outside the pages. In a tensor
     of [heads, tokens, dim], for example, the bytes of a "page" are many tokens of a single head.
@@ -197,7 +197,7 @@ def partial_pages(layout: Geometry) -> str:
     return (
         f"in a tensor of {list(layout.tensor_shape)}, a page's bytes are not those of its tokens, "
         f"so pages can be transferred only in aligned runs of {run_of(layout)}; "
-        f"{right_call(layout)}"
+        f"{adoption_remedy(layout)}"
     )
 
 
@@ -208,7 +208,7 @@ def misreading(prefill: Geometry, decode: Geometry) -> str | None:
             continue
         ours = _inner_strides(own)
         theirs = _inner_strides(other)
-        are_axes_compatible = ours <= theirs or theirs <= ours
+        are_axes_compatible = ours.issubset(theirs) or theirs.issubset(ours)
         if prefill.local_heads != decode.local_heads:
             reason = (
                 "its heads are not where the layout has them, "
@@ -220,11 +220,11 @@ def misreading(prefill: Geometry, decode: Geometry) -> str | None:
             )
         else:
             continue
-        return f"{side}'s tensor is {list(own.tensor_shape)}: {reason}; {right_call(own)}"
+        return f"{side}'s tensor is {list(own.tensor_shape)}: {reason}; {adoption_remedy(own)}"
     return None
 
 
-def right_call(layout: Geometry) -> str:
+def adoption_remedy(layout: Geometry) -> str:
     """The remedy for a tensor that was adopted without names."""
     shape = layout.tensor_shape
     for names in _namings(layout):

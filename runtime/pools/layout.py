@@ -5,8 +5,8 @@ vectors. A page of it holds ``page_tokens`` tokens of the heads that this TP ran
 ``[tokens, heads, head_dim]`` (order "NHD") or ``[heads, tokens, head_dim]`` ("HND", where the slice
 of a head is one piece). A pool that is made here has its planes end to end, in order of layers,
 keys before values, and the aux rows behind them. Memory that an engine has allocated may lie
-otherwise: ``offsets`` says where each plane begins, and ``stride`` how far apart its pages are,
-which is a whole block where blocks are outermost.
+otherwise: ``offsets`` says where each plane begins, and ``stride`` how far apart its pages are.
+If the engine keeps all layers of a page together, the stride is the size of them all.
 
 A cache can have several *groups* (``statemachine/groups.py``): the layout itself, and further
 layouts in ``more``. Each has its own pages, page size and way of splitting over TP ranks. Page
@@ -137,7 +137,8 @@ class Layout:
     * token_strips: where a head keeps its tokens. If both sides give the same, decode's
       ``page_tokens`` may be a multiple of prefill's. A *strip* has some bytes of each token of the
       page, in their order. Each entry is a number of strips, and their bytes per token. Plain pages
-      have ``((1, head_bytes),)``, and anything else needs the order "HND".
+      have ``((1, head_bytes),)``, and anything else needs the order "HND". For example,
+      ``((1, 128), (1, 4))`` is 128 bytes of values for each token, then 4 bytes of scale for each.
     * block_pages: how many pages the engine allocates together, if it can serve a peer with another
       number. See ``PrefillTransfer.decode_block_pages``.
     """
@@ -355,7 +356,7 @@ class Layout:
         return self.kv_bytes + self.aux_bytes
 
     def page_offset(self, layer: int, part: str, page: int) -> int:
-        """The byte offset of a page of one plane. Raises BadInput if this rank has no such page."""
+        """The byte offset of a page in the first group. Raises BadInput if it has no such page."""
         plane = Plane(layer, part)
         if plane not in self.plane_index or not 0 <= page < self.pages:
             raise BadInput(

@@ -72,8 +72,8 @@ def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tu
 def _reconciled(prefill: Layout, decode: Layout) -> tuple[Layout, Layout]:
     """Remove the differences between two groups that arise only because a rank has a single head.
 
-    Its pages are the same bytes in either order. If both ranks have one, the order may describe
-    opaque pages and stays.
+    Its pages are the same bytes in either order. If both ranks have a single head, the orders must
+    still match, because the pages may be opaque.
     """
     heads = _distinct_heads(prefill)
     needs_correction = prefill.heads != heads or decode.heads != heads

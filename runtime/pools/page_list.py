@@ -25,9 +25,10 @@ BATCH_PAGES: Final = 1 << 15
 
 NO_PAGE: Final = -(1 << 31)
 NO_PAGES: Final = (NO_PAGE,)
-"""What a decode rank publishes for a request that needs no KV. To the ranks, an empty list means a
-prefill rank that has no part in the request. With this one they run an ordinary transfer of one
-page, of which nothing is copied.
+"""One placeholder page, which a decode rank publishes for a request that needs no KV.
+
+To the ranks, an empty list means a prefill rank that has no part in the request. With this one they
+run an ordinary transfer of one page, of which nothing is copied.
 """
 
 

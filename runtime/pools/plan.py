@@ -174,6 +174,7 @@ class _GroupCopier:
     def grid(self, source_pages: Integers, target_pages: Integers) -> Grid:
         """Return the grid of pages that are known to be inside their pools. Raises BadInput."""
         if self._ratio > 1:
+            # Only the lengths are checked here, because decode's pages are still repeated.
             _check_pairs(len(source_pages), len(target_pages), twice=[])
             source_pages = source_pages[self._position :: self._ratio].copy()
             target_pages = page_sizes.without_repetitions(target_pages, self._ratio)

@@ -52,7 +52,7 @@ class KVPool:
         self.kind = regions[0].kind
         self._regions = tuple(regions)
         self._side = SideStream(regions[0].keep)
-        self._blocks = [bytes_of(region) for region in regions]
+        self._region_bytes = [bytes_of(region) for region in regions]
         self._starts = np.cumsum([0, *(region.nbytes for region in regions)])
         self._groups = [group for _, group in layout.groups]
         self._planes = {
@@ -73,7 +73,7 @@ class KVPool:
         """View pages or rows as uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
         index = int(np.searchsorted(self._starts, start, side="right")) - 1
         region = self._regions[index]
-        block = self._blocks[index]
+        block = self._region_bytes[index]
         offset = start - int(self._starts[index])
         if count and offset + (count - 1) * stride + nbytes > region.nbytes:
             raise BadInput(
@@ -228,7 +228,7 @@ class KVPool:
 
     def copy(self, other: KVPool, pages: Sequence[int]) -> None:
         """Overwrite these pages, numbered through all groups, with those of another pool of this
-        layout.
+        layout. The bytes pass through the host, on the caller's stream.
         """
         numbers = np.asarray(pages, np.int64)
         for first, group in self.layout.groups:
@@ -253,6 +253,7 @@ class KVPool:
 
     def _finish_copies(self) -> None:
         """Wait for this thread's GPU copies, since engine and transport read on other streams."""
+        # An emulated GPU has the kind "cuda", but keeps a CPU tensor.
         if self.kind == "cuda" and self._regions[0].keep.is_cuda:
             _torch().cuda.current_stream(self._regions[0].keep.device).synchronize()
 

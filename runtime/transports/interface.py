@@ -4,7 +4,8 @@ A *writer* (prefill) posts copies from its own memory into the memory that an *o
 registered. A write that has failed, timed out or been cancelled may still be placing bytes: with
 real transfer libraries, thousands of pages of a released request were overwritten after the writer
 had seen the failure. So ``Progress`` has two separate facts: the write's ``state``, and whether it
-has *settled*, which means that it provably moves no more bytes. That field is named ``drained``.
+has *settled*, which means that the writer provably moves no more bytes. That field is named
+``drained``. Where the owner places the bytes itself, it must still reject those already sent.
 
 Memory is addressed by byte offset. The regions that a process registers form one offset space, end
 to end in the order given, and a copy never crosses from one region into the next.
@@ -115,8 +116,8 @@ class Caps(_Caps):
     """What a transport can do. A post may have any number of ranges in every transport.
 
     * one_sided: the writer itself puts the bytes into the owner's memory, so only its report or its
-      proven exit shows that it has stopped. Otherwise the owner places them, and can reject them at
-      once (``revoke`` returns True).
+      proven exit shows that a write has settled. Otherwise the owner places them, and can reject
+      them at once (``revoke`` returns True).
     * proves_death: ``on_death`` reports a writer's exit, as seen by the operating system, and its
       ``close``.
     * memory: the kinds of region that it accepts.
@@ -232,6 +233,9 @@ class Transport(Protocol):
         """Owner: lock out an instance of a writer that has a successor. True proves that it places
         no more bytes here. False means that it is still connected, so ``on_death`` will report its
         end, or that this cannot be known.
+
+        This stops one process. ``revoke`` stops the writes to one room, and ``close_generation``,
+        which other modules call "the fence", stops those through one agent.
         """
 
     def close(self) -> None:

@@ -45,7 +45,7 @@ from kvpoll.statemachine.ranks.host import engine_of
 MEMBERS: Final = "members"
 """The cell that records which engines and bootstrap servers are up."""
 
-Act = Callable[..., Iterator[Outcome]]
+MoveFunction = Callable[..., Iterator[Outcome]]
 """The function of a move."""
 
 Refused = frozenset[tuple[str, Incarnation]]
@@ -131,7 +131,7 @@ class MoveBuilder:
         name: str,
         kind: str,
         node: str,
-        act: Act,
+        act: MoveFunction,
         *others: str,
         waits: str = "",
         optional: bool = False,
@@ -169,12 +169,12 @@ class MoveBuilder:
             )
         )
 
-    def add_for_engine(self, name: str, kind: str, engine: str, act: Act) -> None:
+    def add_for_engine(self, name: str, kind: str, engine: str, act: MoveFunction) -> None:
         """Add a move whose scope has all ``cells_of`` an engine."""
         first, *others = self.cells_of(engine)
         self.add(name, kind, first, act, *others)
 
-    def add_fault(self, name: str, kind: str, scope: tuple[str, ...], act: Act) -> None:
+    def add_fault(self, name: str, kind: str, scope: tuple[str, ...], act: MoveFunction) -> None:
         """Add a fault with any scope, if the budget allows its kind."""
         if self.faults.get(kind, 0):
             self.moves.append(budget.fault(name, kind, scope, act))

@@ -76,7 +76,7 @@ class ClockedCluster(Cluster):
     """A cluster with a clock. A partition ends by the scenario's ``hostile_s``."""
 
     HOST = ClockedHost
-    CLOCKS = ((LINKS, True, 0),)
+    EXTRA_MEMBERS = ((LINKS, True, 0),)
     host: ClockedHost
 
     def __init__(self, scenario: Scenario, *arguments: Any) -> None:

@@ -42,7 +42,7 @@ class Freezer(Protocol):
     """
 
     def freeze(self, thing: Any, orderless: type[Any], /) -> Any:
-        """Freeze an object graph.
+        """Freeze an object graph. This also sorts and normalizes it in place.
 
         orderless: the key type of the dictionaries whose order does not matter.
         """

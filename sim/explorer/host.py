@@ -53,7 +53,10 @@ WRITES_MAX: Final = 100
 
 @functools.lru_cache(maxsize=1 << 10)
 def time_of(members: Members) -> float:
-    """Return the explorer's time, which advances by one with each death of a process."""
+    """Return the explorer's time, which advances by one with each death of a process.
+
+    Under pull, the entry ``CLOCK`` adds its seconds, which it keeps as an epoch.
+    """
     # A restart raises the epoch, which makes up for the process no longer being down.
     return float(sum(epoch + (not up) for name, up, epoch in members if SURVIVOR not in name))
 

@@ -4,7 +4,7 @@ A monitor folds events into a state of its own, so it is one more local state ma
 holds what it has seen, an operation on the cell is one event. A monitor's response to an event in a
 given state is computed once and remembered, like every other local step.
 
-The explorer's time advances only when a process dies or starts, so that a death excuses the
+The explorer's time advances only when a process dies (``time_of``), so that a death excuses the
 obligations that began before it, but not later ones. A monitor with a time bound therefore never
 finds a deadline passed. What it would report if time went by for ever without another event is
 *pending*; a behaviour in which the same thing is pending for ever breaks the invariant

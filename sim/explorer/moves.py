@@ -56,7 +56,7 @@ STOPPING: Final = kinds_with("stops_engine")
 class Cluster(MoveBuilder):
     """Builds the ``System`` of one cluster under one profile."""
 
-    CLOCKS: ClassVar[Members] = ()
+    EXTRA_MEMBERS: ClassVar[Members] = ()
     """Further entries of ``Members``, in which a subclass keeps what every process can see."""
 
     def system(self, name: str, add_faults: Callable[[Cluster], None]) -> System:
@@ -115,7 +115,7 @@ class Cluster(MoveBuilder):
         The search begins with a registered, idle cluster, unless bootstrap servers may be late.
         """
         members: Members = tuple((name, False, -1) for name in (*self.servers, *self.engines))
-        members += self.CLOCKS
+        members += self.EXTRA_MEMBERS
         if self.faults.get("stale_resume", 0):
             members += tuple((SURVIVOR + each.name, False, -1) for each in self.host.prefill)
         late = self.servers if self.faults.get("bootstrap_late", 0) else []

@@ -152,5 +152,5 @@ class Expander(Model):
         self.learned.move.extend(self._moves[self.learned.move.size :])
         parent, outcome, group = links.reshape(-1, 3).T.astype(np.int64)
         # This is the order of the search in numpy, so that both find the same counterexamples.
-        order = np.lexsort((group, flags[parent] & SINGLE_STEP == 0))
+        order = np.lexsort((group, (flags[parent] & SINGLE_STEP) == 0))
         return parent[order], outcome[order], rows.reshape(-1, block.shape[1])[order], flags

@@ -25,7 +25,7 @@ from kvpoll.statemachine.ranks.host import Destination, Request, Writer
 POLL_MAX_S: Final = 0.01
 """Longest interval at which a repeated call counts as a poll, such as that of a device."""
 
-OVER: Final = frozenset(
+FINAL_POLLS: Final = frozenset(
     poll for poll, report in REPORTS.items() if report.poll in (FAILED, SUCCESS)
 )
 """The polls of a room that has ended."""
@@ -47,8 +47,8 @@ class Write(NamedTuple):
     * "posted": in flight.
     * "late": blocked for longer than any deadline.
     * "failed": the writer knows of the failure, and bytes may still land.
-    * "over": failed, and no more bytes will land.
-    * "unconfirmed", "cut": like "failed" and "over", but without a confirmation of its end.
+    * "over": failed, and no more bytes will land, but it is not yet reported as settled.
+    * "unconfirmed", "cut": like "failed" and "over", but that report may never come.
     * "orphan": posted by a process that has since been replaced.
     * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may
       still land. Also a read of decode whose offer prefill has given up.
@@ -183,6 +183,7 @@ class Process:
         """Report a write as "completed", "settled" or "dropped"."""
         write = self.writes.pop(number)
         is_completed = outcome == "completed"
+        # A dropped write gets this event too, although its bytes may still land.
         self.body.host.emit(WriteSettled(t=0.0, node=write.source, write=number, ok=is_completed))
         self.writer_of(write).write_ended(write.own, outcome)
 
@@ -289,7 +290,7 @@ class State:
         ended = []
         for node, worker in workers.items():
             for number, room in worker.rank.rooms.items():
-                if room.local.poll in OVER:
+                if room.local.poll in FINAL_POLLS:
                     ended.append((node, number))
             if isinstance(worker, Scheduler) and worker.collectives.is_open:
                 self.is_in_collective = True
@@ -325,12 +326,14 @@ def _closed(worker: Worker) -> list[tuple[str, int]]:
     unended = {
         number
         for number, (_, local) in rank.rooms.items()
-        if local.poll not in OVER or local.outstanding
+        if local.poll not in FINAL_POLLS or local.outstanding
     }
     with_peers = [key[0] for key in (*rank.decodes.destinations, *rank.decodes.askers)]
     may_report = unended.intersection(with_peers)
     over = [
-        number for number, (_, local) in rank.rooms.items() if local.owned and local.poll in OVER
+        number
+        for number, (_, local) in rank.rooms.items()
+        if local.owned and local.poll in FINAL_POLLS
     ]
     return [(rank.node, number) for number in over if may_report <= {number}]
 

@@ -1,8 +1,8 @@
 """Proves that no invariant is violated, by a depth-first search in C (``_search.c``).
 
-It visits the same states as the breadth-first search, many times faster, and keeps eight bytes of
-each. It ends at the first violation, and its path there is long; ``explore.py`` then lets the
-breadth-first search find the shortest.
+It is many times faster than the breadth-first search, and keeps eight bytes of each state. It has
+fewer states, because it gets more reductions (``OF_PROOFS``). It ends at the first violation, and
+its path there is long; ``explore.py`` then lets the breadth-first search find the shortest.
 
 Liveness needs no complete graph. A behaviour that violates a liveness property stays for ever in a
 cycle, or in a state in which no step is possible. Only these states, the *core*, are kept with
@@ -136,7 +136,7 @@ class Proof(native.Model):
             # No paths were kept, so the search is repeated up to that state.
             return self._steps(self._pass(int(hashes[state])))
 
-        quiet = np.flatnonzero(flags & np.uint64(native.OWED) == 0)
+        quiet = np.flatnonzero((flags & np.uint64(native.OWED)) == 0)
         self.found = search.broken_when_idle(rows, quiet, path_to)
         if search.keep_graph and len(rows):
             source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T

@@ -52,7 +52,7 @@ class PullCluster(Cluster):
     """A cluster under the pull protocol: prefill holds the pages, and decode reads them."""
 
     HOST = PullHost
-    CLOCKS = ((CLOCK, True, 0),)
+    EXTRA_MEMBERS = ((CLOCK, True, 0),)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

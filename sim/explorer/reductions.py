@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import Host, Members, Step
-from kvpoll.sim.explorer.process import OVER, Process, State
+from kvpoll.sim.explorer.process import FINAL_POLLS, Process, State
 from kvpoll.sim.explorer.system import ARROW, Outcome
 from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.sim.simulator.detectors import ServerDetector
@@ -165,7 +165,7 @@ def retire(process: Process) -> None:
         rooms = worker.rank.rooms
         machine = worker.rank.machine
         for number, room in rooms.items():
-            if room.local.poll in OVER:
+            if room.local.poll in FINAL_POLLS:
                 rooms[number] = machine.remembered(room)
 
 
@@ -224,7 +224,8 @@ def forget_unneeded(requests: int, process: Process) -> None:
                 rank.finder.drop(engine.name)
             has_order = len(rank.aux.free) > 1 or len(worker.kv.free) > 1
             if has_order and all(
-                own.pair in rank.held or local.poll in OVER for own, local in rank.rooms.values()
+                own.pair in rank.held or local.poll in FINAL_POLLS
+                for own, local in rank.rooms.values()
             ):
                 rank.aux.free.sort()
                 worker.kv.free.sort()

@@ -255,7 +255,7 @@ class Search:
             if self.depth >= max_depth or (until_first and self.found):
                 self.stopped = "depth"
                 break
-            self._expand_level(lambda left: progress(self._progress(began, left)))
+            self._expand_frontier(lambda left: progress(self._progress(began, left)))
             if len(self._frontier) and (self.stop or self.bytes() > self.memory_bytes):
                 self.stopped = "interrupted" if self.stop else "memory"
         self.seconds = time.monotonic() - began
@@ -288,7 +288,7 @@ class Search:
         frontier = self._frontier.nbytes + self._hashes.nbytes
         return self.visited.bytes() + kept + edges + 2 * frontier
 
-    def _expand_level(self, report: Callable[[int], None]) -> None:
+    def _expand_frontier(self, report: Callable[[int], None]) -> None:
         """Expand the rest of the frontier, block by block, unless the search is stopped."""
         frontier = self._frontier
         for first in range(self._position, len(frontier), BLOCK):
@@ -306,9 +306,9 @@ class Search:
             if self.stop or self.bytes() > self.memory_bytes:
                 break
         if self._position >= len(frontier):
-            self._finish_level()
+            self._finish_depth()
 
-    def _finish_level(self) -> None:
+    def _finish_depth(self) -> None:
         """Finish a level: its new states become the next frontier."""
         self._frontier = np.concatenate(self._next_rows)
         self._hashes = np.concatenate(self._next_hashes)
@@ -356,7 +356,7 @@ class Search:
                 np.flatnonzero(flags & native.SINGLE_STEP) + self._first_number + first
             )
         batches = [_Batch(0, parent, outcome, rows, hashes)] if len(rows) else []
-        return block, batches, np.flatnonzero(flags & native.OWED == 0)
+        return block, batches, np.flatnonzero((flags & native.OWED) == 0)
 
     def _at_once(self, block: Rows, hashes: Hashes) -> tuple[list[_Batch], Ints]:
         """Take one ``system.AT_ONCE`` step in each state that has one. Returns the batches and the

@@ -27,7 +27,10 @@ OWED: Final = ("step", "late", "retry", "deadline", "memory")
 """The kinds of moves that are not faults, and so are subject to weak fairness."""
 
 AT_ONCE: Final = "at once"
-"""The mark of an outcome that may as well happen before everything else."""
+"""The mark of an outcome that may as well happen before everything else.
+
+Once the fault budget is spent, it is taken without trying the state's other moves.
+"""
 
 Need = tuple[str, Callable[[Any], Any]]
 """(cell, test of its value)."""

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 from kvpoll.sim.explorer import acts
-from kvpoll.sim.explorer.builder import Act, MoveBuilder, Refused
+from kvpoll.sim.explorer.builder import MoveBuilder, MoveFunction, Refused
 from kvpoll.sim.explorer.host import REFUSED, Members
 from kvpoll.sim.explorer.process import State, WriteState
 from kvpoll.sim.explorer.system import Outcome
@@ -33,7 +33,7 @@ UNCONFIRMED: Final = ("unconfirmed", "cut")
 def add_moves(cluster: MoveBuilder, process: str) -> None:
     """Add the moves of the writes that a prefill process posts."""
 
-    def add(name: str, kind: str, act: Act, *others: str, optional: bool = False) -> None:
+    def add(name: str, kind: str, act: MoveFunction, *others: str, optional: bool = False) -> None:
         bound = partial(act, cluster)
         cluster.add(name, kind, process, bound, *others, waits="writes", optional=optional)
 
@@ -41,6 +41,7 @@ def add_moves(cluster: MoveBuilder, process: str) -> None:
     add(f"a write of {process} ends", "step", partial(_end, "posted"), REFUSED)
     add(f"a late write of {process} ends", "late", partial(_end, "late"), REFUSED)
     add(f"a failed write of {process} lands", "step", _land_failed, REFUSED, optional=True)
+    # Scenario files store these names. In them, "is over" means "settles".
     add(f"a failed write of {process} is over", "step", partial(_settle, ("failed", "over")))
     if topology.settles_writes and cluster.faults.get("write_unsettled", 0):
         add(f"an unconfirmed write of {process} is over", "late", partial(_settle, UNCONFIRMED))

@@ -63,7 +63,10 @@ PART_S: Final = 0.05
 """Target duration of a part. Short parts cost more GIL time, and long ones delay an abort."""
 
 BUFFER_WAIT_S: Final = STUCK_S + 0.1
-"""Time without a free staging buffer after which parts go unstaged, as sick peers hold them all."""
+"""Time since any peer last got a staging buffer, after which a waiting part goes unstaged.
+
+Sick peers then hold all buffers.
+"""
 
 
 class Unanswered(Refused):
@@ -293,6 +296,7 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         if write is not None and not write.is_pending:
             raise Refused("it has been aborted")
         is_read = self._reader is not None
+        # The read of a single sample counts as a connection test too.
         is_test = write is None and len(part.nbytes) == 1
         try:
             library_ticket = agent.start(self.body, part, is_read, is_test)

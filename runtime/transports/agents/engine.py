@@ -2,6 +2,7 @@
 
 A subclass registers memory (``_export``), writes to one owner (``peer``) and shuts the library down
 (``_shut_down``). Each peer has its own thread, so a stuck peer delays no other.
+"Engine" in this file means that library, and never vLLM or SGLang.
 
 The library's own status is not enough: ``rc != 0``, an exception, a timeout and a cancel all mean
 "failed, and bytes may still land". So each unfinished part holds its write, and a broken part

@@ -264,7 +264,7 @@ class AgentTransport(LibraryTransport):
             self._ended.append(known.pop(descriptor))
         for peer in self._ended:
             if (peer.body.node, peer.body.epoch) == (node, epoch) and peer.generation < below:
-                peer.write_off(f"{node} has fenced the write")
+                peer.settle_fenced(f"{node} has fenced the write")
         self._ended = [peer for peer in self._ended if not peer.join(0)]
 
     def _close(self) -> None:

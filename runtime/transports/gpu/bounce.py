@@ -1,7 +1,9 @@
 """Bounce buffers: a bounded amount of memory for ranges that cannot be moved where they lie.
 
-GPU memory reaches a socket through pinned host memory. For NIXL and Mooncake many small slices
-become one long range in a buffer of the same kind as the pages, so GPU memory stays on the GPU.
+* Through a *pinned* buffer, which is host memory, GPU memory reaches a socket.
+* In a *staging* buffer, many small slices become one long range for NIXL or Mooncake. It is of the
+  same kind as the pages, so GPU memory stays on the GPU.
+
 Copies on a GPU run on a stream of their own.
 """
 

@@ -77,7 +77,7 @@ IPC_READS: Final = "CUDA_IPC_ENABLE_GET_ZCOPY=on"
 NO_EMULATION: Final = {"PROTOS": "^get/am*", "PROTO_EMULATION_ENABLE": "n"}
 """Two settings that each forbid emulated reads. The second needs UCX 1.21, and fails clearly."""
 
-ONLY_TRANSPORTS: Final = "TL[S]"
+TLS_PATTERN: Final = "TL[S]"
 """A pattern that UCX matches to ``TLS``. NIXL would drop the plain name if ``UCX_TLS`` is set."""
 
 ON: Final = ("y", "yes", "on", "1")
@@ -254,7 +254,7 @@ class NixlTransport(TwoPathTransport):
             for setting, value in NO_EMULATION.items():
                 parameters["engine_config"] += f",{setting}={value}"
         if not maps:
-            parameters["engine_config"] += f",{ONLY_TRANSPORTS}=^{self._ipc}"
+            parameters["engine_config"] += f",{TLS_PATTERN}=^{self._ipc}"
         could_be_mapped = bool(self._ipc) and self.is_written_to and not self._is_never_mapped
         try:
             return NixlAgent(
@@ -347,7 +347,7 @@ class NixlTransport(TwoPathTransport):
     def mapping_key(self, body: Descriptor, generation: int) -> str | None:
         if not self._ipc or body.kind != "cuda":
             return None
-        # The first word of a process id is the feature that names its machine.
+        # ``body.process`` begins with its machine, the only feature that ``mapped_by`` reads.
         features = body.process.split()
         return None if self.mapped_by(features) is None else body.cached_as
 

@@ -36,8 +36,8 @@ class Extent(Protocol):
 class Space:
     """Regions of ``sizes[i]`` bytes at ``addresses[i]``, end to end in the order registered.
 
-    Where the memory lies in another process, its offsets stand for addresses: ``addresses`` are
-    then the first offsets.
+    Without ``addresses``, as for a peer over tcp or shm, each address equals its offset. NIXL and
+    Mooncake need the peer's real addresses.
     """
 
     def __init__(self, sizes: Sequence[int], addresses: Sequence[int] | None = None) -> None:

@@ -90,7 +90,10 @@ class Offer(wire.Frame, frozen=True):
 
 
 class SendingPeer(TcpPeer):
-    """A decode rank of 0.3.0 that has asked for offers but shares no link. It gets the bytes."""
+    """A decode rank that has asked for offers, and the base of ``OfferPeer``.
+
+    Used by itself, it sends the bytes to a rank of 0.3.0 that shares no link.
+    """
 
     # No fence of decode ends this connection, so its generation is never among the closed ones.
     generation = sys.maxsize
@@ -126,6 +129,7 @@ class _Ticket:
         return next_step(self.answer, self.write.is_pending)
 
     def __iter__(self) -> Iterator[int]:
+        """Yield the frame numbers, as ``TcpPeer.interrupt`` expects of a ticket."""
         return iter(self.frames or ())
 
 

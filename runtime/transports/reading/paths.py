@@ -106,8 +106,8 @@ class TwoPathTransport(AgentTransport):
     """An ``AgentTransport`` that can also offer and read.
 
     * listens: the host and the advertised address at which decode takes offers.
-    * fence: False never replaces decode's agent, and so rules out reads. True declares that no
-      writer maps the memory.
+    * fence: if unset, decode fences. False never replaces decode's agent, and so rules out reads.
+      True promises that no writer maps the memory; if one does, the fence does not hold.
     * reads: True reads from every prefill, and False from none.
     * keep_mappings: False maps no memory that the library would never release.
     * tcp_fallback: False fails a request whose KV the library cannot read.
@@ -118,7 +118,7 @@ class TwoPathTransport(AgentTransport):
     read_bytes_min = 0
     """The shortest range that the library can read."""
     leak = ""
-    """Why decode must map no memory, if that is so."""
+    """Why a mapping would leak, if it would. Decode then maps no memory."""
     has_detour = False
     """Decode can fall back to a reading agent that maps nothing, and goes through a NIC."""
 

@@ -161,6 +161,11 @@ class ProvingPeer(AgentPeer):
         return clock.now_s()
 
     def open(self, waits: bool) -> bool:
+        """Start the reading agent, and test the connection. Raises Silent.
+
+        Returns False if the read was cancelled meanwhile. Without ``waits``, a peer that has been
+        silent is only probed briefly.
+        """
         self._reader = self.transport.reading_agent(self._own_generation, self._maps)
         answered_before_s = self._answered_s
         if self._is_silent and not waits:

@@ -218,7 +218,7 @@ class Reader:
     def closed(self, generation: int) -> None:
         """Settle a generation's reads, once its agent is destroyed and its copies have ended."""
         for peer in self.end_peers(generation):
-            peer.write_off(FENCED)
+            peer.settle_fenced(FENCED)
         with self._lock:
             self._peers.pop(generation, None)
 

@@ -103,7 +103,7 @@ class ShmOrTcpWriter(PostingTransport[Peer[Any, Any]]):
         return ShmPeer(body, self.space, self.writes, self.node, self.epoch)
 
     def post(self, peer: Peer[Any, Any], copies: Copies | CompactCopies, tag: Tag) -> int:
-        """As ``PostingTransport.post``; a small write over shm may be over when this returns."""
+        """As ``PostingTransport.post``; a small write over shm may be done when this returns."""
         # A ``GatheringPeer`` must not take this shortcut: a memcpy from GPU memory would crash.
         if type(peer) is ShmPeer and not self._closed and peer.place_at_once(copies):
             return self.writes.add_ended(tag, wakes=False)

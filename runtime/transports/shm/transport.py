@@ -94,7 +94,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
         return ShmPeer(body, self.space, self.writes, self.node, self.epoch)
 
     def post(self, peer: ShmPeer, copies: Copies | CompactCopies, tag: Tag) -> int:
-        """As ``PostingTransport.post``; a small write may be over when this returns."""
+        """As ``PostingTransport.post``; a small write may be done when this returns."""
         if not self._closed and peer.place_at_once(copies):
             return self.writes.add_ended(tag, wakes=False)
         return super().post(peer, copies, tag)

@@ -161,7 +161,9 @@ class Receiver:
             if other_hello.epoch == hello.epoch and other_hello.connection == hello.connection
         ]
         is_quiet = not self.closing and all(other.end(_RETIRE_LIMIT_S) for other in replaced)
-        return None if is_quiet else "the owner is closing, or this writer's last connection"
+        if is_quiet:
+            return None
+        return "the owner is closing, or this writer's last connection has not ended yet"
 
     def secret_of(self, node: str) -> bytes:
         """The secret that admits a writer under this name only."""

@@ -1,6 +1,6 @@
 """The table of posted writes, which decides when a write is done, has failed, and has settled.
 
-A write has *settled* when it can move no more bytes; the released name of that fact is
+A write has *settled* when its writer moves no more bytes; the released name of that fact is
 ``Progress.drained``. It is derived from *holds*. The peer's thread has one while it starts the
 write's parts, and each part has one until it provably moves nothing.
 """

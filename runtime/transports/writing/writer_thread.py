@@ -6,7 +6,8 @@ sleeps if neither has changed anything. A part ends in one of three ways:
 * It has *landed*: all its bytes are placed.
 * It is ``Refused``: its write fails, and the part provably moves no more bytes.
 * It is ``Broken``: its write fails, but bytes may still move. So the part keeps its hold on the
-  write until the owner has fenced it (``write_off``) or our agent is destroyed (``drop``).
+  write until the owner has fenced it (``settle_fenced``). Destroying our agent (``drop``) frees the
+  source pages, but does not settle the write.
 
 The thread sleeps on an eventfd together with its connection, so it notices a submit, an abort or a
 close at once, and costs nothing while idle.
@@ -103,9 +104,9 @@ class Peer(ABC, Generic[PartT, TicketT]):
         self._thread: threading.Thread | None = None
         self._wake_fd = -1
 
-        # Other threads set these, in ``end``, ``write_off`` and ``drop``.
+        # Other threads set these, in ``end``, ``settle_fenced`` and ``drop``.
         self._linger_until_s = math.inf
-        self._is_written_off = False
+        self._is_fenced = False
         self._dropped = 0
 
         # While the thread runs, only it changes these.
@@ -193,9 +194,9 @@ class Peer(ABC, Generic[PartT, TicketT]):
         # The thread may be blocked in the library, and would fail them too late.
         self._fail_all()
 
-    def write_off(self, reason: str) -> None:
+    def settle_fenced(self, reason: str) -> None:
         """Fail and settle all writes, because the owner has closed this generation."""
-        self._is_written_off = True
+        self._is_fenced = True
         self.end(reason, 0)
         if self._thread is not None and not self._thread.is_alive():
             self._close_if_settled()
@@ -225,7 +226,7 @@ class Peer(ABC, Generic[PartT, TicketT]):
             *(flight.write for flight in self._in_flight),
             *self._broken,
         ]
-        self._writes.fail_each(writes, str(self._end_reason), settled=self._is_written_off)
+        self._writes.fail_each(writes, str(self._end_reason), settled=self._is_fenced)
 
     def _ensure_thread(self) -> str | None:
         """Start the thread if necessary. Returns why that failed, or None."""
@@ -362,14 +363,14 @@ class Peer(ABC, Generic[PartT, TicketT]):
         return len(running) < count_before
 
     def _part_failed(self, write: Write, error: BaseException) -> None:
-        """Fail a part's write. The part keeps its hold unless it has provably stopped."""
+        """Fail a part's write. The part keeps its hold unless it has settled."""
         is_expected = isinstance(error, Refused | Broken)
         if not is_expected:
             threads.note(error)
         reason = one_line(error)
         self._writes.fail(write, reason)
-        has_stopped = isinstance(error, Refused) if is_expected else self.interrupt(reason)
-        if has_stopped:
+        has_settled = isinstance(error, Refused) if is_expected else self.interrupt(reason)
+        if has_settled:
             self._part_settled(write)
         else:
             still_held = [each for each in self._broken if each.holds > each.dropped]
@@ -389,7 +390,7 @@ class Peer(ABC, Generic[PartT, TicketT]):
             self._writes.release(write)
 
     def _close_if_settled(self) -> None:
-        if self._is_written_off:
+        if self._is_fenced:
             self._fail_all()
             self.holds = 0
             self._in_flight = []

@@ -324,7 +324,9 @@ def test_a_state_is_resharded_segment_by_segment(prefill_tp, decode_tp):
             for here, there, nbytes in zip(
                 *Copier(source.layout, target.layout).copies([2], [1]), strict=True
             ):
-                target._blocks[0][there : there + nbytes] = source._blocks[0][here : here + nbytes]
+                target._region_bytes[0][there : there + nbytes] = source._region_bytes[0][
+                    here : here + nbytes
+                ]
                 writers[there : there + nbytes] += 1
         assert [target.get(0, "kv", page).tolist() for page in range(3)] == [
             [0] * len(expected),
