@@ -98,15 +98,16 @@ def test_a_fault_that_hits_a_share_of_requests_excuses_only_those(kind):
 
 def test_a_rival_does_not_excuse_the_failure_of_a_request_that_is_being_sent():
     rows = {
-        "RivalOpened": [
-            "+ WaitingForInput, Transferring -> Failed because decode_lost: RejectRequest"
+        "WriteCompleted": [
+            "+ Transferring -> Failed because decode_lost: uncount_write, NotifyDecode(Failed)"
         ]
     }
     shared = scenario(
         {"at_s": 1, "room": 7},
         {"at_s": 2, "room": 7},
         topology={"link_bytes_per_s": 2e7},
-        defect={"evicts": {"title": "a rival fails the holder", "sender": rows}},
+        timing={"probes": 0},
+        defect={"fails": {"title": "the room's holder fails", "sender": rows}},
     )
     assert sim.run(shared).holds
-    assert "L8" in broken(sim.run(shared, profile="reference+evicts"))
+    assert "L8" in broken(sim.run(shared, profile="reference+fails"))
