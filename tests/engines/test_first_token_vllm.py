@@ -68,14 +68,12 @@ def small(tmp_path_factory):
 
 
 @contextmanager
-def deployed(model, folder, prefill, decode):
+def deployed(model, folder, prefill, decode, **options):
     """Yield a pair with these flags. Its ``url`` is that of a proxy like llm-d's sidecar."""
     flags = {"prefill": prefill, "decode": decode}
     connector = "gated_connector:GatedConnector"
     with (
-        running(
-            VLLMPair(model, folder, connector, {"tokenize_once": True}, arguments=flags)
-        ) as pair,
+        running(VLLMPair(model, folder, connector, options, arguments=flags)) as pair,
         sidecar(pair.prefill.url, pair.decode.url, "go") as pair.url,
     ):
         yield pair
@@ -124,9 +122,12 @@ def test_the_shared_pair_hands_over(pair):
 
 class TestPlainModel:
     @pytest.fixture(scope="class", params=["--async-scheduling", "--no-async-scheduling"])
-    def pair(self, request, small, tmp_path_factory):
+    @classmethod
+    def pair(cls, request, small, tmp_path_factory):
         flags = [request.param]
-        with deployed(small, tmp_path_factory.mktemp("plain"), flags, flags) as pair:
+        with deployed(
+            small, tmp_path_factory.mktemp("plain"), flags, flags, tokenize_once=True
+        ) as pair:
             yield pair
 
     def test_the_first_two_tokens_have_independent_noise(self, pair):
@@ -153,8 +154,9 @@ class TestPlainModel:
         with ServerGroup() as group:
             prefills = {pair.prefill.url: None}
             router = start_router(group, "vllm", tmp_path, prefills, [pair.decode.url])
-            assert_exact(pair, router.url, [*FEW, "streamed", "stop string"])
-            assert_exact(pair, router.url, ["seed"], min_p=0.1)
+            assert_exact(pair, router.url, [*FEW, "streamed", "stop string", "seed"])
+            # The router sets prefill's min_tokens, whose mask would move the cut of top_k.
+            assert_exact(pair, router.url, ["EOS"], "min_tokens", temperature=1, top_k=1)
             with counting(pair.decode, {"ok": 1}, read=first_tokens):
                 assert chat(router.url)["choices"] == chat(pair.prefill.url)["choices"]
 
@@ -218,6 +220,13 @@ def chat(url, content="w7 w8 w9", **more):
     body = {"model": "tiny", "messages": [{"role": "user", "content": content}]}
     body |= {"max_tokens": 4, "temperature": 0} | more
     return requests.post(f"{url}/v1/chat/completions", json=body, timeout=300).json()
+
+
+def test_with_ignore_min_tokens_a_truncated_sample_is_handed_over(small, tmp_path):
+    with deployed(small, tmp_path, [], [], ignore_min_tokens=True) as pair:
+        router = start_router(pair, "vllm", tmp_path, {pair.prefill.url: None}, [pair.decode.url])
+        assert_exact(pair, router.url, ["seed", "EOS"], temperature=1, top_p=0.9)
+        assert_exact(pair, router.url, ["min_tokens"], "min_tokens")
 
 
 @pytest.mark.parametrize("sides", ["both", "decode"])

@@ -1,6 +1,6 @@
 """Prefill's scheduler side of the first token: plans how it is sampled (see ``token_rules``).
 
-llm-d's sidecar and Dynamo give prefill ``min_tokens=1`` whatever the client has asked for, so
+vllm-router, llm-d and Dynamo give prefill ``min_tokens=1`` whatever the client has asked for, so
 decode mostly needs a sample without that mask. But the client may have set it, and a proxy may use
 the token of prefill's response. So prefill gets both samples by rejection: it draws without the
 mask, and draws again with it only after a stop token. Decode chooses by its own ``min_tokens``.
