@@ -18,6 +18,7 @@ are labels of a metric, and ``docs/vllm-first-token.md`` lists them.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import struct
 from importlib.metadata import entry_points
@@ -169,9 +170,7 @@ def _server_obstacle(config: VllmConfig, held_back: int) -> str:
     if held_back or model.is_diffusion or model.runner_type != "generate":
         return "model"
     changes_logits = (
-        model.logits_processors
-        or entry_points(group="vllm.logits_processors")
-        or config.watermark_config is not None
+        model.logits_processors or _has_logits_plugins() or config.watermark_config is not None
     )
     reports_on_each_token = (
         model.return_sampling_mask
@@ -179,3 +178,8 @@ def _server_obstacle(config: VllmConfig, held_back: int) -> str:
         or getattr(envs, "VLLM_COMPUTE_NANS_IN_LOGITS", False)
     )
     return "sampler" if changes_logits or reports_on_each_token else ""
+
+
+@functools.cache  # The search reads the metadata of every installed package.
+def _has_logits_plugins() -> bool:
+    return bool(entry_points(group="vllm.logits_processors"))

@@ -7,6 +7,7 @@ rules tell them apart.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
@@ -42,6 +43,7 @@ class Contract:
         self._loading: set[str] = set()
         # The length of each prompt whose logprobs are wanted, as its client has sent it.
         self._scored_tokens: dict[str, int] = {}
+        self._output_tokens = Counter[str]()
         self._counts_ranks = not scheduler.connector.get_finished_count()
         around(scheduler, "add_request", self._add)
         around(scheduler.connector, "update_connector_output", self._update)
@@ -59,6 +61,14 @@ class Contract:
             for connector in _members(worker):
                 _watch(connector, name, partial(self._results, connector is worker))
             _watch(worker, "get_block_ids_with_load_errors", self._note)
+
+    def count_output(self, output: Any) -> None:
+        """Check that a client gets each token once, also one that the connector has emitted."""
+        rid = output.request_id
+        self._output_tokens[rid] += len(output.new_token_ids)
+        has_reached_limit = str(output.finish_reason) == "length"
+        if has_reached_limit and self._output_tokens[rid] != self._jobs[rid].request.answer:
+            self._breach(self._calls.now(), rid, "losing or repeating an output token", "")
 
     def _add(self, add: Callable[[Any], None], request: Any) -> None:
         fields = {

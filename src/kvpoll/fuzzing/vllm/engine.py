@@ -94,7 +94,7 @@ class Engine:
             config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False
         )
         self.core.process_input_queue_block = False
-        Contract(
+        self._contract = Contract(
             self._cluster.calls,
             self.core.scheduler,
             [each.connector for each in self.workers.all],
@@ -252,7 +252,13 @@ class Engine:
         self._receive()
 
     def _answer(self, output: Any) -> None:
-        if (rid := output.request_id) in self.open and output.finished:
+        rid = output.request_id
+        if rid not in self.open:
+            return
+        if self._side == "decode":
+            self._cluster.memory.check_output(self.jobs[rid], output.new_token_ids)
+            self._contract.count_output(output)
+        if output.finished:
             reason = str(output.finish_reason)
             if is_ok := reason in ("length", "stop"):
                 self._proxy.answered(self._side, self.jobs[rid], output.kv_transfer_params)

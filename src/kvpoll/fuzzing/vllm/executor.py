@@ -98,9 +98,9 @@ class VirtualExecutor(Executor):
         self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **more: Any
     ) -> Any:
         """The methods that ``Worker`` lacks concern only the model."""
-        return (
-            self.engine.workers.call(method, *args).take() if hasattr(Worker, str(method)) else []
-        )
+        if method == "compile_or_warm_up_model" or not hasattr(Worker, str(method)):
+            return []
+        return self.engine.workers.call(method, *args).take()
 
     def execute_model(self, scheduler_output: Any, non_block: bool = False) -> Any:
         engine, has_pass = self.engine, scheduler_output.total_num_scheduled_tokens > 0

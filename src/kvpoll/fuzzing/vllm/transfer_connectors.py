@@ -170,6 +170,9 @@ class Kvpoll(_Transfer):
     """kvpoll's own connector."""
 
     config = {NAME: "KvpollConnector", MODULE: "kvpoll.engines.vllm"}
+    options = {**_Transfer.options, "token": {"decode_samples": {"first_token": False}}}
+    # Together with the field ``stop_token``, this makes prefill draw its token a second time.
+    fields = {"min_tokens": {"min_tokens": 1}}
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
@@ -184,6 +187,9 @@ class Kvpoll(_Transfer):
         patch.object(connector, "_record_event", lambda _: current_stream().record_event()).start()
         # The stub's backend has the CPU's name, but indexes a cache by its axes as a GPU's does.
         vars(import_module("kvpoll.engines.vllm.block_sizes"))["PLAIN_BACKENDS"] += ("CPU_ATTN",)
+        # The fuzzer's worker follows a GPU's model runner, so it can continue behind a token.
+        vars(import_module("kvpoll.engines.vllm.token_rules"))["WORKERS"] += ("auto",)
+        patch("kvpoll.engines.vllm.releases.has_standalone_runner", lambda: False).start()
 
     def configure(self, config: Config, site: Site) -> None:
         super().configure(config, site)

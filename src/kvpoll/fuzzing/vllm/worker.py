@@ -52,6 +52,18 @@ class _AttentionMetadata(gaps.StandIn):
         self.num_actual_tokens = count
 
 
+class _PendingOutput:
+    """The output of a pass that may still be running, like vLLM's ``AsyncModelRunnerOutput``."""
+
+    def __init__(self, output: ModelRunnerOutput, done: Event) -> None:
+        self._output = output
+        self._done = done
+
+    def get_output(self) -> ModelRunnerOutput:
+        self._done.synchronize()
+        return self._output
+
+
 class Worker:
     """The executor calls the public methods by name.
 
@@ -72,12 +84,20 @@ class Worker:
         self._holders, self._jobs, self._lags = holders, jobs, lags
         # the blocks, and the length before sampling
         self._requests: dict[str, tuple[list[list[int]], int]] = {}
-        # Each with the end of its pass, what completes it, and what that pass computes.
-        self._outputs: deque[tuple[Any, Event, Any, list[Span]]] = deque()
+        # Each with what completes it, and what its pass computes.
+        self._outputs: deque[tuple[_PendingOutput, Any, list[Span]]] = deque()
         self._failed: dict[str, int] = {}  # by request: the end of its pass after a failed load
         self._sampled: dict[str, list[int]] = {}
+        # A connector may wrap this, to read the sampled tokens.
+        self.model_runner = SimpleNamespace(sample_tokens=_PendingOutput)
 
     # -- start
+
+    def get_model(self) -> None:
+        """The stub has no weights. kvpoll's connector recognizes a worker by this method."""
+
+    def compile_or_warm_up_model(self) -> None:
+        """A connector may wrap this. The executor skips it, since the stub needs no warm-up."""
 
     def load_model(self, config: Any) -> None:
         self._config, parallel = config, config.parallel_config
@@ -211,7 +231,7 @@ class Worker:
         output.kv_connector_output = self._finish_step(step, spans)
         if self._config.speculative_config and getattr(hooks, "requires_step_completion", False):
             done = stream.record_event()  # from 0.36 on, the output waits for the drafter
-        self._outputs.append((output, done, take, spans))
+        self._outputs.append((self.model_runner.sample_tokens(output, done), take, spans))
         return None
 
     def _finish_step(self, step: Any, spans: list[Span]) -> Any:
@@ -250,8 +270,8 @@ class Worker:
 
     def collect(self) -> Any:
         """The output of the oldest pass."""
-        output, done, take, spans = self._outputs.popleft()
-        done.synchronize()
+        pending, take, spans = self._outputs.popleft()
+        output = pending.get_output()
         if take:
             take(output)
         self._check(output, spans)

@@ -1,0 +1,64 @@
+"""The fuzzer runs both sources of the first token, and notices mistakes in handing it over."""
+
+import pytest
+import vllm.v1.engine.core  # noqa: F401  (each replay is forked from here)
+
+from kvpoll.engines.vllm import token_decode, token_rules
+from kvpoll.fuzzing.api import replay, replay_all
+from kvpoll.fuzzing.case import Case, Engine, Request, Setup, Topology
+from kvpoll.spec import trace
+
+STEPS = (Request(1, tokens=40, answer=3), Request(2, tokens=64, answer=3))
+
+
+def deployed(*options, steps=STEPS, **topology):
+    return Case(Topology(**topology), steps, setup=Setup(options=options))
+
+
+def prompt_passes(run, node):
+    """Count a rank's passes over the first request's prompt."""
+    computed = (event for event in run.events if isinstance(event, trace.Computed))
+    return sum(event.node == node and event.incarnation.room == 7001 for event in computed)
+
+
+@pytest.mark.ci
+def test_decode_computes_the_last_position_only_if_it_samples():
+    masked = (Request(1, tokens=40, answer=3, fields=("min_tokens", "stop_token")),)
+    passes_of_decode = {
+        deployed(): 0,
+        deployed("decode_samples"): 1,
+        deployed("window"): 1,
+        deployed("async_scheduling", "speculation", prefill=Engine(tp=2)): 0,
+        deployed("async_scheduling", steps=masked): 0,
+    }
+    runs = list(replay_all("KvpollConnector", list(passes_of_decode)))
+    assert not [repr(run) for run in runs if run.broken]
+    assert [prompt_passes(run, "D0") for run in runs] == list(passes_of_decode.values())
+    assert prompt_passes(runs[-1], "P0") == 2, "prefill draws again after a stop token"
+
+
+def test_the_token_of_another_request_is_reported(monkeypatch):
+    offer = token_rules.Plan.offer
+    shared_draws = []
+
+    def offer_earliest_draw(plan, draws):
+        shared_draws.extend(draws)
+        return offer(plan, shared_draws)
+
+    monkeypatch.setattr(token_rules.Plan, "offer", offer_earliest_draw)
+    handed_over, sampled = replay_all("KvpollConnector", [deployed(), deployed("decode_samples")])
+    assert handed_over.broken == ["S5"]
+    assert "wrong output token" in repr(handed_over)
+    assert sampled.broken == []
+
+
+@pytest.mark.parametrize("times", [0, 2])
+def test_a_lost_or_repeated_token_is_reported(monkeypatch, times):
+    add_output = token_decode.add_output
+
+    def miscount(outputs, request, output):
+        output.new_token_ids *= times
+        add_output(outputs, request, output)
+
+    monkeypatch.setattr(token_decode, "add_output", miscount)
+    assert "losing or repeating an output token" in repr(replay("KvpollConnector", deployed()))
