@@ -28,6 +28,7 @@ def test_decode_computes_the_last_position_only_if_it_samples():
         deployed(): 0,
         deployed("decode_samples"): 1,
         deployed("window"): 1,
+        deployed("saving_partner"): 0,
         deployed("async_scheduling", "speculation", prefill=Engine(tp=2)): 0,
         deployed("async_scheduling", steps=masked): 0,
     }

@@ -5,9 +5,12 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.fuzzing.checks.tables import is_request_id, requests_in
+
+WORKER_MODULE: Final = "kvpoll.fuzzing.vllm.worker"
+"""A connector may refer to the fuzzer's worker, which is in the package of the saving partner."""
 
 
 @functools.cache
@@ -23,6 +26,8 @@ def parts(connector: Any) -> list[Any]:
         prefixes = tuple(packages)
         for value in vars(owner).values():
             for each in value if type(value) is list else (value,):
+                if type(each).__module__ == WORKER_MODULE:
+                    continue
                 is_own = type(each).__module__.startswith(prefixes) or hasattr(
                     type(each), "build_connector_meta"
                 )
