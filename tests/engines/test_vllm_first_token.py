@@ -4,6 +4,7 @@
 """
 
 import itertools
+import sys
 from collections import Counter
 from contextlib import ExitStack
 from functools import partial
@@ -11,12 +12,14 @@ from unittest import mock
 
 import pytest
 import vllm_by_token
+from support.waiting import until
 from vllm import SamplingParams
 from vllm.v1.core.sched.interface import PauseState
 from vllm_sampling import SamplingEngine
 from vllm_without_model import Pair
 
-from kvpoll.engines.vllm import token_decode
+from kvpoll.engines.vllm import snapshots, token_decode
+from kvpoll.runtime import KVPoll
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.server import prompt
 
@@ -26,6 +29,9 @@ P, D, STOP = 11, 22, 2
 BLOCK = 32
 STOPS = {"stop_token_ids": [STOP]}
 NUMBERS = itertools.count()
+
+BYTECODES_MAX = 19_277
+"""What decode's hooks ran in kvpoll 0.6.0 on vLLM 0.32, for 330 prompt and 16 output tokens."""
 
 
 class Engines(Pair):
@@ -302,3 +308,49 @@ def test_only_a_chat_gets_its_whole_prompt_back_and_only_on_request(engines, sta
     assert "prompt_token_ids" not in told
     engines.decode.add(rid, prompt(70), told)
     engines.answer(rid)
+
+
+def bytecodes_of(function, *args, **kwargs):
+    """Count the bytecodes of kvpoll that a call runs in this thread."""
+    events = Counter()
+
+    def trace(frame, event, argument):
+        if not frame.f_globals.get("__name__", "").startswith("kvpoll."):
+            return None
+        frame.f_trace_opcodes = True
+        events[event] += 1
+        return trace
+
+    former = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        function(*args, **kwargs)
+    finally:
+        sys.settrace(former)
+    return events["opcode"]
+
+
+def bytecodes_of_decode(engines, on_prefill):
+    """Serve a request whose transfer ends between two steps, so that no step only polls."""
+    decode = engines.decode
+    tokens = prompt(330, next(NUMBERS))
+    rid, told = engines.prefilled(tokens, on_prefill)
+    count = bytecodes_of(decode.add, rid, tokens, told, max_tokens=16)
+    count += bytecodes_of(decode.step)
+    transfers = decode.ranks[0].connector.receiver.live
+    until(lambda: all(transfer.poll() == KVPoll.Success for transfer in transfers.values()))
+    while rid not in decode.ended:
+        count += bytecodes_of(decode.step)
+    return count + bytecodes_of(decode.step)
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the budget is for CPython 3.11")
+def test_a_request_stays_within_its_budget_of_bytecodes(start, monkeypatch):
+    monkeypatch.setattr(snapshots, "INTERVAL_S", 3600)
+    engines = start()
+    paths = {"ok": {}, "not_offered": {"logprobs": 0}, "parameters": {"temperature": 0.5}}
+    for reason, on_prefill in paths.items():
+        count = min(bytecodes_of_decode(engines, on_prefill) for _ in range(3))
+        print(f"{reason}: {count} bytecodes")
+        assert engines.reasons() == {reason: 3}
+        assert 0 < count <= BYTECODES_MAX

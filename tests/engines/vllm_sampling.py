@@ -47,6 +47,9 @@ class SamplingEngine(Engine):
         with (
             mock.patch.object(vllm_without_model, "Rank", Worker),
             mock.patch("vllm.config.VllmConfig.use_v2_model_runner", True, create=True),
+            mock.patch(
+                "vllm.config.vllm.HAS_TRITON", True, create=True
+            ),  # Until 0.33, V2 needs it.
         ):
             labelled = {"model": "tiny"} | options  # There are no weights to compare.
             super().__init__(model, caches, "kvpoll", role, labelled, **arguments)
