@@ -21,7 +21,7 @@ def require_tcp(pair):
     moved = loopback_bytes() - before
     if moved < kv_bytes:
         raise RuntimeError(
-            f"the comparison is not fair: {pair.connector} sent {moved:,} bytes over TCP for at "
+            f"the comparison is not fair: {pair.folder.name} sent {moved:,} bytes over TCP for at "
             f"least {kv_bytes:,} bytes of KV; for NIXL, set UCX_TLS=self,tcp and UCX_NET_DEVICES=lo"
         )
 
