@@ -49,11 +49,11 @@ def bundled() -> Iterator[tuple[str, Scenario]]:
             yield folder, load_scenario(find(name), PROTOCOL)
 
 
-def _end_at_storm(stream: Stream) -> None:
-    """End a run whose ranks repeat a call without a pause, because it would take very long."""
+def _end_if_stuck(stream: Stream) -> None:
+    """End a run that repeats a call or has stalled, because it would take very long."""
 
     def end(event: Violated) -> None:
-        if event.invariant == "R3":
+        if event.invariant in ("R3", "L9"):
             raise Enough
 
     stream.subscribe(Violated, end)
@@ -61,7 +61,7 @@ def _end_at_storm(stream: Stream) -> None:
 
 def _run(scenario: Scenario, profile: Profile | None = None) -> str:
     profile = profile or PROTOCOL.profile(REFERENCE)
-    run = Run(PROTOCOL, scenario, profile, faults=scenario.schedule(0), listen=_end_at_storm)
+    run = Run(PROTOCOL, scenario, profile, faults=scenario.schedule(0), listen=_end_if_stuck)
     return ", ".join(run().violations)
 
 
@@ -99,7 +99,7 @@ def _script(case: cases.Case) -> str:
     stream = Stream()
     broken: set[str] = set()
     stream.subscribe(Violated, lambda event: broken.add(event.invariant))
-    _end_at_storm(stream)
+    _end_if_stuck(stream)
     try:
         cases.watch(case, stream)
     except Enough:

@@ -1,8 +1,8 @@
 """Draws scenarios with several attempts in one room, for the decisions of ``spec/attempts.toml``.
 
 The last attempt mostly finds the room idle, so that L11 notices what the others have left behind.
-Without attempt numbers, some of these runs break an invariant unchanged (``known_limits``), and a
-search leaves those out. Witnesses name the runs by number, so a change here needs a new search.
+Without attempt numbers, some of these runs break an invariant unchanged (``known_limits``), which
+then does not count. Witnesses name the runs by number, so a change here needs a new search.
 """
 
 from __future__ import annotations

@@ -111,3 +111,29 @@ def test_a_rival_does_not_excuse_the_failure_of_a_request_that_is_being_sent():
     )
     assert sim.run(shared).holds
     assert "L8" in broken(sim.run(shared, profile="reference+fails"))
+
+
+@pytest.mark.parametrize(
+    "lateness",
+    [
+        {"kind": "router_lag", "target": "R", "decode_s": 1},
+        {"kind": "leg_delay", "target": "D0", "delay_s": 1},
+    ],
+)
+@pytest.mark.parametrize(("after_s", "cause"), [(0.5, "client_left"), (1.5, "decode_abort")])
+def test_an_abort_is_a_cause_only_once_its_leg_has_arrived(lateness, after_s, cause):
+    abort = {"target": "R", "at_s": 1, "share": 1, "random": False}
+    result = sim.run(
+        scenario(
+            {"at_s": 2, "input_tokens": 4000},
+            topology={"link_bytes_per_s": 2e7},
+            timing={"probes": 0},
+            fault=[
+                lateness | {"at_s": 1},
+                abort | {"kind": "decode_abort", "after_s": after_s},
+                abort | {"kind": "client_abort", "after_s": 6},
+            ],
+        )
+    )
+    assert result.outcome.causes == {cause: 1}
+    assert "S9" not in broken(result)

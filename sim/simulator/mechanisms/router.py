@@ -22,12 +22,14 @@ class RetryingRouter(Router):
     A retry is a new request, such as ``r0-retry``.
 
     lags: the parameters of the fault ``router_lag``, for each request that it has hit.
+    sent_t: when each delayed leg is sent, by its request and side.
     """
 
     def __init__(self, stage: MechanismContext, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)
         self.stage = stage
         self.lags: dict[str, Mapping[str, float]] = {}
+        self.sent_t: dict[tuple[str, str | None], float] = {}
         self.before_dispatch.append(self._note_lags)
         self.hooks = stage.chains.build(
             RouterHooks,
@@ -55,6 +57,13 @@ class RetryingRouter(Router):
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
         self.hooks.answered(request, side, cause)
 
+    def cancel(self, request: Request, side: str | None, cause: str) -> None:
+        is_delayed = self.host.now < self.sent_t.get((request.rid, side), 0.0)
+        # An engine cannot abort a leg that it has not got. The router itself ends a prefill-first
+        # request that is still to be computed.
+        if not is_delayed or request.rid in self.computing:
+            super().cancel(request, side, cause)
+
     def _dispatch(self, request: Request, side: str) -> None:
         engine = self._engine(side, request)
         reset = self.stage.fire_fault(RESET, engine)
@@ -62,7 +71,9 @@ class RetryingRouter(Router):
             self.host.after(reset.parameters["after_s"], self._reset, side, request)
         delay = self.stage.fire_fault("leg_delay", engine)
         if delay is not None:
-            self.host.after(delay.parameters["delay_s"], self._send_request, side, request)
+            delay_s = delay.parameters["delay_s"]
+            self.sent_t[request.rid, side] = self.host.now + delay_s
+            self.host.after(delay_s, self._send_request, side, request)
         elif request.rid in self.lags:
             self._send_lagging(side, request)
         else:
@@ -80,6 +91,7 @@ class RetryingRouter(Router):
         if is_failover and lag_s > self.stage.world.bounds.propagate_s:
             # Prefill need not wait for so slow a router.
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
+        self.sent_t[request.rid, side] = self.host.now + lag_s
         self.host.after(lag_s, super()._send, side, request, "Request", ("open", request))
 
     def _send_request(self, side: str, request: Request) -> None:
