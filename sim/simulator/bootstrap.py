@@ -29,7 +29,8 @@ class BootstrapServer:
     slow_s: the delay that faults add to each request.
     error_share: the share of requests that faults answer with 500.
     registry: the prefill ranks that have registered.
-    has_missed_exit: a rank's call to unregister has failed since the tables were last emptied.
+    has_missed_exit: since the tables were last emptied, a rank's call to unregister has failed,
+        or may have overtaken a registration that had timed out.
     dp_table: the prefill DP rank of each room.
     """
 
@@ -110,6 +111,8 @@ class BootstrapServer:
         """Apply a request whose client has already timed out."""
         if self.up and epoch == self.epoch:
             self.world.mark(self.name, "request_applied_unheard")
+            if route == "PUT /route":
+                self.has_missed_exit = True
             self.serve(route, detail)
 
     def _handle(

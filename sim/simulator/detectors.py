@@ -76,6 +76,8 @@ class Detector:
             has_answered = is_reachable and is_current
             if not has_answered and not peer.has_ended:
                 self.rank.missed(peer, is_refused=not is_silent or self._is_refused(peer))
+                # An instance that was met after its successor is given up only by more misses.
+                all_answer = all_answer and peer.is_replaced
         return all_answer
 
     def suspect_falsely(self) -> bool:

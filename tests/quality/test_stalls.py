@@ -1,7 +1,7 @@
 """Both adapters' settings in the simulator: the original races, lost messages, leaks and load."""
 
 import pytest
-from generated import runs, swarm, violations
+from generated import runs, swarm, swarm_with_failovers, violations
 
 from kvpoll import sim
 from kvpoll.commands.demo import ORIGINAL
@@ -227,3 +227,14 @@ def test_a_request_may_succeed_although_a_dummy_rank_fails():
     result = sim.run(swarm(1445), adapter="sglang")
     assert not result.violations
     assert result.coverage["S9"].relaxed["dummy_rank"] == 1
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(910415, id="a dummy rank is met after its successor"),
+        pytest.param(910820, id="a slow server lists a rank after it has unregistered"),
+    ],
+)
+def test_a_stale_listing_raises_no_alarm(seed):
+    assert sim.run(swarm_with_failovers(seed), adapter="vllm").holds
