@@ -40,7 +40,8 @@ def is_free(server: Server, limit_s: float = 60.0) -> bool:
 def first_tokens(server: Server) -> Counter[str]:
     """Return the first tokens of a vLLM decode so far, by the reason for their source."""
     text = requests.get(f"{server.url}/metrics", timeout=30).text
-    found = re.findall(r'^kvpoll_first_tokens_total\{.*reason="(\w+)".* (\S+)', text, re.MULTILINE)
+    series = r'^(?:vllm:)?kvpoll_first_tokens_total\{.*reason="(\w+)".* (\S+)'
+    found = re.findall(series, text, re.MULTILINE)
     return Counter({reason: round(float(count)) for reason, count in found})
 
 

@@ -101,6 +101,8 @@ class Worker(Server):
                 transfer.get("kv_connector_extra_config", {}) | options
             )
             given += [json.dumps(transfer), *VLLM_CPU]
+            # vLLM 0.31 would compile its sampler within the first request that has a temperature.
+            variables["TORCH_COMPILE_DISABLE"] = "1"
         else:
             variables |= {"KVPOLL_OPTIONS": json.dumps(options), "SGLANG_MODEL_ON_CPU": str(model)}
             given += [*CPU, *MODES[side][2:], "--enable-metrics"]

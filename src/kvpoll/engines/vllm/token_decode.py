@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from vllm.v1 import engine
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm import dynamo, releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.vllm.scheduler import Outputs, Scheduler, add_output
 from kvpoll.engines.vllm.token_rules import Offer, TokenRules
@@ -44,6 +44,8 @@ class DecodeTokens:
         groups: Sequence[releases.Group],
     ) -> None:
         self.counts: Counter[str] = Counter()
+        # Dynamo serves an engine's metrics only if they have a prefix that it knows.
+        self._metric = f"vllm:{METRIC}" if dynamo.is_worker() else METRIC
         self._rules = rules
         self._scheduler = scheduler
         self._has_v1_runner = releases.has_v1_runner(config)
@@ -67,7 +69,7 @@ class DecodeTokens:
         samples: Snapshot = []
         for reason, count in self.counts.items():
             labels = {"source": "prefill" if reason == HANDED_OVER else "decode", "reason": reason}
-            samples.append(("counter", METRIC, METRIC_HELP, labels, count))
+            samples.append(("counter", self._metric, METRIC_HELP, labels, count))
         self.counts.clear()
         return samples
 
