@@ -155,8 +155,8 @@ class TestPlainModel:
             prefills = {pair.prefill.url: None}
             router = start_router(group, "vllm", tmp_path, prefills, [pair.decode.url])
             assert_exact(pair, router.url, [*FEW, "streamed", "stop string", "seed"])
-            # The router sets prefill's min_tokens, whose mask would move the cut of top_k.
-            assert_exact(pair, router.url, ["EOS"], "min_tokens", temperature=1, top_k=1)
+            # The router sets prefill's min_tokens, whose mask would move the cut of min_p.
+            assert_exact(pair, router.url, ["EOS"], "min_tokens", temperature=1, min_p=0.1)
             with counting(pair.decode, {"ok": 1}, read=first_tokens):
                 assert chat(router.url)["choices"] == chat(pair.prefill.url)["choices"]
 
@@ -225,7 +225,7 @@ def chat(url, content="w7 w8 w9", **more):
 def test_with_ignore_min_tokens_a_truncated_sample_is_handed_over(small, tmp_path):
     with deployed(small, tmp_path, [], [], ignore_min_tokens=True) as pair:
         router = start_router(pair, "vllm", tmp_path, {pair.prefill.url: None}, [pair.decode.url])
-        assert_exact(pair, router.url, ["seed", "EOS"], temperature=1, top_p=0.9)
+        assert_exact(pair, router.url, ["seed", "EOS"], temperature=1, min_p=0.1)
         assert_exact(pair, router.url, ["min_tokens"], "min_tokens")
 
 
