@@ -104,8 +104,11 @@ def with_tables(page, results):
     for heading, bugs in sections.items():
         searches = [results.get(bug.title, {}).get("search") for bug in bugs]
         found = sum(bool(search and search["case"]) for search in searches)
-        unsearched = f" {searches.count(None)} were not searched for." if None in searches else ""
-        lines += [f"## {heading}", "", f"Found: {found} of {len(bugs)}.{unsearched}", ""]
+        unsearched = searches.count(None)
+        counts = f"Found: {found}. Missed: {len(bugs) - found - unsearched}."
+        if unsearched:
+            counts += f" Not searched for: {unsearched}."
+        lines += [f"## {heading}", "", counts, ""]
         lines += [
             "| Bug | Release with it, with the fix | CPU time | Found by 0.6.0 | Reported case |"
         ]

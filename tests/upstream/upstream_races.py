@@ -23,6 +23,10 @@ class Race(NamedTuple):
     is_shown_by: Callable
     remark: str = ""
 
+    @property
+    def is_in_scheduler(self):
+        return self.is_shown_by in (decode_ranks_diverge, later_stage_keeps_a_request)
+
 
 def overwrites_failed(finding):
     return any(

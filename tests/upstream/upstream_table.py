@@ -36,6 +36,7 @@ HEAD = f"""# Five races, predicted and observed
 
 [The fuzzer](../docs/fuzz.md) searched unmodified SGLang releases from PyPI, with the Mooncake backend.
 These are default searches, under SGLang's schedulers. The fuzzer is not told what to look for, but these races were known when its sweep was designed.
+The columns Observed and Real clock use each race's stored smallest case instead, and run the first three without schedulers.
 
 - **Predicted**: the invariants that the simulator's scenario violates under the `before-` and the `after-` profile. Those
   that the fuzzer cannot observe are left out.
@@ -88,11 +89,16 @@ def smallest_case(number):
     return cases[0]
 
 
+def comparing_driver(race):
+    """Return the driver of a race's stored case. Without schedulers, it runs real processes."""
+    return driver_of(race.backend, race.is_in_scheduler)
+
+
 def observe(number, when):
     """Run the cases that were found in this process's release. when: "before" or "after"."""
     race, results, protocol = RACES[number], stored(number), load()
     cluster, cases, profile = (
-        driver_of(race.backend),
+        comparing_driver(race),
         found_cases(results),
         protocol.profile(f"{when}-sglang-{number}"),
     )
@@ -102,7 +108,8 @@ def observe(number, when):
     alike = msgspec.structs.replace(
         smallest, topology=topology, timeout_s=round(profile.number("waiting_timeout_s"))
     )
-    *findings, compared = replay_all(cluster, [*cases, alike])
+    findings = list(replay_all(race.backend, cases))
+    compared = replay(cluster, alike)
     real = replay(cluster, smallest, real_time=True)
     if when == "before":
         real.save(FOLDER / f"{number}.jsonl", race.backend)
@@ -127,7 +134,7 @@ def predicted(number, when):
     return [
         name
         for name in invariants.INVARIANTS
-        if name in broken and name in driver_of(RACES[number].backend).invariants
+        if name in broken and name in comparing_driver(RACES[number]).invariants
     ]
 
 

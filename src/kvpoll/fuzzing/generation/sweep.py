@@ -51,7 +51,8 @@ class Sweep:
     def smaller_than(self, case: Case) -> list[Case]:
         """Return the cases that test the pairs of a case again, after it has failed."""
         base = replace(case, steps=())
-        if case not in self._served([base]):
+        is_without_fault = case in self._served([base])
+        if not is_without_fault:
             return []
         return self._new(self._served(self._pairs.smaller(base)))
 
@@ -93,6 +94,7 @@ class Sweep:
         }
 
     def _served(self, bases: Iterable[Case]) -> Iterator[Case]:
+        """Return a case of ordinary requests for each deployment."""
         script = traffic.shared_prefix() if self._is_engine else (REQUEST,)
         return (_case(base, script) for base in bases)
 

@@ -78,7 +78,7 @@ class Run(NamedTuple):
 
     * violations: in order of time.
     * overlaps: how close a case that has held came to a race; see ``interleavings``.
-    * trail: its turns.
+    * trail: its turns, each with the branches of the tested code that it has reached.
 
     The other fields are as in ``Cluster``.
     """
@@ -160,7 +160,7 @@ class Player:
     def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
         """Play a case, and check it.
 
-        * is_traced: return the events even if all invariants hold.
+        * is_traced: return the events even if all invariants hold. It does not affect coverage.
         * end_t: the case is cut off at this time.
         """
         self._cluster.case = case

@@ -182,6 +182,7 @@ class Search:
             self.report.refused[reason] = self.report.refused.get(reason, 0) + 1
         used_to_run = self.triage.examine_refusal(refused.cases[0], reason)
         if is_rare and not used_to_run:
+            # These cases have tested nothing, so others take their place.
             self._cases_left += len(refused.cases)
 
 
