@@ -30,7 +30,7 @@ class BootstrapServer:
     error_share: the share of requests that faults answer with 500.
     registry: the prefill ranks that have registered.
     has_missed_exit: since the tables were last emptied, a rank's call to unregister has failed,
-        or may have overtaken a registration that had timed out.
+        or a registration has outlived its timeout, and so may follow that call.
     dp_table: the prefill DP rank of each room.
     """
 
@@ -102,6 +102,8 @@ class BootstrapServer:
         elif self.slow_s + latency_s * 2 > timeout_s:
             world.after(timeout_s, self._answer, client, route, "timeout", None, reply)
             world.after(self.slow_s, self._handle_unheard, route, detail, self.epoch)
+            if route == "PUT /route" and self.slow_s > timeout_s:
+                self.has_missed_exit = True
         else:
             world.after(
                 latency_s + self.slow_s, self._handle, client, route, detail, self.epoch, reply
@@ -111,8 +113,6 @@ class BootstrapServer:
         """Apply a request whose client has already timed out."""
         if self.up and epoch == self.epoch:
             self.world.mark(self.name, "request_applied_unheard")
-            if route == "PUT /route":
-                self.has_missed_exit = True
             self.serve(route, detail)
 
     def _handle(

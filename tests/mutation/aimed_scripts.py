@@ -398,6 +398,12 @@ def guesses():
         REPLICAS,
         values={"reuse_wait_s": 0.1},
     )
+    yield Case(
+        "an abort is heard only after prefill has got the retry",
+        [*WARM_UP, P(abort_at=0.1), D(at=0.2, declines="declined"), *retry(6, lag_s=0.5)],
+        UNCOUNTED | UNNOTICED,
+        calls=[loses("D0", "Abort", 6.1), on("D0", 6.2, lambda rank: rank.peers.restored("P0"))],
+    )
     refused = []
     for attempt in range(5):
         prefill, decode = retry(15 * attempt, attempt, lag_s=1.5)

@@ -49,11 +49,11 @@ def bundled() -> Iterator[tuple[str, Scenario]]:
             yield folder, load_scenario(find(name), PROTOCOL)
 
 
-def _end_if_stuck(stream: Stream) -> None:
+def _end_if_stuck(stream: Stream, invariants: tuple[str, ...] = ("R3", "L9")) -> None:
     """End a run that repeats a call or has stalled, because it would take very long."""
 
     def end(event: Violated) -> None:
-        if event.invariant in ("R3", "L9"):
+        if event.invariant in invariants:
             raise Enough
 
     stream.subscribe(Violated, end)
@@ -99,7 +99,7 @@ def _script(case: cases.Case) -> str:
     stream = Stream()
     broken: set[str] = set()
     stream.subscribe(Violated, lambda event: broken.add(event.invariant))
-    _end_if_stuck(stream)
+    _end_if_stuck(stream, invariants=("R3",))  # A stalled script has no scheduler that spins.
     try:
         cases.watch(case, stream)
     except Enough:

@@ -143,25 +143,10 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     } == metrics | keys | alerts
 
 
-SERVING = (
-    "median time to first token",
-    "p90 time to first token",
-    "median time between tokens",
-    "p99 time between tokens",
-    "throughput",
-)
 HEADLINES = (
-    *(f"vLLM over NIXL: {each}" for each in SERVING),
-    *(f"SGLang over Mooncake: {each}" for each in SERVING),
-    "1P1D, 3,600 s, every invariant judged",
-    "every order of a pair of ranks, 4 profiles, 4 invariants",
-    "kvpoll beside SGLang, 32 at once",
-    "kvpoll beside SGLang, one at a time",
-    "tcp beside mooncake, 1 MiB",
-    "tcp beside nixl, 1 MiB",
-    "shm beside memcpy, 64 KiB",
-    "shm beside memcpy, 1 MiB",
-    "128k tokens, page 64, TP4 to TP4: beside SGLang's Mooncake classes",
+    "vLLM 0.36.0, steps of 30 ms: first token, beside NixlConnector",
+    "SGLang, Mooncake, 512 tokens, 200 a second: GIL time",
+    "SGLang, NIXL, 512 tokens, 10 a second, steps of 30 ms: GIL time",
 )
 """The benchmark rows behind the README's ratios, in their order."""
 
