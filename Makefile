@@ -37,7 +37,7 @@ help::
 	@echo '  make test             lint, type checks and the quick tests (ARGS="-k lease" selects, WORKERS=2)'
 	@echo '  make test-slow        the slow tests that make test leaves out (same ARGS and WORKERS)'
 	@echo '  make test-long        the searches over many seeds, which CI leaves out'
-	@echo '  make check-release    every suite that CI leaves out, in parts; it resumes (ARGS="attack long" selects, ARGS=--help)'
+	@echo '  make check-release    what a release needs beyond CI, in parts; it resumes (ARGS="attack long" selects, ARGS=--help)'
 	@echo '  make lint             ruff check, ruff format --check, import-linter, mypy --strict'
 	@echo '  make format           apply the fixes and formatting of ruff'
 	@echo '  make docs matrix      regenerate the manual and the matrix after a change to the protocol'
