@@ -86,10 +86,14 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(played,
 
 
 @pytest.mark.ci
-def test_a_short_search_of_kvpoll_finds_nothing(played):
-    # Random cases also find a hang in SGLang 0.5.23's own scheduler, with a nearly full pool.
-    report = played(partial(fuzz, "kvpoll", cases=32, sweep="only"))
-    assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 32, 32)
+def test_a_short_search_of_kvpoll_finds_only_a_prompt_that_sglang_never_admits(played):
+    # SGLang 0.5.23's scheduler does that with any backend; see reports/fuzz.md.
+    report = played(partial(fuzz, "kvpoll", cases=32, seed=1))
+    assert (report.refused, report.cases, report.loaded) == ({}, 32, 31)
+    [finding] = report.findings
+    [request] = finding.case.steps
+    assert set(finding.invariants) == {"L1"}
+    assert (request.tokens, finding.case.setup.prefill_pages) == (76, 6)
 
 
 def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields(played):
