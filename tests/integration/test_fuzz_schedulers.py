@@ -92,7 +92,7 @@ def test_a_short_search_of_kvpoll_finds_only_a_prompt_that_sglang_never_admits(p
     assert (report.refused, report.cases, report.loaded) == ({}, 32, 31)
     [finding] = report.findings
     [request] = finding.case.steps
-    assert set(finding.invariants) == {"L1"}
+    assert set(finding.broken) == {"L1"}
     assert (request.tokens, finding.case.setup.prefill_pages) == (76, 6)
 
 

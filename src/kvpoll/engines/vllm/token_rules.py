@@ -21,11 +21,11 @@ from __future__ import annotations
 import functools
 import hashlib
 import struct
+from importlib import import_module
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
-from vllm import envs
 
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import prompts, releases
@@ -175,7 +175,7 @@ def _server_obstacle(config: VllmConfig, held_back: int) -> str:
     reports_on_each_token = (
         model.return_sampling_mask
         or config.aux_output_config.enabled
-        or getattr(envs, "VLLM_COMPUTE_NANS_IN_LOGITS", False)
+        or getattr(import_module("vllm.envs"), "VLLM_COMPUTE_NANS_IN_LOGITS", False)
     )
     return "sampler" if changes_logits or reports_on_each_token else ""
 
