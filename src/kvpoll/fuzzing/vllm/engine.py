@@ -1,4 +1,3 @@
-# mypy: allow-subclassing-any
 """One engine: vLLM's core in the process of its first rank, and the part of the API server that
 talks to it.
 """

@@ -1,4 +1,3 @@
-# mypy: allow-subclassing-any
 """Connects an engine core to its workers. What they exchange is pickled, as in vLLM."""
 
 from __future__ import annotations

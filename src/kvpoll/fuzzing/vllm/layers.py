@@ -1,4 +1,3 @@
-# mypy: allow-subclassing-any
 """The layers of the model. They describe their caches by vLLM's own classes, and fill them with
 tags.
 """

@@ -1,4 +1,3 @@
-# mypy: allow-subclassing-any
 """The other member of the MultiConnector in the option ``saving_partner``."""
 
 from __future__ import annotations

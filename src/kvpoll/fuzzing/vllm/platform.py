@@ -1,4 +1,3 @@
-# mypy: allow-subclassing-any
 """Fits vLLM to virtual processes, on a CPU that has none of the CPU platform's restrictions."""
 
 from __future__ import annotations
