@@ -230,8 +230,9 @@ def copy_findings() -> list[dict[str, Any]]:
     """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports
     for it.
     """
-    from kvpoll.testing.fuzzing.case import describe
     from kvpoll.testing.fuzzing.finding import read_case
+
+    from kvpoll.testing.fuzzing.case import describe
 
     found = []
     for name in FINDINGS:
