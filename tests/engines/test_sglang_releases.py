@@ -175,9 +175,8 @@ def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(
     monkeypatch.setenv("KVPOLL_OPTIONS", '{"transport": "nixl"}')
     plugin.register()
     plugin.configure(lambda: None)
-    assert choose.call_args_list == [mock.call({}, True, True)] * (backend == "kvpoll"), (
-        "before UCX can start"
-    )
+    chosen = mock.call({}, has_views=True, may_leak=True)
+    assert choose.call_args_list == [chosen] * (backend == "kvpoll"), "before UCX can start"
     declared = {
         f"sglang.srt.{each}"
         for row in hooks.PATCHES.rows
