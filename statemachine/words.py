@@ -66,12 +66,12 @@ OBSERVED: Final = frozenset({
     # -- attempts: ``AttemptGuards`` in prefill/attempt_guards.py
     "aborts_last_success", "announcer_waits", "another_replica_waits", "awaits_failover",
     "awaits_first_request", "cannot_be_earlier", "cannot_be_retry", "contests_failover",
-    "follows_announcer", "follows_guess", "follows_rejection", "has_failed_over", "has_use",
-    "is_ahead", "is_duplicate", "is_first_attempt", "is_late_failover", "is_later_use",
-    "is_of_current", "is_of_rival", "is_orphan", "is_recent", "is_refusal", "is_superseded",
-    "may_be_new", "may_be_numbered", "may_fail_over", "names_current", "names_deleted_room",
-    "names_rejected", "rank_drains", "request_is_idle", "room_is_busy",
-    "use_has_other_number", "was_refused",
+    "contests_late_failover", "follows_announcer", "follows_guess", "follows_rejection",
+    "has_failed_over", "has_use", "is_ahead", "is_duplicate", "is_first_attempt",
+    "is_late_failover", "is_later_use", "is_of_current", "is_of_rival", "is_orphan", "is_recent",
+    "is_refusal", "is_superseded", "may_be_new", "may_be_numbered", "may_fail_over",
+    "names_current", "names_deleted_room", "names_rejected", "rank_drains", "request_is_idle",
+    "room_is_busy", "use_has_other_number", "was_refused",
     # -- endings: ``EndingGuards`` in ranks/endings.py, and its subclasses
     "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs",
     "has_dummy_peer", "has_successor", "is_retired", "is_retry", "just_ended", "knows_peer",

@@ -20,6 +20,7 @@ from kvpoll.spec.vocabulary import DECLINED, REFUSALS, Incarnation
 from kvpoll.statemachine.hosting.dp_table import LATE_FAILOVER_S
 from kvpoll.statemachine.machine import ABSENT, UNOWNED, Room
 from kvpoll.statemachine.prefill import room_uses
+from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.failover import Failovers, is_drain_rejection
 from kvpoll.statemachine.prefill.room_uses import REFUSED, Use, is_same_replica
@@ -42,6 +43,7 @@ class AttemptRecords(Protocol):
     """Declares the attributes of ``Attempts`` that the guards read. They are documented there."""
 
     rank: Rank
+    backlog: Backlog
     decodes: DecodeRanks
     failovers: Failovers
     states: dict[int, Attempt]
@@ -233,16 +235,25 @@ class AttemptGuards:
         entry = self.rank.entries.get((self.number, self.current))
         if entry is None or self.number not in self.rank.numbers:
             return False
-        # With prefill first, the next request would have been here before its use.
-        if self.attempts.admits_first and not self.attempts.states[self.number].rivals:
-            return False
         leg = self.attempts.failovers.waiting[self.number][-1]
+        # With prefill first, another request would have been here before its use.
+        has_other_request = self.attempts.states[self.number].rivals or leg.may_be_earlier
+        if self.attempts.admits_first and not has_other_request:
+            return False
         if leg.is_taken_over or isinstance(self.message, Abort):
             return False
         # As in the state Tentative, a request keeps a use that comes soon after an earlier abort.
         age_s = self.rank.timers.clock_s() - max(entry.admitted_s, leg.since_s)
         follows_closely = age_s < self.rank.host.profile.number("reuse_wait_s")
         return not (leg.may_be_earlier and follows_closely)
+
+    @property
+    def contests_late_failover(self) -> bool:
+        """Another replica's use is deferred after a drain rejection. Either may be the failover."""
+        deferred = self.attempts.backlog.early.get(self.number, ())
+        return self.follows_rejection and any(
+            not self._is_from((other.node,), other.sender) for other in deferred
+        )
 
     @property
     def is_late_failover(self) -> bool:

@@ -289,6 +289,9 @@ class Attempts:
             self._refuse(guards, TOO_LATE)
         elif action == "RequireDigest":
             self.decodes.require_digest(message)
+        elif action == "RequireDigestOfFirst":
+            deferred = self.backlog.early.get(guards.number, [message])
+            self.decodes.require_digest(deferred[0])
         elif action == "RefuseLate":
             rank.host.mark(rank.node, "late_message_refused")
             self.decodes.refuse(message, rank.numbers.last_cause(guards.number))

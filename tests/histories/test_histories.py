@@ -5,6 +5,7 @@
 
 import csv
 import random
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,8 @@ ALWAYS_PLAYED = [
     "prefill drain prefill2 decode2",
     "prefill drain prefill2 failover decode2",
     "prefill drain cancel prefill2 pause decode2",
+    "prefill drain timeout failover decode2 prefill2",
+    "prefill cancel prefill2 drain pause failover decode2",
 ]
 
 each_deployment = pytest.mark.parametrize("deployment", DEPLOYMENTS, ids="/".join)
@@ -53,7 +56,7 @@ def is_conflict(history, outcome, best):
     if "drain" not in history:
         return False
     if outcome.count("w") > best.count("w"):
-        return is_in_order(history, "cancel", "prefill2", "failover") and outcome[3] != "w"
+        return is_in_order(history, "drain", "cancel", "prefill2", "failover") and outcome[3] != "w"
     if overlaps(history):
         return True
     ticks = schedule(history)
@@ -74,7 +77,7 @@ def test_a_sample_has_its_pinned_outcomes(deployment, count):
     repeatable = [history for history in pinned if not deployment.has_race(history)]
     random.Random("/".join(deployment)).shuffle(repeatable)
     sample = repeatable[:count] + [
-        history for history in pinned if " ".join(history) in ALWAYS_PLAYED
+        history for history in repeatable if " ".join(history) in ALWAYS_PLAYED
     ]
     outcomes = dict(zip(sample, play(deployment, sample), strict=True))
     assert outcomes == {history: pinned[history] for history in sample}
@@ -90,6 +93,30 @@ def test_no_pinned_outcome_is_worse_than_that_of_a_release(deployment):
         if merit(outcome) < merit(best) and not is_excused and not deployment.has_race(history):
             worse[" ".join(history)] = f"{outcome}, was {best}"
     assert not worse
+
+
+def first_new_leg(history):
+    """Return the steps before a failover or second decode leg, and whether that is a failover."""
+    before = tuple(takewhile(lambda step: step not in ("failover", "decode2"), history))
+    return before, "failover" in history
+
+
+@each_deployment
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+def test_a_release_that_does_better_does_worse_if_the_same_leg_is_the_other_requests(
+    deployment, release
+):
+    today = read(HERE / "pinned.csv", deployment)
+    then = read(HERE / "released" / f"{release}.csv", deployment)
+    repeatable = [history for history in today if not deployment.has_race(history)]
+    gains = {first_new_leg(each) for each in repeatable if merit(today[each]) > merit(then[each])}
+    for history in repeatable:
+        before, is_failover = first_new_leg(history)
+        if merit(today[history]) < merit(then[history]) and (before, not is_failover) not in gains:
+            # Here the release has served only a request that was cancelled, or none.
+            assert "cancel" in history
+            assert then[history].endswith("ff")
+            assert "w" not in today[history]
 
 
 @each_deployment

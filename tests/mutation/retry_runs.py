@@ -8,6 +8,7 @@ then does not count. Witnesses name the runs by number, so a change here needs a
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -113,7 +114,21 @@ def failover_runs() -> Iterator[dict[str, Any]]:
 
     scenario = scenario_of(("prefill", "drain", "pause", "decode2", "prefill2"), plain)
     scenario["title"] = "the next request's decode waits for memory, and is heard first"
-    scenario["topology"]["decode"]["kv_pages"] = 4
-    scenario["workload"]["requests"][3] |= {"input_tokens": 2048, "output_tokens": 500}
+    _fill_memory_of_second_decode(scenario)
     scenario["fault"][-1]["prefill_s"] = 0.7
     yield scenario
+
+    # After the wait, prefill hears two replicas, or only the two ranks of one.
+    for legs, is_full in product([("failover", "decode2"), ("decode2",)], (False, True)):
+        history = ("prefill", "drain", "timeout", *legs, "pause", "prefill2")
+        scenario = scenario_of(history, Deployment("neither", "plain"))
+        scenario["topology"]["decode"]["tp"] = 2
+        if is_full:
+            scenario["title"] += ", without memory"
+            _fill_memory_of_second_decode(scenario)
+        yield scenario
+
+
+def _fill_memory_of_second_decode(scenario: dict[str, Any]) -> None:
+    scenario["topology"]["decode"]["kv_pages"] = 4
+    scenario["workload"]["requests"][3] |= {"input_tokens": 2048, "output_tokens": 500}
