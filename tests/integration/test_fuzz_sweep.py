@@ -2,7 +2,8 @@
 
 import itertools
 import json
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from kvpoll.fuzzing.case import Abort, Fault, Request, Wait, ingredients, node_o
 from kvpoll.fuzzing.generation.disturbances import REQUEST, Healthy
 from kvpoll.fuzzing.generation.sweep import Sweep
 from kvpoll.fuzzing.searching.budget import Budget
+from kvpoll.fuzzing.searching.sweep_plan import SweepPlan
 
 HEALTHY = Healthy(turns=3, calls=[("decode", "transfer")])
 
@@ -58,6 +60,31 @@ def test_it_lists_once_all_that_a_driver_declares():
         assert met == {(), *((option,) for option in options)}
     pairs = {pair for case in cases for pair in itertools.combinations(case.setup.options, 2)}
     assert pairs == set(itertools.combinations(options, 2)) - {("a", "b")}
+
+
+def test_each_rank_is_disturbed_after_each_step():
+    turns = defaultdict(set)
+    for case in cases_of(Declared):
+        match case.steps:
+            case (Request(), Wait(until=None) as wait, Fault(kind="pause") as fault):
+                turns[node_of(fault, case.topology).name].add(wait.turns)
+    for rank in ("P0", "P0/tp0", "P0/tp1", "P0/dp1", "D0/tp0", "D0/tp1"):
+        assert turns[rank] == {1, 2, 3}
+
+
+def test_the_pairs_of_a_refused_deployment_do_not_wait_for_the_wide_stages():
+    sweep = Sweep(Declared, HEALTHY)
+    plan = SweepPlan(limit=math.inf)
+    plan.begin(sweep)
+    taken = []
+    while plan.has_cases:
+        batch = plan.take("job")
+        taken += batch
+        if len(batch[0].setup.options) > 2:
+            plan.note_refused("job", batch)
+    wide = [case for stage in sweep.wide_stages for case in stage.cases]
+    assert len(taken) > len(cases_of(Declared))
+    assert taken[-len(wide) :] == wide
 
 
 def test_it_follows_the_users_flags():

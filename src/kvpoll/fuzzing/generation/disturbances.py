@@ -47,6 +47,9 @@ LONG_S: Final = 1.5 * Case().timeout_s
 REQUEST: Final = Request(tokens=40, answer=4)
 """Has several pages, two chunks, more than a window, and several steps on decode."""
 
+WITH_OPTIONS: Final = replace(REQUEST, tokens=70)
+"""Has a middle chunk, so that a transfer can begin after a disturbance of the first."""
+
 TURNS_MAX: Final = 24
 MESSAGES_MAX: Final = 6
 """Limits for a connector that polls, whose further steps and messages are all alike."""
@@ -91,8 +94,9 @@ class Disturbances:
         self._base = base
         self._healthy = healthy
         self._sides = base.topology.sides
+        request = WITH_OPTIONS if base.setup.options else REQUEST
         # Only a shared text can be found in a cache again.
-        self._request = replace(REQUEST, shared=REQUEST.tokens) if driver.cache_faults else REQUEST
+        self._request = replace(request, shared=request.tokens) if driver.cache_faults else request
         if issubclass(driver, EngineCluster):
             self._in_transfer = Wait(until="transfer")
         else:
@@ -108,6 +112,11 @@ class Disturbances:
         for fault in self._library_faults(BRIEF_S):
             if fault.has("errs_cleanly") and not fault.for_s:
                 yield fault, self._request
+
+    def prefill_restart(self) -> Iterator[Script]:
+        """Yield the restart of a prefill that decode has connected to."""
+        if "prefill" in self._sides:
+            yield self._during_request(Fault("crash", "prefill", BRIEF_S))
 
     def brief(self) -> Iterator[Script]:
         """Yield each kind of disturbance on each side, ending before any timeout."""
@@ -152,9 +161,18 @@ class Disturbances:
     def at_each_step(self) -> Iterator[Script]:
         """Yield each disturbance that acts at once, after each scheduler step of a request."""
         for step in self._immediate(BRIEF_S):
-            yield self._request, step
-            for turns in range(1, self._healthy.turns + 1):
-                yield self._request, Wait(turns=turns), step
+            yield from self._after_each_turn(step)
+
+    def at_each_step_and_rank(self) -> Iterator[Script]:
+        """Yield the same for a side that has several ranks, on each of them."""
+        groups = [side for side in self._sides if len(self._base.topology.ranks(side)) > 1]
+        for step in self._immediate(BRIEF_S):
+            if not isinstance(step, Fault):
+                if step.side in groups:
+                    yield from self._after_each_turn(step)
+            elif step.target in groups:
+                for fault in (step, *self._on_other_ranks(step)):
+                    yield from self._after_each_turn(fault)
 
     def on_each_rank(self) -> Iterator[Script]:
         """Yield each brief disturbance, and one that hits a single rank for each of the ranks."""
@@ -224,7 +242,7 @@ class Disturbances:
                 if fault.has("on_transfer") or for_s > BRIEF_S:
                     yield fault
 
-    def _immediate(self, for_s: float) -> Iterator[Step]:
+    def _immediate(self, for_s: float) -> Iterator[Abort | Retry | Reset | Fault]:
         """Yield the disturbances that act at once, without waiting for a call."""
         driver = self._driver
         yield from map(Abort, self._sides)
@@ -242,6 +260,11 @@ class Disturbances:
         for step in self._immediate(BRIEF_S):
             if not isinstance(step, Fault) or step.has("kills") or step.has("command"):
                 yield step
+
+    def _after_each_turn(self, step: Step) -> Iterator[Script]:
+        yield self._request, step
+        for turns in range(1, self._healthy.turns + 1):
+            yield self._request, Wait(turns=turns), step
 
     def _during_request(self, step: Step) -> Script:
         if isinstance(step, Fault) and step.has("command") and step.target == "decode":

@@ -35,7 +35,11 @@ class Stage(NamedTuple):
 
 
 class Sweep:
-    """The small cases of one driver: its deployments, combined with scripts."""
+    """The small cases of one driver: its deployments, combined with scripts.
+
+    * first_stages: these try each disturbance, step, option and pair of options.
+    * wide_stages: these repeat the disturbances in further places, and have most of the cases.
+    """
 
     def __init__(self, driver: type[Cluster], healthy: Healthy) -> None:
         self._driver = driver
@@ -45,8 +49,13 @@ class Sweep:
         self._options = self._deployments.with_each_choice()
         self._pairs = Pairs(self._deployments, [*self._deployments.small[1:], *self._options])
         self._listed: set[Case] = set()
-        stages = (Stage(title, self._new(cases)) for title, cases in self._candidates().items())
-        self.stages = [stage for stage in stages if stage.cases]
+        self.first_stages = self._stages(self._first_candidates())
+        self.wide_stages = self._stages(self._wide_candidates())
+
+    @property
+    def stages(self) -> list[Stage]:
+        """All stages, in the order in which they run."""
+        return [*self.first_stages, *self.wide_stages]
 
     def smaller_than(self, case: Case) -> list[Case]:
         """Return the cases that test the pairs of a case again, after it has failed."""
@@ -63,8 +72,11 @@ class Sweep:
         self._listed.update(cases)
         return cases
 
-    def _candidates(self) -> dict[str, Iterable[Case]]:
-        """Return the cases of each stage, in the order in which they run."""
+    def _stages(self, candidates: dict[str, Iterable[Case]]) -> list[Stage]:
+        stages = (Stage(title, self._new(cases)) for title, cases in candidates.items())
+        return [stage for stage in stages if stage.cases]
+
+    def _first_candidates(self) -> dict[str, Iterable[Case]]:
         deployments = self._deployments
         plain = [deployments.plain]
         small = deployments.small
@@ -83,14 +95,25 @@ class Sweep:
             "each option alone, without a fault": self._stressed([*plain, *options]),
             "each disturbance that outlasts the timeouts": self._disturbed(plain, kinds.long),
             "each large topology, without a fault": self._served(deployments.large),
-            "each disturbance at each scheduler step": self._disturbed(plain, kinds.at_each_step),
             "all pairs of options and small topologies, without a fault": self._served(combined),
-            "each option with the common disturbances": self._disturbed(options, kinds.common),
+            "each option with the common disturbances": self._disturbed(
+                options, kinds.common, kinds.prefill_restart
+            ),
+            "each disturbance at each scheduler step": self._disturbed(plain, kinds.at_each_step),
+        }
+
+    def _wide_candidates(self) -> dict[str, Iterable[Case]]:
+        small = self._deployments.small
+        kinds = Disturbances
+        return {
             "each way to end a request in a slow transfer or a queue": self._disturbed(
                 self._with_small_pools(small), kinds.in_slow_transfer, kinds.while_queued
             ),
             "each brief disturbance on each rank": self._disturbed(small, kinds.on_each_rank),
-            "each option with each brief disturbance": self._disturbed(options, kinds.brief),
+            "each option with each brief disturbance": self._disturbed(self._options, kinds.brief),
+            "each disturbance at each step, on each rank": self._disturbed(
+                small, kinds.at_each_step_and_rank
+            ),
         }
 
     def _served(self, bases: Iterable[Case]) -> Iterator[Case]:

@@ -44,7 +44,7 @@ def boundaries() -> Script:
 def full_pool() -> Iterator[Script]:
     """Yield two prompts that fill decode's pool, and two whose answers outgrow it."""
     half = POOL_PAGES * PAGE_TOKENS // 2
-    for tokens, answer in ((half - 2, 4), (half - PAGE_TOKENS - 4, PAGE_TOKENS + 8)):
+    for tokens, answer in ((half - 1, 4), (half - PAGE_TOKENS - 4, PAGE_TOKENS + 8)):
         yield tuple(Request(room=room, tokens=tokens, answer=answer) for room in (1, 2))
 
 

@@ -17,6 +17,8 @@ from kvpoll.fuzzing.searching.report import SweptStage
 BATCH_CASES: Final = 8
 """Enough to be worth a start of the engines, and few enough for all jobs to share a deployment."""
 
+Batches = deque[tuple[SweptStage, list[Case]]]
+
 
 class SweepPlan:
     """The sweep of one search. limit: the most cases to hand out."""
@@ -25,24 +27,27 @@ class SweepPlan:
         self.progress: list[SweptStage] = []
         self._limit = limit
         self._sweep: Sweep | None = None
-        self._batches: deque[tuple[SweptStage, list[Case]]] = deque()
+        # The cases that replace a failed one join the first queue, so they do not wait for all.
+        self._first: Batches = deque()
+        self._wide: Batches = deque()
         self._running: dict[object, SweptStage] = {}
 
     def begin(self, sweep: Sweep) -> None:
         """Queue all stages. Until then there are no cases."""
         self._sweep = sweep
-        for title, cases in sweep.stages:
-            self.progress.append(SweptStage(title=title, cases=0))
-            self._queue(self.progress[-1], cases)
+        for batches, stages in ((self._first, sweep.first_stages), (self._wide, sweep.wide_stages)):
+            for title, cases in stages:
+                self.progress.append(SweptStage(title=title, cases=0))
+                _queue(batches, self.progress[-1], cases)
 
     @property
     def has_cases(self) -> bool:
         """Whether ``take`` has a batch."""
-        return bool(self._batches) and self._limit >= 1
+        return bool(self._first or self._wide) and self._limit >= 1
 
     def take(self, job: object) -> list[Case]:
         """Return the next batch, which this job runs."""
-        stage, batch = self._batches.popleft()
+        stage, batch = (self._first or self._wide).popleft()
         self._running[job] = stage
         batch = batch[: int(min(len(batch), self._limit))]
         self._limit -= len(batch)
@@ -56,7 +61,7 @@ class SweepPlan:
             if not kinds.intersection(ARMED_FAULTS) <= run.fired:
                 stage.unfired += 1
             if run.violations:
-                self._queue(stage, self._smaller_than(case))
+                _queue(self._first, stage, self._smaller_than(case))
 
     def note_refused(self, job: object, cases: list[Case]) -> None:
         """Count or replace the cases that a job could not run, if they are the sweep's."""
@@ -64,7 +69,7 @@ class SweepPlan:
             for case in cases:
                 if smaller := self._smaller_than(case):
                     stage.cases -= 1
-                    self._queue(stage, smaller)
+                    _queue(self._first, stage, smaller)
                 else:
                     stage.refused += 1
 
@@ -76,11 +81,12 @@ class SweepPlan:
         # Which of them came within a limit would depend on the order in which the jobs finish.
         return self._sweep.smaller_than(case) if self._sweep and self._limit == math.inf else []
 
-    def _queue(self, stage: SweptStage, cases: list[Case]) -> None:
-        stage.cases += len(cases)
-        for _, group in itertools.groupby(cases, _engines):
-            while batch := list(itertools.islice(group, BATCH_CASES)):
-                self._batches.append((stage, batch))
+
+def _queue(batches: Batches, stage: SweptStage, cases: list[Case]) -> None:
+    stage.cases += len(cases)
+    for _, group in itertools.groupby(cases, _engines):
+        while batch := list(itertools.islice(group, BATCH_CASES)):
+            batches.append((stage, batch))
 
 
 def _engines(case: Case) -> object:
