@@ -114,9 +114,9 @@ class Disturbances:
                 yield fault, self._request
 
     def prefill_restart(self) -> Iterator[Script]:
-        """Yield the restart of a prefill that decode has connected to."""
+        """Yield the restart of an idle prefill. The probe then meets what decode remembers."""
         if "prefill" in self._sides:
-            yield self._during_request(Fault("crash", "prefill", BRIEF_S))
+            yield self._request, ANSWERED, Fault("crash", "prefill", BRIEF_S)
 
     def brief(self) -> Iterator[Script]:
         """Yield each kind of disturbance on each side, ending before any timeout."""
