@@ -59,12 +59,14 @@ class Deployment(NamedTuple):
         if registers_twice and {"drain", "failover"} <= set(history):
             return True
         lookups = ("decode", "decline", "drain", "failover", "decode2")
+        # A rank that registers twice has one entry, so after a drain two legs seek the spare one.
+        entries_max = 1 if self.routing == "same-dp" and "drain" in history else 2
         waiting = 0
         for step in history:
             if step in lookups:
                 waiting += 1
             elif step.startswith("prefill"):
-                waiting -= 1
+                waiting = max(waiting - 1, -entries_max)
             if waiting > 1:
                 return True
         return False
