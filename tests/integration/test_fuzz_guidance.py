@@ -24,8 +24,10 @@ FAILS = Fault("transfer_fail", "decode", 0.0), Request()
 @pytest.mark.slow
 @pytest.mark.long
 def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(fuzzer, tmp_path):
+    # Of the seeds 0 to 3, two find it within 400 cases.
+    assert not fuzzer.fuzz(LeaksInOneStep, cases=400, seed=1, sweep="skip").findings
     (finding,) = fuzzer.fuzz(
-        LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool
+        LeaksInOneStep, cases=400, seed=1, corpus=tmp_path / "corpus.json", until=bool
     ).findings
     assert finding.broken == ["R1"] and {"transfer_fail", "decode abort"} <= ingredients(
         finding.case
