@@ -10,14 +10,14 @@ pytestmark = pytest.mark.engines
 TWO_HELLOS = """
 import sys, threading
 import msgspec
-from kvpoll.runtime.transports.writing.posting import Hello, try_decode
+from kvpoll.runtime.transports.writing.descriptors import Hello, try_decode
 
 data, calls = msgspec.msgpack.encode(Hello("P0", 1, b"")), []
 
 def switch(frame, event, _):
-    if event == "call" and frame.f_back.f_code is heard.__code__:
+    if event == "call" and frame.f_back.f_code is try_decode.__code__:
         if "get_class_annotations" in calls:  # from here on, msgspec has cached the unfinished type
-            (second := threading.Thread(target=heard, args=(data, Hello))).start()
+            (second := threading.Thread(target=try_decode, args=(data, Hello))).start()
             second.join(1)
         calls.append(frame.f_code.co_name)
 
