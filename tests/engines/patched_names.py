@@ -4,8 +4,11 @@ Python accepts such an assignment, and the test then runs without its fault or i
 """
 
 import ast
+from importlib.metadata import version
 from pathlib import Path
 from pkgutil import resolve_name
+
+from packaging.version import Version
 
 from kvpoll.staging import servers
 
@@ -18,6 +21,10 @@ ADD_NAMES = {
 }
 """The helpers that add names on purpose, and what shows that they have their effect."""
 
+MOONCAKE_SENDER = "sglang.srt.disaggregation.mooncake.conn.MooncakeKVSender"
+SINCE = {f"{MOONCAKE_SENDER}.supports_host_tensor_indices": "0.5.23"}
+"""The patches that turn a feature off, and the first tested release that has the feature."""
+
 
 def missing(engine, folders=FOLDERS):
     """Return each such patch of "vllm" or "sglang", as its file and the attribute's name."""
@@ -29,7 +36,7 @@ def missing(engine, folders=FOLDERS):
             if path.name in ADD_NAMES:
                 continue
             for name in _assigned(ast.parse(path.read_text())):
-                if name.startswith(packages) and not _exists(name):
+                if name.startswith(packages) and _is_needed(name, engine) and not _exists(name):
                     found.append(f"{path.name}: {name}")
     return found
 
@@ -47,6 +54,10 @@ def _assigned(module):
             owner, _, attribute = ast.unparse(node).partition(".")
             if owner in imported:
                 yield f"{imported[owner]}.{attribute}"
+
+
+def _is_needed(name, engine):
+    return name not in SINCE or Version(version(engine)) >= Version(SINCE[name])
 
 
 def _exists(name):
