@@ -55,13 +55,19 @@ in decode's cache.
 
 
 class Case(NamedTuple):
-    """A deployment. model: whose configuration it borrows. tp, drafts: of prefill and of decode."""
+    """A deployment.
+
+    model: whose configuration it borrows.
+    tp, drafts: of prefill and of decode.
+    overrides: fields that it changes in that configuration.
+    """
 
     caches: Callable[[Any], None]
     model: str
     tp: tuple[int, int] = (1, 1)
     drafts: tuple[str, str] = ("", "")
     dcp: int = 1
+    overrides: dict[str, int] | None = None
 
 
 CASES = {
@@ -93,7 +99,8 @@ EAGLE = ("eagle", "eagle")
 MODELS = {
     "gpt-oss": Case(sets.gpt_oss, "llama", drafts=EAGLE),
     "qwen3": Case(sets.qwen3, "llama", drafts=EAGLE),
-    "llama4": Case(sets.llama4, "llama", drafts=EAGLE),
+    # Before 0.35, vLLM turns its hybrid cache manager off if it sees this field and an EAGLE draft.
+    "llama4": Case(sets.llama4, "llama", drafts=EAGLE, overrides={"attention_chunk_size": 256}),
     "minimax-m3": Case(sets.minimax_m3, "llama", drafts=EAGLE),
     "dsa": Case(sets.dsa, "mla-mtp", drafts=MTP),
     "deepseek-v4": Case(sets.deepseek_v4, "mla-mtp", drafts=MTP),
@@ -149,6 +156,7 @@ def start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
                 tensor_parallel_size=case.tp[side],
                 decode_context_parallel_size=case.dcp,
                 speculative_config=speculation,
+                hf_overrides=case.overrides or {},
             )
         )
         return engines[-1]
