@@ -145,7 +145,8 @@ def test_prefills_rejection_ends_every_sample_on_decode(pair, wrong):
 def test_a_server_that_knows_no_samples_gives_a_prompt_error(pair, tmp_path, side):
     """It rejects only the first room. The router waits for the whole answer of both servers."""
     launch = Launch(source=str(unpacked(KVPOLL_0_5, tmp_path) / "src"))
-    newer = pair.decode if side == "prefill" else pair.prefill
+    newer_side = "decode" if side == "prefill" else "prefill"
+    newer = getattr(pair, newer_side)
     port = free_port() if side == "prefill" else pair.meeting()["bootstrap_port"]
     flags = [*pair.backend, "--disaggregation-bootstrap-port", str(port)]
     with running(SGLang(side, pair.model, tmp_path, flags, {}, launch=launch)) as older:
@@ -153,9 +154,16 @@ def test_a_server_that_knows_no_samples_gives_a_prompt_error(pair, tmp_path, sid
             fields = pair.meeting() | {"bootstrap_port": port, "stream": stream}
             with ThreadPoolExecutor(1) as pool:
                 answer = pool.submit(generate, newer, prompt(40), {"n": 3}, **fields)
+                last_room = samples.room_of(fields["bootstrap_room"], 2)
+                until(lambda room=last_room: has_traced(pair.folder, newer_side, room))
                 refusal = generate(older, prompt(40), {"n": 3}, **fields)
                 assert "n > 1 is not supported" in refusal.text
                 assert f"{side} has ended the request" in answer.result().text
+
+            # A request that follows the rejection gets its cause, but not always its text.
+            fields = pair.meeting() | {"bootstrap_port": port, "stream": stream}
+            assert "n > 1 is not supported" in generate(older, prompt(40), {"n": 3}, **fields).text
+            assert "bad_request" in generate(newer, prompt(40), {"n": 3}, **fields).text
         assert is_free(newer, 20)
 
 
