@@ -11,6 +11,8 @@ LONGER_PAUSE_S = 0.8
 NEVER_S = 1e6
 AIM_S = 0.001
 """A fault that lasts from this long before a dispatch to this long after it hits no other."""
+ANSWER_S = 0.1
+"""A bound on the time until the router hears of a rejection. Its cancel lags from then on."""
 
 DOUBTFUL_ORDERS = [
     ("decline", "failover"),
@@ -75,7 +77,7 @@ def _first_attempt(history, at_s, dispatch_s):
         lags["failover_s"] = after_s["failover"] - decode_s
     is_answered = decode_step in ("decline", "drain") and "failover" not in history
     if is_answered and is_in_order(history, decode_step, "cancel"):
-        lags["cancel_s"] = after_s["cancel"] - decode_s
+        lags["cancel_s"] = after_s["cancel"] - decode_s - ANSWER_S
     elif "cancel" in history:
         faults.append(aimed("prefill_abort", dispatch_s, share=1, after_s=after_s["cancel"]))
     if "leave" in history:
