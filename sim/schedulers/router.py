@@ -90,7 +90,7 @@ class Router:
     computing: the requests that have not been sent to decode yet.
     draining: the engines that get no new requests.
     held_drains: those whose drain waits, because a computing request will still come to them.
-    sent_to_draining: the requests that were routed to a draining engine.
+    sent_to_draining: pairs of a request id and an engine that was draining when it got the leg.
     failed_over: the requests whose decode leg has gone to a second engine.
     attempts: the latest attempt in each room that was named or reused.
     override, reuse_room, before_dispatch: where faults intervene (``FaultRouter``).
@@ -106,7 +106,7 @@ class Router:
         self.computing: set[str] = set()
         self.draining: set[str] = set()
         self.held_drains: set[str] = set()
-        self.sent_to_draining: set[str] = set()
+        self.sent_to_draining: set[tuple[str, str]] = set()
         self.failed_over: set[str] = set()
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
@@ -157,7 +157,7 @@ class Router:
             is_draining = self.draining and self._engine(side, request) in self.draining
             if is_draining:
                 host.emit(GivenUp(t=host.now, node="R", pair=pair, cause="endpoint_draining"))
-                self.sent_to_draining.add(rid)
+                self.sent_to_draining.add((rid, self._engine(side, request)))
             is_held_back = self._is_withheld if side == "prefill" else fleet.prefill_first
             if is_draining and fleet.avoids_draining:
                 host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
@@ -221,7 +221,7 @@ class Router:
         Only a request that was sent during the drain can still wait for it.
         """
         self.draining.discard(engine)
-        for rid in sorted(self.sent_to_draining):
+        for rid in sorted(rid for rid, target in self.sent_to_draining if target == engine):
             request, _ = self.active[rid]
             self._break_connection(request, engine)
 
@@ -325,7 +325,7 @@ class Router:
         self._step(request, success_fact if cause is None else "LegFailed", (side, cause))
 
     def _is_about_to_fail_over(self, request: Request) -> bool:
-        is_rejected = request.rid in self.sent_to_draining
+        is_rejected = any(rid == request.rid for rid, _ in self.sent_to_draining)
         prefill_drains = self._engine("prefill", request) in self.draining
         return self.fleet.fails_over and is_rejected and not prefill_drains
 
@@ -345,7 +345,8 @@ class Router:
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=str(cause)))
         if any(self._engine(side, request) in self.draining for side in SIDES):
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
-            self.sent_to_draining.add(request.rid)
+        if self._engine("decode", request) in self.draining:
+            self.sent_to_draining.add((request.rid, self._engine("decode", request)))
         if request.rid not in self.computing:
             self._send("decode", request, "Request", ("open", request))
 
@@ -391,7 +392,8 @@ class Router:
     def _answer(self, request: Request, state: Routed, ok: bool) -> None:
         host = self.host
         del self.active[request.rid]
-        self.sent_to_draining.discard(request.rid)
+        if self.sent_to_draining:
+            self.sent_to_draining = {leg for leg in self.sent_to_draining if leg[0] != request.rid}
         self.failed_over.discard(request.rid)
         self._add_load(request, sign=-1)
         ttft_s = host.now - request.t if ok else None
@@ -415,6 +417,9 @@ class Router:
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
         """Abort one leg of a request, or both. No effect on a leg that is not open."""
+        if request.rid in self.failed_over:
+            # The caller may know only the first replica.
+            request, _ = self.active[request.rid]
         if side is None or side in self._open_legs(request):
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=cause))
             self._cancel(request, side, cause)
