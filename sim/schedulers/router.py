@@ -221,7 +221,8 @@ class Router:
         Only a request that was sent during the drain can still wait for it.
         """
         self.draining.discard(engine)
-        for rid in sorted(rid for rid, target in self.sent_to_draining if target == engine):
+        waiting = [rid for rid, target in self.sent_to_draining if target == engine]
+        for rid in sorted(waiting):
             request, _ = self.active[rid]
             self._break_connection(request, engine)
 
@@ -392,8 +393,9 @@ class Router:
     def _answer(self, request: Request, state: Routed, ok: bool) -> None:
         host = self.host
         del self.active[request.rid]
-        if self.sent_to_draining:
-            self.sent_to_draining = {leg for leg in self.sent_to_draining if leg[0] != request.rid}
+        self.sent_to_draining = {
+            (rid, engine) for rid, engine in self.sent_to_draining if rid != request.rid
+        }
         self.failed_over.discard(request.rid)
         self._add_load(request, sign=-1)
         ttft_s = host.now - request.t if ok else None
