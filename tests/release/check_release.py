@@ -28,7 +28,8 @@ INTRODUCTION = """\
 # Release checks
 
 `make check-release` runs [these parts](../tests/release/parts.toml), which hold every suite that CI leaves out, and
-writes this table. Each row is the last run of its part. The minutes include any installation that the part needed.
+writes this table. Each row is the last run of its part. The minutes include any installation that the part needed,
+and are higher if parts ran at the same time.
 [A release needs](../tests/README.md#checking-a-release) the parts in bold, and no failure in any other.
 
 | Part | Result | Commit | Minutes |
