@@ -60,7 +60,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if reproduce.status(rows) == INTERRUPTED:
             return INTERRUPTED
         screen.say(
-            "\n3. The reference protocol: ten simulated minutes on 2P2D, one fault of every kind\n",
+            "\n3. The reference protocol: ten simulated minutes on 2P2D, with random faults\n",
             "bold",
         )
     prepared = prepare(plan_of(main))

@@ -117,8 +117,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"minutes of traffic and faults (default: the scenario's; 10 for {MAIN})",
     )
     says = (
-        f"all: one random fault of every kind (default for {MAIN}); scenario: "
-        "the file's own (default otherwise); none"
+        f"all: one random fault of each kind that a seed can draw (default for {MAIN}); "
+        "scenario: the file's own (default otherwise); none"
     )
     faults = parser.add_mutually_exclusive_group()
     faults.add_argument("--faults", choices=FAULT_MODES, help=says)
