@@ -4,9 +4,10 @@ import random
 
 import pytest
 from support.histories import DEPLOYMENTS, Deployment, histories
-from support.history_scenarios import known_limits, scenario_of
+from support.history_scenarios import ROOM, known_limits, scenario_of
 
 from kvpoll import sim
+from kvpoll.spec import trace
 
 REMOVED_ROWS = {
     "the next request gets the rejected prompt's KV": (
@@ -77,6 +78,34 @@ def test_the_reference_holds_in_a_sample_of_histories(deployment):
     for history in random.Random("/".join(deployment)).sample(possible, 6):
         result = sim.run(scenario_of(history, deployment))
         assert broken(result) <= known_limits(history, deployment), history
+
+
+@pytest.mark.parametrize("history", ["prefill", "prefill prefill2 decode2"])
+def test_pages_whose_decode_leg_is_lost_are_freed_by_the_bootstrap_timeout(history):
+    scenario = scenario_of(history.split(), Deployment("numbers", "prefill-first"))
+    events = []
+    result = sim.run(scenario, events=events, values={"bootstrap_timeout_s": 150})
+    computed, released = [
+        event
+        for event in events
+        if isinstance(event, trace.Computed | trace.Released) and event.incarnation.room == ROOM
+    ]
+    assert released.pages == computed.pages
+    assert released.t - computed.t == pytest.approx(150)
+    assert broken(result) == {"L12", "R1"}
+
+
+@pytest.mark.parametrize(
+    ("identity", "invariants"), [("numbers", set()), ("digest", set()), ("neither", {"S5"})]
+)
+def test_only_a_number_or_a_digest_tells_a_late_prefill_leg_from_a_retry(identity, invariants):
+    deployment = Deployment(identity, "plain")
+    retry = sim.run(scenario_of(("drain", "timeout", "prefill2", "decode2"), deployment))
+    assert retry.outcome.causes == {"endpoint_draining": 1}
+
+    history = ("drain", "timeout", "prefill", "prefill2", "decode2")
+    late = sim.run(scenario_of(history, deployment))
+    assert broken(late) == known_limits(history, deployment) == invariants
 
 
 @pytest.mark.parametrize("identity", ["numbers", "digest"])

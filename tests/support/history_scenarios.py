@@ -116,7 +116,7 @@ def known_limits(history, deployment):
     reaches_decode = bool({"decode", "decline", "drain"} & set(history))
     limits = set()
     if deployment.routing == "prefill-first" and not reaches_decode:
-        limits.add("L12")  # Only decode could tell prefill that the client has left.
+        limits |= {"L12", "R1"}  # Only decode could tell prefill that the client has left.
     if deployment.identity == "numbers":
         return limits
 
@@ -128,7 +128,9 @@ def known_limits(history, deployment):
     )
     if can_mispair:
         limits |= {"L2", "L9", "L11", "R1", "S9"}
-    if can_mispair and deployment.identity == "neither":
+    # After the wait for a failover, the rejected request's prefill leg looks like a retry's.
+    looks_like_retry = history[:5] == ("drain", "timeout", "prefill", "prefill2", "decode2")
+    if (can_mispair or looks_like_retry) and deployment.identity == "neither":
         limits.add("S5")
     if deployment.has_race(history):
         limits |= {"L8", "L10"}  # The rejected leg's lookup can take the next request's entry.
