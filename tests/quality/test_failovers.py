@@ -100,8 +100,10 @@ def test_pages_whose_decode_leg_is_lost_are_freed_by_the_bootstrap_timeout(histo
 )
 def test_only_a_number_or_a_digest_tells_a_late_prefill_leg_from_a_retry(identity, invariants):
     deployment = Deployment(identity, "plain")
-    retry = sim.run(scenario_of(("drain", "timeout", "prefill2", "decode2"), deployment))
-    assert retry.outcome.causes == {"endpoint_draining": 1}
+    retry = scenario_of(("drain", "timeout", "prefill2", "decode2"), deployment)
+    # The rejection answers the first client before it would give up.
+    retry["fault"] = [fault for fault in retry["fault"] if fault["kind"] != "client_abort"]
+    assert sim.run(retry).outcome.causes == {"endpoint_draining": 1}
 
     history = ("drain", "timeout", "prefill", "prefill2", "decode2")
     late = sim.run(scenario_of(history, deployment))
