@@ -81,10 +81,11 @@ def test_the_reference_holds_in_a_sample_of_histories(deployment):
 
 
 @pytest.mark.parametrize("history", ["prefill", "prefill prefill2 decode2"])
-def test_pages_whose_decode_leg_is_lost_are_freed_by_the_bootstrap_timeout(history):
+@pytest.mark.parametrize("adapter", [None, "vllm"])
+def test_pages_whose_decode_leg_is_lost_are_freed_by_the_bootstrap_timeout(history, adapter):
     scenario = scenario_of(history.split(), Deployment("numbers", "prefill-first"))
     events = []
-    result = sim.run(scenario, events=events, values={"bootstrap_timeout_s": 150})
+    result = sim.run(scenario, adapter=adapter, events=events, values={"bootstrap_timeout_s": 150})
     computed, released = [
         event
         for event in events
