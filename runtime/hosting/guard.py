@@ -17,7 +17,7 @@ from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.control.messages import ASKS
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system.threads import Thread
-from kvpoll.runtime.transports.capabilities import capabilities_of
+from kvpoll.runtime.transports.capabilities import ReadPath, capabilities_of
 from kvpoll.runtime.transports.interface import Transport, TransportError, one_line
 from kvpoll.runtime.transports.reading.paths import OFFERS
 from kvpoll.spec.vocabulary import Incarnation
@@ -119,24 +119,30 @@ class Guard:
 
         mapper = reads.mapped_by(features)
         can_offer = self._reader is not None and OFFERS in features
-        prefers_reads = reads.always_reads or (is_sliced and reads.has_gpu_memory)
+        reason_to_read = self._reason_to_read(reads, is_sliced)
         path = Path(
             may_be_mapped=mapper is not None,
             can_offer=can_offer,
             can_ask=can_ask,
-            prefers_reads=prefers_reads,
+            prefers_reads=reason_to_read is not None,
         )
         if mapper is not None:
             reason = f"{mapper} could map the memory"
             if OFFERS not in features:
                 reason += ", and prefill is too old to offer"
-        elif can_offer and reads.always_reads:
-            reason = "the option reads is set"
-        elif can_offer and prefers_reads:
-            reason = "prefill has a larger TP size"
+        elif can_offer and reason_to_read is not None:
+            reason = reason_to_read
         else:
             reason = "the bytes pass through a NIC"
         return DataPath(protection=protection(self.kind, path), reason=reason, path=path)
+
+    def _reason_to_read(self, reads: ReadPath, is_sliced: bool) -> str | None:
+        """Return why decode should read even from a writer that it could fence, or None."""
+        if reads.always_reads:
+            return "the option reads is set"
+        if is_sliced and reads.has_gpu_memory:
+            return "prefill has a larger TP size"
+        return self._can.write_hazard()
 
     def refuse(self, own: Incarnation) -> bool:
         """Take no more bytes or offers for a room. Returns True if no further byte can land."""

@@ -117,6 +117,7 @@ class Capabilities:
     * obstacle: what keeps the transport from moving bytes for any peer, or None.
     * discards, paths: the writes that decode did not place, by reason; and the path from each
       prefill rank.
+    * write_hazard: why writes could crash decode, or None. Decode then asks for offers instead.
     """
 
     plans: Literal["listed", "compact", "grids"] = "listed"
@@ -132,6 +133,7 @@ class Capabilities:
     fence: Fence | None = None
     agents: Agents | None = None
     reads: ReadPath | None = None
+    write_hazard: Callable[[], str | None] = lambda: None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -85,7 +85,7 @@ class Path(NamedTuple):
     may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes.
     can_offer: prefill can offer its pages for decode to read.
     can_ask: it can ask for a grant. An older release may be unable to do either.
-    prefers_reads: reads are cheaper or were asked for, although writes could be fenced.
+    prefers_reads: reads are cheaper, safer or asked for, although writes could be fenced.
     """
 
     may_be_mapped: bool = False

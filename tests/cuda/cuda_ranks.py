@@ -106,6 +106,9 @@ class GpuEngine(Engine):
     def outcome(self, room):
         return self.ended.get(room)
 
+    def send_held(self, room):
+        self._begin((room, 0), self.requests[room, 0])
+
     def count(self, name):
         return getattr(self.driver, name)
 
@@ -189,6 +192,14 @@ class Cluster(ExitStack):
         """The outcomes of a request on these ranks."""
         room = self.begin(*ranks, **given)
         return {outcome(rank, room) for rank in ranks}
+
+
+def with_a_nic():
+    """UCX's emulation stands in for RDMA, which cannot reach the mock's memory."""
+    from kvpoll.runtime.transports.agents import nics
+    from kvpoll.runtime.transports.nixl import transport
+
+    nics.active, transport.NO_EMULATION = lambda names: {"mlx5_0"}, {"PROTO_EMULATION_ENABLE": "y"}
 
 
 def with_nvlink_between_nodes():

@@ -14,6 +14,7 @@ from cuda_ranks import (
     Cluster,
     outcome,
     paths,
+    with_a_nic,
     with_nvlink_between_nodes,
 )
 from support.emulated_cuda import driver
@@ -140,14 +141,6 @@ def test_the_death_of_one_prefill_costs_another_no_mapping(tmp_path):
             [0],
             ["reads"],
         )
-
-
-def with_a_nic():
-    """UCX's emulated reads stand in for RDMA, which cannot reach the mock's memory."""
-    from kvpoll.runtime.transports.agents import nics
-    from kvpoll.runtime.transports.nixl import transport
-
-    nics.active, transport.NO_EMULATION = lambda names: {"mlx5_0"}, {"PROTO_EMULATION_ENABLE": "y"}
 
 
 def without_claims():

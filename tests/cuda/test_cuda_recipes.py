@@ -9,7 +9,15 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
-from cuda_ranks import FABRIC, LAYOUT, NEIGHBOUR, Cluster, paths, with_nvlink_between_nodes
+from cuda_ranks import (
+    FABRIC,
+    LAYOUT,
+    NEIGHBOUR,
+    Cluster,
+    paths,
+    with_a_nic,
+    with_nvlink_between_nodes,
+)
 from support.emulated_cuda import driver
 from support.waiting import until
 
@@ -53,7 +61,9 @@ class Recipe(NamedTuple):
 RACK, NODES, MNNVL = (FABRIC, NEIGHBOUR), ({}, {"node": 9}), {"UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
 RECIPES = {
     "one-node": Recipe("nixl", {}),
-    "infiniband": Recipe("nixl", {"UCX_TLS": "tcp,cuda_copy"}, NODES, "writes", maps=False),
+    "infiniband": Recipe(
+        "nixl", {"UCX_TLS": "tcp,cuda_copy"}, NODES, "writes", maps=False, prepare=with_a_nic
+    ),
     "gb200": Recipe("nixl", MNNVL | {"UCX_TLS": "cuda_copy,cuda_ipc,tcp"}, RACK),
     "gb200-eplb": Recipe("nixl", MNNVL, RACK, prepare=start_ucx_after_the_plugin),
     "ucx-started-first": Recipe("nixl", {}, keeps=True, prepare=start_ucx),

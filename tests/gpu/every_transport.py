@@ -96,9 +96,12 @@ def side(is_prefill, transport, size, device, arguments, pipe):
 
 
 def options_of(transport, arguments):
-    return (
-        {"allow_all_interfaces": arguments.allow_all_interfaces} if transport == "mooncake" else {}
-    )
+    if transport == "mooncake":
+        return {"allow_all_interfaces": arguments.allow_all_interfaces}
+    if transport == "nixl" and arguments.allow_tcp:
+        # Otherwise the fallback would take the place of UCX's own TCP.
+        return {"tcp_fallback": False}
+    return {}
 
 
 def start_rank(is_prefill, transport, layout, device, address, arguments):

@@ -19,6 +19,8 @@ NIXL's limits, and how this transport handles them:
 - Without RDMA or a mapping, UCX emulates a read with messages, and the process that serves it can
   crash if the reader vanishes. The reading agent has that protocol switched off, so such a read
   fails before it is sent.
+- Over TCP, UCX also emulates a write to GPU memory, and aborts the owner if the writer vanishes. So
+  a decode without RDMA asks for offers, and what it cannot read arrives over kvpoll's tcp.
 - UCX's cache keeps a peer's GPU memory mapped until this process ends; see ``ipc_cache.py``.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer
   reaches the memory by itself (``BYPASSES``).
@@ -34,6 +36,7 @@ import os
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -45,6 +48,7 @@ from kvpoll.runtime.transports.agents.libraries import release_of
 from kvpoll.runtime.transports.agents.mappings import MappingWriter
 from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
+from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake, one_line
 from kvpoll.runtime.transports.nixl import ipc_cache
@@ -158,6 +162,9 @@ class NixlTransport(TwoPathTransport):
         # Decode's reading agents, by generation and by whether they may map memory.
         self._reading: dict[tuple[int, bool], Agent] = {}
         self._starting = threading.Lock()
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), write_hazard=self._write_hazard)
 
     # -- startup
 
@@ -336,6 +343,16 @@ class NixlTransport(TwoPathTransport):
         super()._shut_down()
 
     # -- the path to a peer
+
+    def _write_hazard(self) -> str | None:
+        """Report that UCX would emulate writes. A failed acknowledgement of one is fatal to it."""
+        if not self.may_send:
+            # Without the fallback, only those writes can serve a request.
+            return None
+        uses_tcp = self._backend == "UCX" and not self._nics and _allows(self._selection(), "tcp")
+        if uses_tcp and self.has_gpu_memory:
+            return "UCX has no RDMA device, and would emulate writes to the GPU"
+        return None
 
     def _make_peer(self, body: Any) -> Any:
         if isinstance(body, Descriptor) and body.is_mapped:

@@ -14,6 +14,7 @@ from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage
 from support.nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.agents.mappings import CLAIMS
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.plans import parts
@@ -60,6 +61,7 @@ def stage_of(library):
 def test_nixl_chooses_by_the_path_to_the_peer(
     link, monkeypatch, tmp_path, prefill, has_fabric, environment, protection
 ):
+    monkeypatch.setattr(nics, "active", lambda names: {"mlx5_0"})
     monkeypatch.setattr(nixl, "IMEX", tmp_path if has_fabric else tmp_path / "absent")
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
@@ -73,6 +75,26 @@ def test_nixl_chooses_by_the_path_to_the_peer(
             == protection
         )
     assert link.operations == {"READ" if protection == "reads" else "WRITE"}
+
+
+@pytest.mark.parametrize(
+    ("devices", "transports", "options", "operations"),
+    [
+        (set(), "tcp,cuda_copy", {}, set()),
+        ({"mlx5_0"}, "rc,tcp,cuda_copy", {}, {"WRITE"}),
+        (set(), "rc,cuda_copy", {}, {"WRITE"}),
+        (set(), "tcp,cuda_copy", {"tcp_fallback": False}, {"WRITE"}),
+        (set(), "tcp,cuda_copy", {"reads": False}, {"WRITE"}),
+        (set(), "tcp,cuda_copy", {"fence": False}, {"WRITE"}),
+    ],
+)
+def test_only_writes_over_tcp_give_way_to_the_fallback_and_only_if_it_is_allowed(
+    link, monkeypatch, devices, transports, options, operations
+):
+    monkeypatch.setattr(nics, "active", lambda names: devices)
+    monkeypatch.setenv("UCX_TLS", transports)
+    hand_over(transport="nixl", options=OPTIONS | options)
+    assert link.operations == operations
 
 
 @pytest.mark.parametrize(
