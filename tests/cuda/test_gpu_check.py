@@ -17,28 +17,31 @@ STARTUP = (
     "import sys\nif 'resource_tracker' not in sys.orig_argv[-1]: import support.doctor_on_gpus"
 )
 HEALTHY = [r"path +ok +no NIC to no NIC", r"speed +ok .* bare library", r"memory +ok", "PASSED"]
+FALLBACK = ["failed .* the fallback tcp"]
+UNREGISTERED = ["failed .* does not register"]
+OWN_TCP = ["path +failed +the library uses tcp"]
 
 
 @pytest.mark.parametrize(
-    ("transport", "transports_of_ucx", "expected"),
+    ("transport", "settings", "expected"),
     [
-        ("nixl", "all", HEALTHY),
-        ("nixl", "tcp,sm,cuda_copy", ["failed .* the fallback tcp"]),
-        pytest.param("nixl", "tcp", ["failed .* does not register"], marks=pytest.mark.long),
-        pytest.param(
-            "nixl", "tcp,cuda_copy", ["path +failed +the library uses tcp"], marks=pytest.mark.long
-        ),
-        pytest.param("mooncake", "all", HEALTHY, marks=pytest.mark.long),
+        ("nixl", {}, HEALTHY),
+        ("nixl", {"UCX_TLS": "tcp,sm,cuda_copy"}, FALLBACK),
+        pytest.param("nixl", {"UCX_TLS": "tcp"}, UNREGISTERED, marks=pytest.mark.long),
+        pytest.param("nixl", {"UCX_TLS": "tcp,cuda_copy"}, FALLBACK, marks=pytest.mark.long),
+        pytest.param("mooncake", {}, HEALTHY, marks=pytest.mark.long),
+        pytest.param("mooncake", {"MC_FORCE_TCP": "1"}, OWN_TCP, marks=pytest.mark.long),
     ],
 )
 def test_it_passes_only_if_the_library_works_on_its_own_link(
-    tmp_path, transport, transports_of_ucx, expected
+    tmp_path, transport, settings, expected
 ):
     (tmp_path / "sitecustomize.py").write_text(STARTUP)
     variables = {
         "PYTHONPATH": f"{tmp_path}:{launch.TESTS}",
         "MOCK_NODE": "0",
-        "UCX_TLS": transports_of_ucx,
+        "UCX_TLS": "all",
+        **settings,
     }
     words = f"{transport} --mib 16 --tp 1:1 --start-method forkserver".split()
     command = [sys.executable, launch.TESTS / "gpu" / "every_transport.py", *words]

@@ -30,6 +30,8 @@ STEPS = [
 SERVER = {"host": "0.0.0.0", "secret_file": "secret", "token_file": "token"}
 GB200 = {"UCX_TLS": "cuda_copy,cuda_ipc,tcp", "UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
 NO_IPC = {"UCX_TLS": "tcp,cuda_copy"}
+UCX_PORTS = "4000-5999"
+WRITES = {"tcp_fallback": False}
 ON_GPUS = pytest.mark.skipif(not driver.FOLDER, reason="make engines builds the mock driver")
 
 EMULATOR = "import support.doctor_on_gpus"
@@ -63,6 +65,20 @@ class Hosts:
         for node, host in enumerate(self.both):
             host.environment |= variables | {"MOCK_NODE": str(node)}
             host.environment["PYTHONPATH"] += f":{self.folder}:{launch.TESTS}:{driver.FOLDER}"
+
+    def without_resets(self, code, **variables):
+        """As ``at_startup``, for tests in which UCX's TCP stands in for RDMA writes to a GPU.
+
+        A TCP reset during such a write can abort decode, so decode receives none on UCX's ports.
+        ``tests/cuda/test_dying_writer.py`` tests that abort, and the default that avoids it.
+        """
+        self.at_startup(code, **NO_IPC, UCX_TCP_PORT_RANGE=UCX_PORTS, **variables)
+        decode = self.both[1]
+        decode.sh("nft add table inet ucx")
+        decode.sh("nft 'add chain inet ucx in { type filter hook input priority 0; }'")
+        for end in ("sport", "dport"):
+            rule = f"iif eth0 tcp {end} {UCX_PORTS} tcp flags rst drop"
+            decode.sh(f"nft add rule inet ucx in {rule}")
 
     def start(self, index, *more):
         host = self.both[index]
@@ -175,8 +191,9 @@ def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
 
 @ON_GPUS
 @pytest.mark.long
-def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(hosts):
-    hosts.at_startup(EMULATOR, **GB200)
+@pytest.mark.parametrize("variables", [GB200, NO_IPC], ids=["gb200", "only-tcp"])
+def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(hosts, variables):
+    hosts.at_startup(EMULATOR, **variables)
     [pair] = hosts.as_vllm("--memory", "torch")
     assert (
         results(pair) == dict.fromkeys(STEPS, "ok") | {"path": "unproven"}
@@ -187,8 +204,8 @@ def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(host
 @ON_GPUS
 @pytest.mark.long
 def test_gpu_memory_qualifies_with_the_fence(hosts):
-    hosts.at_startup(EMULATOR, **NO_IPC, MC_REDIS_PASSWORD="hidden")
-    [pair] = hosts.qualify("nixl", {}, "--devices", "cuda:1")
+    hosts.without_resets(EMULATOR, MC_REDIS_PASSWORD="hidden")
+    [pair] = hosts.qualify("nixl", WRITES, "--devices", "cuda:1")
     assert_passed(pair, "writes")
     listed = hosts.report("decode")["hosts"]["prefill"]["environment"]
     assert "UCX_TLS" in listed and "MC_REDIS_PASSWORD" not in listed
@@ -198,7 +215,7 @@ def test_gpu_memory_qualifies_with_the_fence(hosts):
 @pytest.mark.long
 def test_a_broken_copy_fails_on_every_gpu(hosts):
     hosts.at_startup(EMULATOR + SHORT_COPY, **NO_IPC)
-    pairs = hosts.qualify("nixl", {})
+    pairs = hosts.qualify("nixl", WRITES)
     assert len(pairs) == len(hosts.report("decode")["hosts"]["decode"]["gpus"]) > 1
     for index, pair in enumerate(pairs):
         [step] = pair["steps"]
@@ -207,13 +224,13 @@ def test_a_broken_copy_fails_on_every_gpu(hosts):
 
 @pytest.mark.parametrize(
     ("mistake", "options", "note"),
-    [(IDLE_FENCE, {}, "late write"), ("", {"fence": False}, "has no fence")],
+    [(IDLE_FENCE, WRITES, "late write"), ("", {"fence": False}, "has no fence")],
     ids=["idle", "off"],
 )
 @ON_GPUS
 @pytest.mark.long
 def test_a_disabled_fence_fails(hosts, mistake, options, note):
-    hosts.at_startup(EMULATOR + mistake, **NO_IPC)
+    hosts.without_resets(EMULATOR + mistake)
     [pair] = hosts.qualify("nixl", options, "--devices", "cuda:0", "--limit-s", "8")
     assert pair["steps"][-1]["result"] == "failed" and note in pair["steps"][-1]["note"]
 
