@@ -7,6 +7,7 @@ this interpreter read-only at their usual paths, and can write only to out/rdma/
 needs root.
 """
 
+import fcntl
 import lzma
 import os
 import shlex
@@ -74,6 +75,18 @@ def main(arguments: list[str]) -> int:
     ]:
         print(f"{', '.join(missing)} not found: apt-get install {PACKAGES}", file=sys.stderr)
         return 2
+    # A second guest would replace the image and delete the logs of the one that runs.
+    with IMAGE.with_suffix(".lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            print("Waiting for the other RDMA guest of this checkout ...", flush=True)
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        return run_pytest(arguments)
+
+
+def run_pytest(arguments: list[str]) -> int:
+    """Prepare and boot the guest, and return the exit status of pytest."""
     stamp = IMAGE / "unpacked-with"
     if not stamp.exists() or stamp.read_text() != repr(MODULES):
         unpack_kernel()
