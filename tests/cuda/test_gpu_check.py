@@ -22,6 +22,29 @@ UNREGISTERED = ["failed .* does not register"]
 OWN_TCP = ["path +failed +the library uses tcp"]
 
 
+def run_check(tmp_path, transport, settings, *flags):
+    """Return the script's exit status and its summary."""
+    (tmp_path / "sitecustomize.py").write_text(STARTUP)
+    variables = {
+        "PYTHONPATH": f"{tmp_path}:{launch.TESTS}",
+        "MOCK_NODE": "0",
+        "UCX_TLS": "all",
+        **settings,
+    }
+    words = f"{transport} --mib 16 --tp 1:1 --start-method forkserver".split()
+    command = [sys.executable, launch.TESTS / "gpu" / "every_transport.py", *words, *flags]
+    ended = subprocess.run(
+        command,
+        env=os.environ | variables,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=600,
+    )
+    print(ended.stdout, ended.stderr)
+    return ended.returncode, ended.stdout.split("```")[-2]
+
+
 @pytest.mark.parametrize(
     ("transport", "settings", "expected"),
     [
@@ -36,26 +59,21 @@ OWN_TCP = ["path +failed +the library uses tcp"]
 def test_it_passes_only_if_the_library_works_on_its_own_link(
     tmp_path, transport, settings, expected
 ):
-    (tmp_path / "sitecustomize.py").write_text(STARTUP)
-    variables = {
-        "PYTHONPATH": f"{tmp_path}:{launch.TESTS}",
-        "MOCK_NODE": "0",
-        "UCX_TLS": "all",
-        **settings,
-    }
-    words = f"{transport} --mib 16 --tp 1:1 --start-method forkserver".split()
-    command = [sys.executable, launch.TESTS / "gpu" / "every_transport.py", *words]
-    ended = subprocess.run(
-        command,
-        env=os.environ | variables,
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=600,
-    )
-    print(ended.stdout, ended.stderr)
-    summary = ended.stdout.split("```")[-2]
-    assert ended.returncode == (expected is not HEALTHY) and all(
+    status, summary = run_check(tmp_path, transport, settings)
+    assert status == (expected is not HEALTHY) and all(
         re.search(each, summary) for each in expected
     )
     assert len(set(re.search(r"devices: (cuda:.) to (cuda:.)", summary).groups())) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("transport", "settings"),
+    [("nixl", {"UCX_TLS": "tcp,cuda_copy"}), ("mooncake", {"MC_FORCE_TCP": "1"})],
+    ids=["nixl", "mooncake"],
+)
+def test_allow_tcp_accepts_the_tcp_of_the_library(tmp_path, transport, settings):
+    status, summary = run_check(tmp_path, transport, settings, "--allow-tcp")
+    assert status == 0
+    assert "PASSED" in summary
+    assert "the fallback tcp" not in summary
