@@ -228,15 +228,14 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         pair.bootstrap = "127.0.0.1:0"
         pair.prefill = pair.start("prefill")
         pair.prefill.wait_ready()
-        # On a CPU, vLLM's reload keeps the packed copy of a tied head, so only decode itself gives
-        # decode's tokens.
-        wanted = pair.tokens(
-            asyncio.run(pair.decode.complete(asked := fresh(), COUNT, cache_salt="alone"))
-        )
-        assert (
-            answered(pair, asked, COUNT) == wanted
-            and "without comparing" not in pair.decode.log.read_text()
-        )
+        # On a CPU, vLLM's reload keeps the packed copy of a tied head, so the two servers sample
+        # different tokens. Prefill samples the first, and decode the others.
+        asked = fresh()
+        first = pair.tokens(asyncio.run(pair.prefill.complete(asked, 1, cache_salt="alone")))
+        continuation = pair.decode.complete(asked + first, COUNT - 1, cache_salt="alone")
+        others = pair.tokens(asyncio.run(continuation))
+        assert answered(pair, asked, COUNT) == first + others
+        assert "without comparing" not in pair.decode.log.read_text()
 
 
 def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwards(
