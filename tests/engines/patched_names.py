@@ -4,7 +4,7 @@ Python accepts such an assignment, and the test then runs without its fault or i
 """
 
 import ast
-from importlib.metadata import version
+from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -60,7 +60,9 @@ def _assigned(module):
 
 
 def _is_needed(name, engine):
-    return name not in SINCE or Version(version(engine)) >= Version(SINCE[name])
+    # vLLM's CPU wheel has another distribution name, so the module gives the release.
+    release = Version(import_module(engine).__version__)
+    return name not in SINCE or release >= Version(SINCE[name])
 
 
 def _exists(name):
