@@ -9,21 +9,12 @@ from kvpoll.testing import fuzz, replay
 
 
 @pytest.mark.parametrize(
-    ("name", "sweep"),
-    [
-        ("NeverFlushes", "first"),
-        # The sweep misses this one, and would leave too few random cases to find it.
-        ("IgnoresFileErrors", "skip"),
-        ("LoadsTooSoon", "first"),
-        ("StoresBeforeThePass", "first"),
-        ("HidesLoadErrors", "first"),
-    ],
+    "name",
+    ["NeverFlushes", "IgnoresFileErrors", "LoadsTooSoon", "StoresBeforeThePass", "HidesLoadErrors"],
 )
-def test_a_planted_mistake_gives_wrong_kv_in_a_case_that_the_connector_passes(name, sweep):
+def test_a_planted_mistake_gives_wrong_kv_in_a_case_that_the_connector_passes(name):
     mistaken = getattr(cache_mistakes, name)
-    report = fuzz(
-        mistaken, seed=7, cases=1000, sweep=sweep, until=lambda finding: "S5" in finding.broken
-    )
+    report = fuzz(mistaken, seed=7, cases=1000, until=lambda finding: "S5" in finding.broken)
     (found, *_) = (each for each in report.findings if "S5" in each.broken)
     print(f"{name}: found within {report.cases} cases")
     assert not replay(mistaken.config, found.case).broken
