@@ -60,9 +60,9 @@ def test_it_passes_only_if_the_library_works_on_its_own_link(
     tmp_path, transport, settings, expected
 ):
     status, summary = run_check(tmp_path, transport, settings)
-    assert status == (expected is not HEALTHY) and all(
-        re.search(each, summary) for each in expected
-    )
+    assert status == (0 if expected is HEALTHY else 1)
+    for pattern in expected:
+        assert re.search(pattern, summary)
     assert len(set(re.search(r"devices: (cuda:.) to (cuda:.)", summary).groups())) == 2
 
 
