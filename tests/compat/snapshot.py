@@ -67,6 +67,10 @@ PUBLIC = {
 }
 """Public names by module; "*" stands for the module's `__all__`."""
 
+# The fuzzer is public under both of its names.
+PUBLIC["kvpoll.fuzzing.api"] = PUBLIC["kvpoll.testing.fuzzing.api"]
+PUBLIC["kvpoll.fuzzing.case"] = PUBLIC["kvpoll.testing.fuzzing.case"]
+
 INTERNAL = {
     "Endpoint": "contained do do_later dp_attention freed note_dropped note_missing_digest over pace polled "
     "last_problem refuse_own_thread report_health side",
@@ -105,6 +109,7 @@ CAUSES = """
     prompt_too_long room_in_use room_lost too_many_rooms transfer_error transfer_timeout
     waiting_timeout epoch_conflict memory_quarantined recompute_failed request_timeout wrong_secret wrong_version
     blocks_quarantined first_token_appended inputs_missing bad_request not_served
+    room_ambiguous
 """
 """Failure causes: the part of `transfer.failure` before the first colon.
 

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from release_source import unpacked
+from release_source import COMMITS, unpacked
 from support import processes
 
 import kvpoll
@@ -16,7 +16,6 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Sett
 from kvpoll.spec.protocol import load
 
 RANK = Path(__file__).with_name("mixed_rank.py")
-COMMITS = ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269", "8c2897ef")
 ROLES = ("prefill", "decode")
 RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
 
@@ -38,6 +37,7 @@ CASES = [
             "69f41d4e": ("nixl", "mooncake"),
             "2c7cb269": ("nixl", "mooncake"),
             "8c2897ef": ("nixl", "mooncake"),
+            "de251cf4": ("nixl", "mooncake"),
         }.items()
         for old in ROLES
         for kind in kinds

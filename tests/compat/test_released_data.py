@@ -95,15 +95,14 @@ def test_no_event_or_field_of_a_trace_is_lost_in_reading(case: Json) -> None:
 @each("traces")
 def test_a_trace_is_validated_to_its_end_with_the_same_violations(case: Json) -> None:
     status, printed = run_json("validate", *case["files"])
-    assert status in (0, 1)
+    assert status == (1 if case["breaks"] else 0)
+    assert printed["unexplained"] == 0
     assert (printed["lines"], printed["steps"]) == (case["lines"], case["steps"])
     assert broken(printed) >= set(case["breaks"]) and bool(broken(printed)) == bool(case["breaks"])
     if is_from_another_protocol(case["files"][0]):
         assert len(printed["notes"]) > case["notes"], (
             "a note must say that another protocol recorded the trace"
         )
-    else:
-        assert (printed["unexplained"], status) == (0, 1 if case["breaks"] else 0)
 
 
 @each("traces", "simulator")
@@ -111,7 +110,8 @@ def test_replay_repeats_a_trace_or_shows_where_it_differs(case: Json) -> None:
     [name] = case["files"]
     before = Path(name).read_text(encoding="utf-8")
     status, printed = run_json("replay", name)
-    assert status in (0, 1) and printed["identical"] == (status == 0)
+    assert status == (0 if printed["identical"] else 1)
+    assert printed["identical"] != is_from_another_protocol(name)
     if not printed["identical"]:
         difference = printed["difference"]
         assert (

@@ -23,6 +23,7 @@ def test_the_pinned_releases_are_found() -> None:
         "69f41d4e",
         "2c7cb269",
         "8c2897ef",
+        "de251cf4",
     }
 
 

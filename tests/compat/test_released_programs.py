@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from release_source import COMMITS
 from snapshot import run_json
 from support import processes
 
@@ -45,7 +46,7 @@ PRINTS |= {
     f"{release}/programs/toy_engine.py": [
         line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
     ]
-    for release in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269", "8c2897ef")
+    for release in COMMITS
 }
 
 
@@ -53,7 +54,7 @@ SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES
 SLOW |= {f"5966bdc/programs/{name}.py" for name in ("library_4", "own_fuzzing", "toy_engine")}
 SLOW |= {
     f"{each}/programs/{name}.py"
-    for each in ("8503b66d", "69f41d4e", "2c7cb269", "8c2897ef")
+    for each in ("8503b66d", "69f41d4e", "2c7cb269", "8c2897ef", "de251cf4")
     for name in ("library_4", "toy_engine")
 }
 """They import torch, search or draw many scenarios, or are further versions of the toy engine."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from release_source import unpacked
+from release_source import COMMITS, unpacked
 
 from kvpoll import sim
 from kvpoll.sim.inputs.scenario import SCENARIOS, find, load_scenario, names_available
@@ -49,7 +49,7 @@ def test_every_bundled_scenario_of_a_release_meets_its_expectations(
     ``quality/``.
     """
     distinct = {}
-    for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269", "8c2897ef"):
+    for commit in COMMITS:
         paths = sorted(
             (unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob(
                 "*.toml"
