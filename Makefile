@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants scripted generated reductions tlc clean site
+.PHONY: help demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants scripted generated reductions tlc clean site
 
 help::
 	@echo 'Develop:'
@@ -40,7 +40,7 @@ help::
 	@echo '  make check-release    what a release needs beyond CI, in parts; it resumes (ARGS="attack long" selects, ARGS=--help)'
 	@echo '  make lint             ruff check, ruff format --check, import-linter, mypy --strict'
 	@echo '  make format           apply the fixes and formatting of ruff'
-	@echo '  make docs matrix      regenerate the manual and the matrix after a change to the protocol'
+	@echo '  make matrix-sample    record the sampled cells of the matrix after an intended change of behaviour'
 	@echo '  make clean            remove caches and build output (.venv stays; make test reinstalls into it)'
 	@echo
 	@echo 'Try it:'
@@ -147,6 +147,12 @@ docs: $(FULL_STAMP)
 
 matrix: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.pages.matrix reports $(ARGS)
+
+check-matrix: $(FULL_STAMP)
+	@$(RUN) pytest tests/quality/test_matrix.py
+
+matrix-sample: $(FULL_STAMP)
+	@$(VENV_PYTHON) -P tests/quality/matrix_sample.py
 
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py

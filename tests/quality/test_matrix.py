@@ -1,21 +1,22 @@
-"""The committed matrix describes the protocol as it is.
+"""Checks a sample of the matrix on today's code, and the verdicts of the last whole matrix.
 
-The whole matrix takes an hour. So a digest checks the tables, and a few cells, computed again,
-check the code: an edit that changes no behaviour leaves their state counts and verdicts as they
-are.
+The whole matrix takes over an hour, so only the release check requires it to be up to date.
 """
 
 from __future__ import annotations
 
+import cProfile
 import json
+import pstats
+import tomllib
 from pathlib import Path
 
 import pytest
+from matrix_sample import QUICK_CELLS, SLOW_CELLS, counts_and_verdicts, name_of, recorded
 
 from kvpoll.reports.pages import matrix
 from kvpoll.reports.pages.matrix import Task
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
-from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 
@@ -23,56 +24,18 @@ REPORTS = Path(matrix.__file__).parents[1]
 COMMITTED = json.loads((REPORTS / "matrix.json").read_text(encoding="utf-8"))
 RESULTS = {matrix.task_of(each): each for each in COMMITTED["found"]}
 
-QUICK_CELLS = [
-    Task("explored", "one-room-small", "reference"),
-    Task("explored", "shared-room-small", "reference"),
-    Task("explored", "two-rooms-small", "reference"),
-    Task("explored", "dp-plain-replicas", "reference"),
-    Task("explored", "drain", "reference"),
-    Task("explored", "chunks", "reference", adapter="vllm"),
-    Task("explored", "shared-room-small", "reference", adapter="sglang"),
-    Task("explored", "lost-message", "reference", adapter="sglang"),
-    Task("explored", "one-room-small", "sglang-0.5.23"),
-    Task("run", "sglang-24772", "before-sglang-24772"),
-    Task("run", "sglang-26912", "before-sglang-27028"),
-]
-SLOW_CELLS = [
-    Task("explored", "shared-room-small", "sglang-0.5.23"),
-    Task("explored", "write-unsettled", "reference", transport="nixl"),
-    Task("explored", "notices", "reference"),
-    Task("explored", "peer-restart-small", "reference"),
-    Task("explored", "prefill-first", "reference"),
-    Task("explored", "false-suspicion", "reference"),
-    Task("explored", "write-unsettled", "reference"),
-    Task("explored", "next-attempt", "reference"),
-    Task("explored", "tp-small", "reference"),
-    Task("explored", "decode-pipeline", "reference"),
-    Task("explored", "clock-tombstones", "reference"),
-    Task("explored", "any-call", "reference"),
-    Task("explored", "stale-resume", "reference"),
-]
-
-
-def counts_and_verdicts(result):
-    """The parts of a cell that only a change of behaviour changes. Its time and its wording are
-    left out.
-    """
-    compared = {
-        key: result.get(key) for key in ("states", "whole", "broken", "not_played", "judged")
-    }
-    compared["unjudged"] = sorted(result.get("unjudged", ()))
-    return compared
-
 
 @pytest.mark.parametrize(
     "task",
     [*QUICK_CELLS, *(pytest.param(task, marks=pytest.mark.slow) for task in SLOW_CELLS)],
-    ids=lambda task: " ".join(filter(None, task)),
+    ids=name_of,
 )
 def test_a_cell_has_its_committed_counts_and_verdicts(task):
     result = matrix.perform(task)
-    remedy = "the behaviour has changed; if that is intended, run make matrix"
-    assert counts_and_verdicts(result) == counts_and_verdicts(RESULTS[task]), remedy
+    remedy = "the behaviour has changed; if that is intended, run make matrix-sample"
+    assert counts_and_verdicts(result) == recorded(task), remedy
+    assert bool(result["broken"]) == (task.profile != "reference")
+    assert not result.get("not_played")
     if task.how == "explored" and task.profile == "reference" and not task.adapter:
         assert set(result["unfired"]) <= {"clock_offset"}, "a fault that never strikes"
 
@@ -83,20 +46,11 @@ def test_a_change_of_the_code_that_leaves_the_tables_alone_changes_a_cell():
         each for each in MUTANTS if each.says == "a finished transfer keeps its source pages"
     ]
     with made(mutant):
-        assert counts_and_verdicts(matrix.perform(task)) != counts_and_verdicts(RESULTS[task])
+        assert counts_and_verdicts(matrix.perform(task)) != recorded(task)
 
 
-def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
-    assert COMMITTED["spec"] == matrix.profile_digests(load()), (
-        "the tables have changed: run make matrix"
-    )
+def test_the_matrix_is_complete_and_the_reference_breaks_in_no_cell() -> None:
     assert not COMMITTED["left"]
-    missing = [
-        name
-        for name in names_available("small")
-        if Task("explored", name, "reference") not in RESULTS
-    ]
-    assert not missing, "the matrix lacks these scenarios: run make matrix"
     of_reference = [
         each
         for each in COMMITTED["found"]
@@ -163,11 +117,13 @@ def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> 
 
 def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:
     protocol = load()
+    digests = matrix.profile_digests(protocol)
     for defect in protocol.defects.values():
         having = {
             profile.name for profile in protocol.profiles.values() if defect in profile.defects
         }
-        having &= COMMITTED["spec"].keys()
+        # A profile that has changed since is checked with the next whole matrix.
+        having &= {name for name, _ in COMMITTED["spec"].items() & digests.items()}
         broken = {
             name
             for each in COMMITTED["found"]
@@ -211,3 +167,16 @@ def test_the_page_shows_each_adapter() -> None:
         in page
     )
     assert "| sglang-24772 (simulated) | - | holds | - |" in page
+
+
+def test_a_change_of_anything_that_a_cell_runs_makes_the_matrix_stale_for_a_release():
+    root = REPORTS.resolve().parent
+    [rule] = tomllib.loads((root / "tests/release/parts.toml").read_text())["narrow"]
+    with cProfile.Profile() as profile:
+        matrix.perform(Task("run", "sglang-24772", "reference"))
+        matrix.perform(Task("explored", "one-room-small", "sglang-0.5.23"), states=100)
+    called = {Path(file) for file, _, _ in pstats.Stats(profile).stats}
+    own = {file.resolve() for file in called if file.is_relative_to(REPORTS.parent)}
+    assert root / "statemachine/prefill/sender.py" in own
+    for file in own:
+        assert any(file.is_relative_to(root / watched) for watched in rule["files"]), file

@@ -22,7 +22,7 @@ PARTS = check_release.read_parts(ROOT)
 NOT_SUITES = {
     "for developers": "lint format clean check-release",
     "demonstrations": "demo serve-vllm serve-sglang",
-    "generators, whose output the tests compare": "docs figures",
+    "generators, whose output the tests compare": "docs figures matrix-sample",
     "measurements, which neither pass nor fail": "bench recall upstream sameness incidents day fuzz-gate check-recipes",
     "a selection of the suite engines": "test-doctor",
 }
