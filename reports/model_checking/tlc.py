@@ -22,16 +22,14 @@ from typing import Final, NamedTuple
 
 from kvpoll.reports.model_checking.tla import tables
 from kvpoll.sim.explorer.faults import add_faults
-from kvpoll.sim.explorer.judges import Judge, judges
+from kvpoll.sim.explorer.judges import judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.search import Search
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.sim.simulator.ordered import asks_of
-from kvpoll.spec.invariants.memory import PageLifetime
 from kvpoll.spec.protocol import SPEC, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Released
 
 PROFILES: Final = (
     "reference",
@@ -164,22 +162,6 @@ def _values(state: str) -> Iterator[tuple[str, str]]:
             )
 
 
-class GivenBack(PageLifetime):
-    """S1 as the TLA+ model states it: no page is released while a write to it is in flight, even if
-    it is not reused.
-    """
-
-    def on_released(self, event: Released) -> None:
-        """Report the release itself, without waiting for another owner."""
-        for number in self._writes_touching((event.node, event.pool), set(event.pages)):
-            text = (
-                f"pages of {event.pool} on {event.node} were given back before write {number} had "
-                "ended"
-            )
-            self.violate(event.t, event.node, event.incarnation.pair, text)
-        super().on_released(event)
-
-
 @collecting_rarely()
 def by_explorer(protocol: Protocol, profile: Profile, faults: Iterable[str]) -> Found:
     """Explore the same pair, with the same request, at most one of the same faults, and the same
@@ -191,7 +173,7 @@ def by_explorer(protocol: Protocol, profile: Profile, faults: Iterable[str]) -> 
     cluster = Cluster(
         protocol, profile, scenario.topology, asks_of(scenario.requests or (), 0), budget
     )
-    judged = [Judge(GivenBack, protocol.bounds), *judges(protocol.bounds, INVARIANTS[1:])]
+    judged = judges(protocol.bounds, INVARIANTS)
     search = Search(cluster.system(scenario.name, add_faults), judged)
     search.run()
     broken = {name: [found.text] for name, found in search.found.items()}

@@ -42,12 +42,20 @@ class LiveWatch(Watch):
     def __init__(
         self, stream: Stream, bounds: Bounds, violated: Callable[[Violated], None]
     ) -> None:
-        super().__init__(stream, bounds, JUDGED)
+        self._presumed: PresumedWrites | None = None
+        # This subscriber comes first, so that S1 checks a release against the writes that are left.
+        stream.subscribe(Released, self._before_release)
+        super().__init__(stream, bounds._replace(is_real=True), JUDGED)
         stream.subscribe(Violated, violated)
 
     def presumed(self, rank: Receiver) -> PresumedWrites:
         """Start to track the writes that prefill may have in flight to a decode rank."""
-        return PresumedWrites(rank, self.monitors["S1"])
+        self._presumed = PresumedWrites(rank, self.monitors["S1"])
+        return self._presumed
+
+    def _before_release(self, event: Released) -> None:
+        if self._presumed is not None:
+            self._presumed.released(event)
 
 
 class _PresumedWrite(NamedTuple):
@@ -72,7 +80,6 @@ class PresumedWrites:
         self._open: dict[Incarnation, dict[int, _PresumedWrite]] = {}
         self._addressed_bits: dict[Incarnation, set[int]] = {}
         rank.host.stream.subscribe(Addressed, self._addressed)
-        rank.host.stream.subscribe(Released, self._released)
         rank.host.stream.subscribe(Fenced, self._fenced)
 
     def __len__(self) -> int:
@@ -109,7 +116,8 @@ class PresumedWrites:
         )
         self._monitor.on_write_posted(posted)
 
-    def _released(self, event: Released) -> None:
+    def released(self, event: Released) -> None:
+        """Settle the writes to a room's pages whose writers have provably exited."""
         self._addressed_bits.pop(event.incarnation, None)
         self._settle_ended(event.incarnation)
 

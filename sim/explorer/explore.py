@@ -18,6 +18,7 @@ from kvpoll.sim.explorer.properties import liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
+from kvpoll.sim.inputs.faults import kinds
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import SERIALS
 from kvpoll.sim.simulator.ordered import Ask, asks_of
@@ -104,6 +105,7 @@ def explore(
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
+    _require_explorable_faults(scenario)
     asks = _listed_requests(scenario)
     make_cluster = _cluster_class(scenario, profile)
     has_clock = scenario.timing.tick_s > 0
@@ -156,6 +158,15 @@ def explore(
     )
 
 
+def _require_explorable_faults(scenario: Scenario) -> None:
+    for name, kind in kinds().items():
+        if name in scenario.budget and "explore" not in kind.tools:
+            problem = f"the explorer cannot inject {name}; remove it, or use `kvpoll run`"
+            raise scenario.source.error(
+                ("fault",) if scenario.faults else ("faults", name), problem
+            )
+
+
 def _listed_requests(scenario: Scenario) -> list[Ask]:
     if scenario.requests is None:
         problem = (
@@ -168,8 +179,9 @@ def _listed_requests(scenario: Scenario) -> list[Ask]:
 def _unfired(scenario: Scenario, witnessed: Witnessed) -> tuple[str, ...]:
     """Return the scenario's fault kinds that have moves, of which none was ever taken."""
     fired = {mark.removeprefix("fault ") for mark in witnessed.marks}
+    asked = {kind for kind, count in scenario.budget.items() if count}
     without_moves = {"total", *AT_START, *ALWAYS_TRIED}
-    return tuple(sorted(scenario.budget.keys() - fired - without_moves))
+    return tuple(sorted(asked - fired - without_moves))
 
 
 def _cluster_class(scenario: Scenario, profile: Profile) -> Callable[..., Cluster]:

@@ -116,7 +116,7 @@ class Kind:
     """One kind of fault.
 
     says: its description.
-    effect: a key of ``sim.simulator.injector.EFFECTS``, or ``CONSULTED``.
+    effect: a key of ``sim.simulator.effects.EFFECTS``, or ``CONSULTED``.
     parameters: name -> default, or "required".
     severs: it makes its target unreachable.
     draw: the targets and ranges from which a seed draws it.

@@ -7,7 +7,7 @@ from __future__ import annotations
 import functools
 import inspect
 import typing
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any
 
 from kvpoll.sim.inputs.user_files import reference_of, run_file
@@ -22,8 +22,11 @@ def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Mo
     must hold.
 
     A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It
-    reports a violation with ``assert`` or by returning False, and must keep no state. A check that
-    needs state is a subclass of ``kvpoll.spec.invariants.Monitor``.
+    reports a violation with ``assert`` or by returning False, which may be NumPy's or torch's. It
+    must keep no state. A check that needs state is a subclass of
+    ``kvpoll.spec.invariants.Monitor``.
+
+    Raises TypeError for a coroutine or a generator, whose body would never run.
     """
     if not isinstance(sentence, str):
         raise TypeError('@invariant needs a sentence: write @invariant("What must hold.")')
@@ -38,11 +41,38 @@ def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Mo
         monitor.invariant = check.__name__
         for name in {*monitor.handles.values(), "begin", "lapse"}:
             if inspect.isfunction(inspect.getattr_static(monitor, name, None)):
+                _require_plain(getattr(monitor, name))
                 setattr(monitor, name, _naming_errors(getattr(monitor, name)))
         origin = inspect.stack(0)[1].filename
         return Invariant(check.__name__, check.__name__, "safety", monitor, sentence, origin=origin)
 
     return define
+
+
+def _require_plain(function: Callable[..., Any]) -> None:
+    """Raise TypeError if a call of this function would not run its body."""
+    tests = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    if any(test(function) for test in tests):
+        raise TypeError(
+            f"{function.__name__} would never run; write a plain function, without async or yield"
+        )
+
+
+def _is_false(result: Any) -> bool:
+    """Return whether a check's result is False, or an array or tensor with a False in it.
+
+    Raises TypeError for a result that is still to be computed.
+    """
+    if result is None or isinstance(result, bool):
+        return result is False
+    if isinstance(result, Awaitable | Generator | AsyncGenerator):
+        raise TypeError(
+            f"it returned a {type(result).__name__}, which would never run; return True or False"
+        )
+    # NumPy and torch are not imported for this. Both convert their values to Python's.
+    if hasattr(result, "tolist"):
+        return _is_false(result.tolist())
+    return isinstance(result, list | tuple) and any(map(_is_false, result))
 
 
 def _naming_errors(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -61,6 +91,7 @@ def _naming_errors(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
+    _require_plain(check)
     names = list(inspect.signature(check).parameters)
     hint = typing.get_type_hints(check, localns=EVENTS).get(names[0]) if len(names) == 1 else None
     kinds = tuple(EVENTS.values()) if hint is Event else typing.get_args(hint) or (hint,)
@@ -73,7 +104,7 @@ def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
     class FunctionMonitor(Monitor):
         def check_event(self, event: Any) -> None:
             try:
-                text = None if check(event) is not False else ""
+                text = "" if _is_false(check(event)) else None
             except AssertionError as error:
                 text = str(error).partition("\n")[0]
             if text is not None:

@@ -32,7 +32,7 @@ from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
 from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order import is_known
-from kvpoll.sim.inputs.scenario_checks import read_kind, require_above_0
+from kvpoll.sim.inputs.scenario_checks import read_kind, refuse_fuzzer_fault, require_above_0
 from kvpoll.sim.inputs.scenario_workload import REQUEST as REQUEST
 from kvpoll.sim.inputs.scenario_workload import WORKLOADS as WORKLOADS
 from kvpoll.sim.inputs.scenario_workload import read_workload
@@ -61,7 +61,7 @@ ANY = "*"
 
 SIDES = ("client", "prefill", "decode", "both")
 
-WIDENED: Final = ("L8", "L9", "L10", "L11", "L12")
+WIDENED: Final = ("S1", "S9", "L8", "L9", "L10", "L11", "L12")
 """The invariants that see more than those of a release did, so that its files could not
 list them.
 """
@@ -213,9 +213,14 @@ class Scenario:
             for _ in range(count)
         ]
         drawn = rng.sample(left, min(self.budget[TOTAL], len(left)))
-        return tuple(
-            draw_fault(rng, known[kind], self.topology, self.timing.hostile_s) for kind in drawn
-        )
+        faults = []
+        for index, kind in enumerate(drawn):
+            fault = draw_fault(rng, known[kind], self.topology, self.timing.hostile_s)
+            if kind in drawn[:index]:
+                # The injector tells faults apart by their ids.
+                fault = dataclasses.replace(fault, id=f"{kind}-{index}")
+            faults.append(fault)
+        return tuple(faults)
 
     def profile_named(self, name: str) -> str:
         """The profile that --profile means: that of the expectation with this label, or else
@@ -442,6 +447,8 @@ def _budget(
         raise source.error(
             ("faults",), "use either [faults] (a fault budget) or [[fault]] (a schedule), not both"
         )
+    for name in entry:
+        refuse_fuzzer_fault(source, ("faults", name), name)
     source.require_known(("faults",), entry, (TOTAL, *kinds()), "fault")
     source.require_forms(("faults",), entry, dict.fromkeys(entry, int))
     counts = {kind: count for kind, count in entry.items() if kind != TOTAL}
@@ -536,6 +543,7 @@ def _fault(
 ) -> Fault:
     place: Place = ("fault", index)
     known = kinds() | engine_kinds()
+    refuse_fuzzer_fault(source, (*place, "kind"), str(entry.get("kind")))
     kind = known[read_kind(source, place, entry, known, "fault")]
     needed = [name for name, default in kind.parameters.items() if default == "required"]
     source.require_forms(place, entry, FAULT | kind.forms, needed, f"fault {kind.name!r}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from kvpoll.sim.inputs.faults import table
 from kvpoll.spec.source import Place, Source
 
 
@@ -25,3 +26,16 @@ def read_kind(
         raise source.error(place, f"a {what} is missing `kind`")
     source.require_known((*place, "kind"), [str(entry["kind"])], valid, what)
     return str(entry["kind"])
+
+
+def refuse_fuzzer_fault(source: Source, place: Place, name: str) -> None:
+    """Raise BadInput for the name of a fault that only the fuzzer has, with its counterparts."""
+    known = table()
+    if name in known and "run" in known[name].tools:
+        return
+    counterparts = [repr(kind.name) for kind in known.values() if kind.fuzz.get("alias") == name]
+    problem = f"only `kvpoll fuzz` has the fault {name!r}"
+    if counterparts:
+        raise source.error(place, f"{problem}; in a scenario, use {' or '.join(counterparts)}")
+    if name in known:
+        raise source.error(place, f"{problem}; `kvpoll list faults` shows those of a scenario")

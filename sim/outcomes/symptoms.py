@@ -11,7 +11,7 @@ from typing import Final
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 
 SYMPTOMS: Final = {
-    "S1": "a KV page was reused while a write or read of it could still be in flight",
+    "S1": "a KV page was freed while a write or read of it could still be in flight",
     "S2": "a stale message, timer or completion affected another request",
     "S3": "a request moved backwards or out of a final state",
     "S4": "a late event re-created a request that was already cleared",

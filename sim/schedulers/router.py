@@ -88,23 +88,28 @@ class Router:
 
     active: each unanswered request and the state of its machine, by request id.
     computing: the requests that have not been sent to decode yet.
+    prefilled: the active requests that prefill has answered.
     draining: the engines that get no new requests.
+    scaled_down: the engines that stay away after their drain.
     held_drains: those whose drain waits, because a computing request will still come to them.
     sent_to_draining: pairs of a request id and an engine that was draining when it got the leg.
     failed_over: the requests whose decode leg has gone to a second engine.
+    stayed: how many clients were to leave when they already had their response.
     attempts: the latest attempt in each room that was named or reused.
     override, reuse_room, before_dispatch: where faults intervene (``FaultRouter``).
-    FORGETTABLE: the counters, which decide nothing and so are no part of an explored state.
+    FORGETTABLE: the records, which decide nothing and so are no part of an explored state.
     """
 
-    FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s"}
+    FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s", "prefilled", "stayed"}
 
     def __init__(self, host: RouterHost, fleet: Fleet) -> None:
         self.host = host
         self.fleet = fleet
         self.active: dict[str, tuple[Request, Routed]] = {}
         self.computing: set[str] = set()
+        self.prefilled: set[str] = set()
         self.draining: set[str] = set()
+        self.scaled_down: set[str] = set()
         self.held_drains: set[str] = set()
         self.sent_to_draining: set[tuple[str, str]] = set()
         self.failed_over: set[str] = set()
@@ -115,6 +120,7 @@ class Router:
         self.before_dispatch: list[Callable[[Request], None]] = []
         self.admitted = 0
         self.succeeded = 0
+        self.stayed = 0
         self.causes: dict[str, int] = {}
         self.ttft_s: list[float] = []
         self._load: dict[tuple[int, int], int] = {}
@@ -130,8 +136,8 @@ class Router:
         number = self.admitted
         self.admitted += 1
         pair = self._choose_room(room)
-        prefill = number % fleet.prefill.count
-        decode = number % fleet.decode.count
+        prefill = self._choose_engine("P", fleet.prefill.count, number)
+        decode = self._choose_engine("D", fleet.decode.count, number)
         decode_dp = (number // fleet.decode.count) % fleet.decode.sizes.dp
         request = Request(
             rid=rid,
@@ -165,6 +171,15 @@ class Router:
                 self._send(side, request, "Request", ("open", request))
         self._is_withheld = False
         return request
+
+    def _choose_engine(self, letter: str, count: int, turn: int) -> int:
+        """Take a side's engines in turn, without those that drain if any other is left."""
+        away = self.draining | self.scaled_down
+        if away and self.fleet.avoids_draining:
+            serving = [number for number in range(count) if f"{letter}{number}" not in away]
+            if serving:
+                return serving[turn % len(serving)]
+        return turn % count
 
     def _trace_admission(self, request: Request) -> None:
         admitted = Admitted(
@@ -322,6 +337,8 @@ class Router:
         if side == "prefill" and cause is None and request.rid in self.computing:
             self.computing.remove(request.rid)
             self._send("decode", request, "Request", ("open", request))
+        if side == "prefill" and request.rid in self.active:
+            self.prefilled.add(request.rid)
         success_fact = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
         self._step(request, success_fact if cause is None else "LegFailed", (side, cause))
 
@@ -354,6 +371,7 @@ class Router:
     def client_leaves(self, rid: str) -> bool:
         """Close a client's connection. Return False if its request is already over."""
         if rid not in self.active:
+            self.stayed += 1
             return False
         request, _ = self.active[rid]
         self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause="client_left"))
@@ -387,6 +405,9 @@ class Router:
                 self._cancel(request, argument, state.cause or "cancelled")
         if request.rid not in self.active:
             self.computing.discard(request.rid)
+        elif request.rid in self.computing and detail is not None and detail[0] == "prefill":
+            # Prefill has failed, so decode's leg is never sent, and no router can wait for it.
+            self._step(request, "LegFailed", ("decode", detail[1]))
         if self.held_drains:
             self._start_drains()
 
@@ -397,6 +418,7 @@ class Router:
             (rid, engine) for rid, engine in self.sent_to_draining if rid != request.rid
         }
         self.failed_over.discard(request.rid)
+        self.prefilled.discard(request.rid)
         self._add_load(request, sign=-1)
         ttft_s = host.now - request.t if ok else None
         if ttft_s is not None:
@@ -428,6 +450,11 @@ class Router:
             # Prefill's answer may be on its way, and must not reach decode.
             if request.rid in self.computing:
                 self._step(request, "LegFailed", ("prefill", cause))
+
+    def is_leg_open(self, request: Request, side: str) -> bool:
+        """Return whether a side has been sent an active request, and has not answered it."""
+        has_answered = side == "prefill" and request.rid in self.prefilled
+        return side in self._open_legs(request) and not has_answered
 
     def _open_legs(self, request: Request) -> tuple[str, ...]:
         """Return the sides that have a request now. With prefill first, that is one at a time."""

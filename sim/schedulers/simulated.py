@@ -139,6 +139,9 @@ class Simulated(EngineHost, ABC):
         topology = self.topology
         return write_guard(topology.refuses_writes, topology.proves_exit, topology.fences_writes)
 
+    def note_slowed(self, target: str) -> None:
+        """Record that a ``slow_rank`` fault has delayed a step. Only a timed run counts that."""
+
     def path_to(self, peer: str, epoch: int) -> Path:
         return Path(bool(self.topology.mapped) and covers(self.topology.mapped, peer))
 

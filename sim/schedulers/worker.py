@@ -283,12 +283,13 @@ class Worker(ABC):
         return row_pair != (entry.incarnation.room, OTHER_REQUEST)
 
     def give_up(self, request: Request, cause: str) -> bool:
-        """Abort a request on this rank alone. Returns False if the rank does not have it."""
+        """Abort a request on this rank alone. Returns whether that has changed its poll."""
         job = self.jobs.get(request.rid)
         entry = None if job is None else self.rank.entries.get(job.own.pair)
         if entry is not None and entry.rejected is None:
+            before = self.rank.poll(entry)
             self.rank.abort(entry.incarnation.pair, cause)
-            return True
+            return self.rank.poll(entry) != before
         return False
 
     def pages_for(self, tokens: int) -> int:

@@ -95,7 +95,11 @@ class BootstrapServer:
         )
         timeout_s = world.profile.number("http_timeout_s")
         latency_s = world.topology.http_latency_s / 2 + world.network.latency_s(client)
-        if world.network.is_silent(client, self.name):
+        is_silent = world.network.is_silent(client, self.name)
+        if self.slow_s and self.up and not is_silent:
+            world.network.on_hit("server_slow", self.name)
+        if is_silent:
+            world.network.note_blocked(client, self.name)
             world.after(timeout_s, self._answer, client, route, "timeout", None, reply)
         elif not self.up:
             world.after(latency_s, self._answer, client, route, "refused", None, reply)
@@ -122,6 +126,7 @@ class BootstrapServer:
         if not self.up or epoch != self.epoch:
             self.world.after(latency_s, self._answer, client, route, "refused", None, reply)
         elif self.error_share and self._draw.random() < self.error_share:
+            self.world.network.on_hit("server_errors", self.name)
             self.world.mark(self.name, "http_error")
             self.world.after(latency_s, self._answer, client, route, 500, None, reply)
         else:

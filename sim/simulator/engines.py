@@ -179,6 +179,7 @@ class Engine(ABC):
         factor = self.tempos[node].pace
         for prefix, slowdown in self.slowdowns:
             if covers(prefix, node):
+                self.host.note_slowed(prefix)
                 factor *= slowdown
         return factor
 

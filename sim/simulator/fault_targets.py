@@ -25,11 +25,13 @@ class FaultNetwork(Protocol):
     severed: the two ends of each link that is cut.
     delays: the sender, the delay in seconds, and whether a random part of it applies.
     duplicating: the sender, and the share of its messages that arrive twice.
+    on_hit: the injector sets it to ``Injection.hit``. The cluster calls it, for any kind of effect.
     """
 
     severed: list[tuple[str, str]]
     delays: list[tuple[str, float, bool]]
     duplicating: list[tuple[str, float]]
+    on_hit: Callable[..., None]
 
     def restore(self, left: str, right: str) -> None:
         """Restore a severed link."""
@@ -105,6 +107,9 @@ class FaultRouter(Protocol):
 
     def client_leaves(self, rid: str) -> object:
         """Close the connection of a request's client."""
+
+    def is_leg_open(self, request: Request, side: str) -> bool:
+        """Return whether a side has been sent an active request, and has not answered it."""
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
         """Abort a request on one side, or on both if ``side`` is None."""
@@ -191,7 +196,10 @@ class AbortingWorker(Protocol):
     """Lets faults make a single rank fail a request."""
 
     def give_up(self, request: Request, cause: str) -> bool:
-        """Abort a request on this rank. Return False if it is known not to be there."""
+        """Abort a request on this rank. Return whether that is known to have failed it.
+
+        A rank in another process reports that later, through ``on_hit``.
+        """
 
 
 class RankedEngine(FaultEngine, Protocol):

@@ -68,7 +68,7 @@ class Network:
     in flight on it and what is sent into it. The next message that arrives reveals the loss
     (``Serials``). Heartbeats are sent only where they would reveal something.
 
-    severed, delays, duplicating: the active faults, as in ``fault_targets.FaultNetwork``.
+    severed, delays, duplicating, on_hit: the active faults, as in ``fault_targets.FaultNetwork``.
     losing: functions that decide from its sender and name whether a message is lost.
     refusing: the severed links on which connections are refused, as by a dead process.
     paused: the names of the paused processes.
@@ -84,6 +84,7 @@ class Network:
         self.losing: list[Callable[[str, str], bool]] = []
         self.refusing: list[tuple[str, str]] = []
         self.on_gap: Callable[[str, str], None] = lambda node, peer: None
+        self.on_hit: Callable[..., None] = lambda effect, *nodes: None
         self.channels: dict[tuple[str, str], Channel] = {}
         self.paused: list[str] = []
         self._deferred: list[tuple[tuple[str, ...], Callable[..., None], tuple[Any, ...]]] = []
@@ -105,6 +106,12 @@ class Network:
         if not self.severed or engine_of(left) == engine_of(right):
             return False
         return _is_among(self.severed, left, right)
+
+    def note_blocked(self, left: str, right: str) -> None:
+        """Report to any partition between two nodes that it has stopped something."""
+        for link in self.severed:
+            if _is_among([link], left, right):
+                self.on_hit("sever", *link)
 
     def is_refusing(self, left: str, right: str) -> bool:
         """Return whether connections between two nodes are refused, although both may be alive."""
@@ -159,6 +166,7 @@ class Network:
         delay = self.world.topology.latency_s * (1.0 + self._spread * self._jitter.random())
         for prefix, extra_s, is_random in self.delays:
             if covers(prefix, node):
+                self.on_hit("delay_messages", prefix)
                 delay += extra_s * (self._jitter.random() if is_random else 1.0)
         return delay
 
@@ -203,10 +211,11 @@ class Network:
         # The router uses HTTP, which duplicates nothing.
         if "R" in (node, to) or engine_of(node) == engine_of(to):
             return False
-        return any(
-            covers(target, node) and self._duplicate_rng.random() < share
-            for target, share in self.duplicating
-        )
+        for target, share in self.duplicating:
+            if covers(target, node) and self._duplicate_rng.random() < share:
+                self.on_hit("duplicate_messages", target)
+                return True
+        return False
 
     def _reserve_arrival(self, node: str, to: str, latency_s: float) -> float:
         """Reserve a message's place on its channel, and return a delay that keeps the order.
@@ -275,6 +284,7 @@ class Network:
         """Drop a message. If ``is_noticed``, it uses up a serial, so the next one reveals it."""
         node, to, message, incarnation, serial, *_ = parcel
         world = self.world
+        self.note_blocked(node, to)
         world.mark(node, "message_lost")
         world.emit(
             Lost(

@@ -67,6 +67,11 @@ class Outcome:
     uncalled: the steps of the user's hooks that never ran, "Class.step" each.
     coverage: invariant id -> how many requests it checked and exempted.
     names: the ids of the requests that ``violations`` mention.
+    cut_short: fault id -> how many seconds it lasted, if the end of the faults came before its own.
+    unsent: how many requests were due only after the end of the run.
+    stayed: how many clients had their response before their ``leaves_at_s``.
+    caveats: what real processes could not do as the scenario asks, one sentence each.
+    inconclusive: invariant id -> its first missed time bound, where the machine had fallen behind.
     """
 
     scenario: str
@@ -90,11 +95,23 @@ class Outcome:
     uncalled: list[str] = field(default_factory=list)
     coverage: dict[str, Coverage] = field(default_factory=dict)
     names: dict[Pair, str] = field(default_factory=dict)
+    cut_short: dict[str, float] = field(default_factory=dict)
+    unsent: int = 0
+    stayed: int = 0
+    caveats: list[str] = field(default_factory=list)
+    inconclusive: dict[str, Violated] = field(default_factory=dict)
 
     @property
     def holds(self) -> bool:
         """Return whether every invariant held."""
-        return not self.violations
+        return not self.violations and not self.inconclusive
+
+    @property
+    def verdict(self) -> str:
+        """Return "holds", "breaks" or "inconclusive"."""
+        if self.violations:
+            return "breaks"
+        return "inconclusive" if self.inconclusive else "holds"
 
 
 class Recorder:
@@ -200,6 +217,9 @@ class Run:
             uncalled=sorted(chains.uncalled),
             coverage=world.watch.coverage,
             names=world.watch.names,
+            cut_short=injector.cut_short,
+            unsent=0 if self.scenario.order else count_unsent(arrivals, world.now),
+            stayed=cluster.router.stayed,
         )
 
     def _make_world(self, stream: Stream) -> World:
@@ -392,6 +412,11 @@ def run_healed_phase(
         advance(world.now + world.bounds.end_s)
     cluster.survey()
     world.watch.finish(world.now)
+
+
+def count_unsent(arrivals: list[Arrival], end_s: float) -> int:
+    """Count the requests that were due after the end of a run."""
+    return sum(arrival.t >= end_s for arrival in arrivals if not isinstance(arrival, Turn))
 
 
 def quiet_time_s(timing: Timing, protocol: Protocol, profile: Profile) -> float:

@@ -220,6 +220,7 @@ class Transport:
         factor = 1.0
         for prefix, slowdown in self.slow:
             if covers(prefix, source) or covers(prefix, target):
+                self.world.network.on_hit("slow_link", prefix)
                 factor *= slowdown
         return topology.latency_s + factor * size / topology.link_bytes_per_s
 
@@ -325,6 +326,7 @@ class Transport:
         may_be_refused = self.refused and not target.is_read
         if may_be_refused and is_refused(target, self.refused) and not self._is_reopened(target):
             return True
+        world.network.note_blocked(write.source.node, target.node)
         return world.network.is_severed(write.source.node, target.node)
 
     def _is_reopened(self, destination: Destination) -> bool:

@@ -257,7 +257,12 @@ class World(Simulated):
         self.cluster.watch_peer(node, peer)
 
     def is_silent(self, node: str, other: str) -> bool:
+        # Only a heartbeat or a new connection asks this.
+        self.network.note_blocked(node, other)
         return self.network.is_silent(node, other)
+
+    def note_slowed(self, target: str) -> None:
+        self.network.on_hit("slow_rank", target)
 
     def is_refused(self, node: str, other: str) -> bool:
         return self.network.is_refusing(node, other) or super().is_refused(node, other)

@@ -56,7 +56,7 @@ _BUILT_IN: Final = (
         name="page-lifetime",
         klass="safety",
         monitor=PageLifetime,
-        sentence="A page is never given to a new owner while a write to it may still be in flight.",
+        sentence="A page is never freed or given to a new owner while a write can still reach it.",
     ),
     Invariant(
         id="S2",

@@ -5,7 +5,8 @@ producer-ready.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
@@ -57,20 +58,36 @@ def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
     return ()
 
 
-class PageLifetime(Monitor):
-    """S1. On Reserved(node, pool, pages): none of them is the source or target of a WritePosted
-    that has no WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the
-    write's own. On WritePosted: its first source page has not gone to another room. That is checked
-    only behind kvpoll's router: a real engine sends a cached prefix for several rooms at once. If
-    an engine's allocator is inspected, there is no Overwritten.
+class _LostPage(NamedTuple):
+    """A page that its request no longer has. holder: who has it now, or None if it is free."""
 
-    Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of
-    ``node``. The violation carries the pair of the event that breaks it: the new owner, or the
-    write that landed late. A stopped node has lost its memory, so its pages are forgotten and
-    writes from and to it count as settled; a write posted later to a dead instance of its target
-    lands nowhere (its registration died with it). After Fenced, no write to that incarnation places
-    anything; it may still be reading its source. An engine that was paused and replaced (a fault of
-    kind "stale_resume") is reported as stopped, but its writes can still land.
+    page: int
+    holder: Pair | None
+
+    def __str__(self) -> str:
+        if self.holder is None:
+            return f"page {self.page}, which is free"
+        return f"page {self.page}, now of {format_pair(self.holder)}"
+
+
+class PageLifetime(Monitor):
+    """S1. A page keeps its owner for as long as a write can reach it.
+
+    A write reaches its source pages, its target pages and its aux row from WritePosted until
+    WriteSettled. Each of these breaks the invariant, whether or not a request is harmed:
+
+    * Such a page is Released or Reserved.
+    * A write is posted to, or lands on, a page that is free or another request's.
+    * A write is posted from a page that is free or another room's. That is checked only behind
+      kvpoll's router: a real engine sends a cached prefix for several rooms at once.
+    * An engine's own allocator shows a page as Overwritten.
+
+    After Fenced, a write to that incarnation reaches only its source. A stopped node has lost its
+    memory, so writes from and to it count as settled. An engine that was paused and replaced (the
+    fault "stale_resume") is reported as stopped, but its writes can still land.
+
+    Under the pull protocol a lease may end during a read, provided that decode discards what it
+    has read. There, a freed source breaks the invariant when decode commits.
     """
 
     invariant = "S1"
@@ -83,6 +100,8 @@ class PageLifetime(Monitor):
         self._surviving: set[int] = set()
         self._paused_t: dict[str, float] = {}
         self._is_routed = False
+        # Under the pull protocol: a freed source page that each reader has read.
+        self._stale_reads: dict[tuple[str, Incarnation], int] = {}
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._is_routed = True
@@ -120,59 +139,106 @@ class PageLifetime(Monitor):
         return found
 
     def on_released(self, event: trace.Released) -> None:
-        _take_back(self._owners[event.node, event.pool], event.incarnation.pair, event.pages)
+        place = (event.node, event.pool)
+        if self._writes:
+            self._check_release(event, place)
+        if self._stale_reads:
+            self._stale_reads.pop((event.node, event.incarnation), None)
+        _take_back(self._owners[place], event.incarnation.pair, event.pages)
+
+    def _check_release(self, event: trace.Released, place: Place) -> None:
+        pair = event.incarnation.pair
+        freed = set(event.pages)
+        for number, touched in self._writes_touching(place, freed).items():
+            write = self._writes[number]
+            page = min(freed.intersection(touched))
+            if self.bounds.pulls and event.node != write.target:
+                self._note_stale_read(write, page)
+                continue
+            text = (
+                f"{event.pool} page {page} was freed while write {number} of {write.node} "
+                f"for {format_pair(write.incarnation.pair)} was not settled"
+            )
+            self.violate(event.t, event.node, pair, text)
+            return
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
-        is_fenced = bool(self._fenced) and (event.target, event.incarnation) in self._fenced
-        is_target_dead = event.incarnation.epoch <= self._ended.get(event.target, -1)
-        if is_fenced or is_target_dead:
+        if self._is_fenced(event.target, event.incarnation):
             event = event._replace(target_pages=(), row=None)
         self._writes[event.write] = event
+        self._check_target(event)
         if event.source_pages and self._is_routed:
             self._check_source(event)
         elif event.source_pages:
             self._tally.relax("no_router", event.incarnation.pair)
 
-    def _check_source(self, event: trace.WritePosted) -> None:
-        """Report a write whose first source page now belongs to another room.
+    def _is_fenced(self, node: str, incarnation: Incarnation) -> bool:
+        """Return whether a fence, or the end of its process, keeps writes from these pages."""
+        return (node, incarnation) in self._fenced or incarnation.epoch <= self._ended.get(node, -1)
 
-        Only room numbers are compared, because the two sides may count attempts differently.
-        """
-        owners = self._owners.get((event.node, "kv"), {})
-        room = event.incarnation.room
-        page = event.source_pages[0]
-        if page in owners.get(event.incarnation.pair, ()):
+    def _lost_page(self, node: str, pair: Pair, pages: Iterable[int]) -> _LostPage | None:
+        """Return one of these KV pages that the request does not own, preferably another's."""
+        owners = self._owners.get((node, "kv"))
+        if owners is None:
+            return None  # The trace does not show this node's allocations.
+        left = set(pages)
+        # A page that was handed out twice counts as the later owner's.
+        for holder, theirs in reversed(owners.items()):
+            if not left:
+                break
+            if holder == pair:
+                left.difference_update(theirs)
+            elif not left.isdisjoint(theirs):
+                return _LostPage(min(left.intersection(theirs)), holder)
+        return _LostPage(min(left), None) if left else None
+
+    def _check_target(self, event: trace.WritePosted) -> None:
+        pair = event.incarnation.pair
+        lost = self._lost_page(event.target, pair, event.target_pages)
+        if lost is not None:
+            text = f"write {event.write} of {format_pair(pair)} was posted to {lost}"
+            self.violate(event.t, event.target, pair, text)
+
+    def _check_source(self, event: trace.WritePosted) -> None:
+        pair = event.incarnation.pair
+        # Requests with a common prefix may own a source page together.
+        own = self._owners.get((event.node, "kv"), {}).get(pair, ())
+        lost = self._lost_page(event.node, pair, set(event.source_pages).difference(own))
+        if lost is None:
             return
-        holders = [pair for pair, pages in owners.items() if page in pages]
-        if holders and all(pair[0] != room for pair in holders):
-            text = (
-                f"write {event.write} for {format_pair(event.incarnation.pair)} reads page {page}, "
-                f"now of {format_pair(holders[0])}"
-            )
-            self.violate(event.t, event.node, event.incarnation.pair, text)
+        if lost.holder is None and self.bounds.pulls:
+            self._note_stale_read(event, lost.page)
+        # Only the rooms are compared, because the two sides may count attempts differently.
+        elif lost.holder is None or lost.holder[0] != event.incarnation.room:
+            text = f"write {event.write} for {format_pair(pair)} reads {lost}"
+            self.violate(event.t, event.node, pair, text)
+
+    def _note_stale_read(self, read: trace.WritePosted, page: int) -> None:
+        self._tally.relax("lease_ended", read.incarnation.pair)
+        self._stale_reads[read.target, read.incarnation] = page
+
+    def on_committed(self, event: trace.Committed) -> None:
+        page = self._stale_reads.pop((event.node, event.incarnation), None)
+        if page is not None:
+            pair = event.incarnation.pair
+            text = f"{format_pair(pair)} uses what it read from page {page} after prefill freed it"
+            self.violate(event.t, event.node, pair, text)
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
-        """Report a write that lands on a page which was allocated to another pair after the write's
-        own.
-        """
         pair = event.incarnation.pair
-        pages = None
-        for owner, theirs in reversed(self._owners[event.node, "kv"].items()):
-            if owner == pair:
-                return
-            pages = pages or set(event.pages)
-            if not pages.isdisjoint(theirs):
-                page = next(page for page in event.pages if page in theirs)
-                text = (
-                    f"write {event.write} of {format_pair(pair)} landed on page {page}, "
-                    f"now of {format_pair(owner)}"
-                )
-                self.violate(event.t, event.node, pair, text)
-                return
+        lost = self._lost_page(event.node, pair, event.pages)
+        if lost is None:
+            return
+        may_precede_fence = self.bounds.is_real and self._is_fenced(event.node, event.incarnation)
+        if lost.holder is None and may_precede_fence:
+            self._tally.relax("landing_traced_late", pair)
+            return
+        text = f"write {event.write} of {format_pair(pair)} landed on {lost}"
+        self.violate(event.t, event.node, pair, text)
 
     def on_overwritten(self, event: trace.Overwritten) -> None:
-        state = "which is free" if event.holder is None else f"now of {format_pair(event.holder)}"
-        text = f"a write from {event.posted_by} landed on {event.pool} page {event.page}, {state}"
+        lost = _LostPage(event.page, event.holder)
+        text = f"a write from {event.posted_by} landed on {event.pool} {lost}"
         self.violate(event.t, event.node, event.pair, text)
 
     def on_fenced(self, event: trace.Fenced) -> None:

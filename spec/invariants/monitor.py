@@ -99,6 +99,8 @@ class Bounds(NamedTuple):
         ones too.
     failover_s: how long prefill waits for another replica after a draining decode has rejected a
         leg (L2).
+    is_real: real processes wrote the trace. A writer traces a landing only when it learns of it
+        (S1), and a killed rank may lose its last events (S9).
     """
 
     end_s: float
@@ -117,6 +119,7 @@ class Bounds(NamedTuple):
     has_clock: bool = True
     isolates: bool = True
     failover_s: float = 0.0
+    is_real: bool = False
 
 
 class Cut(NamedTuple):

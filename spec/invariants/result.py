@@ -45,6 +45,7 @@ TURNED_AWAY: Final = (DRAINING, DECLINED, "never_opened")
 class _Running:
     """Keeps the history of one admitted request.
 
+    last_writes: the (writer, decode rank) of each last write, in a trace of real processes.
     failed: the cause on each rank that has failed it.
     causes: (time, cause) of each failure that did not just follow from another.
     failed_over_t: when its decode leg last went to another replica, or -inf.
@@ -63,12 +64,14 @@ class _Running:
         "heard_t",
         "is_relayed",
         "is_shared",
+        "last_writes",
         "met_t",
     )
 
     def __init__(self, admitted: trace.Admitted) -> None:
         self.admitted = admitted
         self.committed: set[str] = set()
+        self.last_writes: set[tuple[str, str]] = set()
         self.failed: dict[str, str | None] = {}
         self.causes: list[tuple[float, str]] = []
         self.failed_over_t = -math.inf
@@ -85,6 +88,13 @@ class _Running:
             if t > self.failed_over_t or cause not in TURNED_AWAY
         ]
         return min(fatal or self.causes)
+
+    def was_sent_all(self, node: str) -> bool:
+        """Return whether every writer of this decode rank has posted its last write."""
+        finished = {writer for writer, target in self.last_writes if target == node}
+        if not self.admitted.writers:
+            return bool(finished)
+        return finished.issuperset(self.admitted.writers[self.admitted.decode.index(node)])
 
     def has_left(self, node: str) -> bool:
         """Return whether a failover has taken the request away from this rank."""
@@ -118,8 +128,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     A rejection that the router answers with a failover does not end the request, so the client may
     get the next cause instead.
 
-    A rank that has stopped since the admission may have lost its last events, so it need not show a
-    commit. Events after the response, such as a late abort, are ignored.
+    A real rank that stopped after all its KV was sent may have lost its last events, so it need not
+    show a commit. Events after the response, such as a late abort, are ignored.
     """
 
     invariant = "S9"
@@ -157,6 +167,13 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         running = self._running.get(self.request_of(event.node, event.incarnation))
         if running is not None and not running.is_relayed and self.bounds.has_clock:
             running.met_t = event.t
+
+    def on_write_posted(self, event: trace.WritePosted) -> None:
+        if not self.bounds.is_real or not event.last or event.target in self._down:
+            return
+        running = self._running.get(self.request_of(event.target, event.incarnation))
+        if running is not None:
+            running.last_writes.add((event.node, event.target))
 
     def on_committed(self, event: trace.Committed) -> None:
         running = self._running.get(self.request_of(event.node, event.incarnation))
@@ -260,7 +277,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             if node in running.failed:
                 return f"the client was told success, but {node} failed ({running.failed[node]})"
             if node in admitted.decode and node not in running.committed:
-                if not self.excuse(node, admitted.t):
+                if not self.excuse(node, admitted.t) or not running.was_sent_all(node):
                     return f"the client was told success, but {node} never committed"
                 self._tally.relax("rank_stopped", admitted.pair)
         return None

@@ -26,10 +26,13 @@ RIVALRY: Final = "RivalOpened"
 It gets the room unless the step emits ``REJECTION``.
 """
 
+ON_OWN_ROOM: Final = frozenset({"ReleasePages", "QuarantinePages", "SendMetadata"})
+"""These actions use the room's own pages, so they are no mere answer to a fact."""
+
 
 class Generation(Monitor):
     """S2. A Stepped whose fact was meant for another incarnation than the room's own changes
-    neither poll nor lease; answering such a fact (actions only) is harmless.
+    neither poll nor lease, and does not act on the room's pages. It may answer that fact.
 
     ``incarnation`` is the room's own before the step, or after it if the step opened the room: so a
     fact that opens a room is compared with what it opened.
@@ -43,7 +46,8 @@ class Generation(Monitor):
 
     def on_stepped(self, event: Stepped) -> None:
         self._tally.count(event.incarnation.pair)
-        if event.poll_before == event.poll_after and event.lease_before == event.lease_after:
+        has_moved = event.poll_before != event.poll_after or event.lease_before != event.lease_after
+        if not has_moved and ON_OWN_ROOM.isdisjoint(event.actions):
             return
         text = (
             f"{event.fact} meant for {tuple(event.fact_incarnation)} moved "

@@ -10,8 +10,10 @@ import multiprocessing
 import random
 import sys
 import warnings
+from collections import Counter
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
@@ -22,6 +24,7 @@ from kvpoll import sim
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import prolonged
 from kvpoll.sim.inputs.scenario_text import fault_entry, read, write
+from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.testing import UncheckedWarning, strategies
@@ -139,7 +142,14 @@ def runs(generated, swarms, first_seed):
     return [(name, case, adapter) for name, case in cases.items() for adapter in ADAPTERS]
 
 
-def violations(out, run):
+class Checked(NamedTuple):
+    """report: the lines to print if the run has failed. waived: the known limits that it broke."""
+
+    report: list[str]
+    waived: set[str]
+
+
+def check(out, run):
     name, scenario, adapter = run
     limits = set()
     if isinstance(scenario, int):
@@ -150,13 +160,28 @@ def violations(out, run):
     result = sim.run(scenario, adapter=adapter)
     found = [each for each in result.violations if each.invariant not in limits]
     if not found:
-        return []
+        return Checked(report=[], waived={each.invariant for each in result.violations})
     path = out / (f"{name}-{adapter}.toml" if adapter else f"{name}.toml")
     path.write_text(write({"title": name, "format": 3} | scenario), encoding="utf-8")
-    return [
+    report = [
         f"kvpoll run {path} --adapter {adapter}" if adapter else f"kvpoll run {path}",
         *(f"  {each.invariant} on {each.node}: {each.text}" for each in found),
     ]
+    return Checked(report=report, waived=set())
+
+
+def summary(results):
+    failed = sum(bool(result.report) for result in results)
+    waived = [result.waived for result in results if result.waived]
+    line = f"{failed + len(waived)} of {len(results)} runs broke an invariant"
+    if not waived:
+        return line
+    counts = Counter(invariant for broken in waived for invariant in broken)
+    details = ", ".join(f"{invariant} in {count}" for invariant, count in sorted(counts.items()))
+    return (
+        f"{line}: {failed} failed, and {len(waived)} are waived as known limits of rooms that are "
+        f"reused without attempt numbers\nwaived: {with_names(details)}"
+    )
 
 
 def main():
@@ -181,16 +206,14 @@ def main():
     given.out.mkdir(parents=True, exist_ok=True)
     todo = runs(given.scenarios, given.swarms, given.first_seed)
     todo += history_runs(given.histories, given.first_seed)
-    broken = 0
+    results = []
     with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
-        for done, found in enumerate(
-            pool.imap_unordered(partial(violations, given.out), todo, 10), 1
-        ):
-            broken += bool(found)
-            print("".join(f"\r{line}\n" for line in found), end="", flush=True)
-            print(f"\r{done} of {len(todo)}", end="", file=sys.stderr)
-    print(f"\n{broken} of {len(todo)} runs broke an invariant")
-    return int(broken > 0)
+        for result in pool.imap_unordered(partial(check, given.out), todo, 10):
+            results.append(result)
+            print("".join(f"\r{line}\n" for line in result.report), end="", flush=True)
+            print(f"\r{len(results)} of {len(todo)}", end="", file=sys.stderr)
+    print(f"\n{summary(results)}")
+    return int(any(result.report for result in results))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """Both adapters' settings in the simulator: the original races, lost messages, leaks and load."""
 
 import pytest
-from generated import runs, swarm, swarm_with_failovers, violations
+from generated import check, history_runs, runs, summary, swarm, swarm_with_failovers
+from support.history_scenarios import scenario_of
 
 from kvpoll import sim
 from kvpoll.commands.demo import ORIGINAL
@@ -42,7 +43,7 @@ def test_the_original_races_break_nothing_with_an_adapters_settings(race, adapte
 
 @pytest.mark.slow
 def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
-    assert [line for run in runs(15, 15, 0) for line in violations(tmp_path, run)] == []
+    assert [line for run in runs(15, 15, 0) for line in check(tmp_path, run).report] == []
 
 
 @pytest.mark.parametrize(
@@ -54,7 +55,7 @@ def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
     ],
 )
 def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
-    assert violations(tmp_path, ("swarm", seed, adapter)) == []
+    assert check(tmp_path, ("swarm", seed, adapter)).report == []
 
 
 def test_a_number_that_is_set_wins_over_the_adapters_even_if_it_is_the_default():
@@ -224,7 +225,9 @@ def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fa
 
 def test_a_request_may_succeed_although_a_dummy_rank_fails():
     """In this run, a slow prefill rank that sends no KV suspects decode after the commit."""
-    result = sim.run(swarm(1445), adapter="sglang")
+    scenario = swarm(1445)
+    scenario["topology"]["avoids_draining"] = False
+    result = sim.run(scenario, adapter="sglang")
     assert not result.violations
     assert result.coverage["S9"].relaxed["dummy_rank"] == 1
 
@@ -238,3 +241,11 @@ def test_a_request_may_succeed_although_a_dummy_rank_fails():
 )
 def test_a_stale_listing_raises_no_alarm(seed):
     assert sim.run(swarm_with_failovers(seed), adapter="vllm").holds
+
+
+def test_the_summary_counts_the_runs_that_are_waived(tmp_path):
+    histories = history_runs(12, 0)
+    broken = sum(not sim.run(scenario_of(*case)).holds for _, case, _ in histories)
+    printed = summary([check(tmp_path, run) for run in histories])
+    assert broken > 0
+    assert f"{broken} of 12 runs broke an invariant: 0 failed, and {broken} are waived" in printed

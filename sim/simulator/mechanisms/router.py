@@ -57,12 +57,18 @@ class RetryingRouter(Router):
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
         self.hooks.answered(request, side, cause)
 
+    def is_leg_open(self, request: Request, side: str) -> bool:
+        return super().is_leg_open(request, side) and self._can_cancel(request, side)
+
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
+        if self._can_cancel(request, side):
+            super().cancel(request, side, cause)
+
+    def _can_cancel(self, request: Request, side: str | None) -> bool:
         is_delayed = self.host.now < self.sent_t.get((request.rid, side), 0.0)
         # An engine cannot abort a leg that it has not got. The router itself ends a prefill-first
         # request that is still to be computed.
-        if not is_delayed or request.rid in self.computing:
-            super().cancel(request, side, cause)
+        return not is_delayed or request.rid in self.computing
 
     def _dispatch(self, request: Request, side: str) -> None:
         engine = self._engine(side, request)

@@ -171,7 +171,7 @@ class LiveJudge:
 
     def __init__(self, bounds: Bounds) -> None:
         self.stream = Stream()
-        self.watch = Watch(self.stream, bounds)
+        self.watch = Watch(self.stream, bounds._replace(is_real=True))
         self.late = self.judged = 0
         self._whole = Whole()
         self._tails: dict[Path, Tail] = {}

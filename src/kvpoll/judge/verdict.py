@@ -97,7 +97,8 @@ def _checks_for(
         checked &= decided
     if isinstance(stall_s := trace.header.get("stall_s"), int | float) and 0 < stall_s < 1e9:
         bounds = bounds._replace(stall_s=stall_s)
-    return checked, bounds
+    is_simulated = "scenario_digest" in trace.header and not trace.header.get("real")
+    return checked, bounds._replace(is_real=not is_simulated)
 
 
 def judge(

@@ -214,7 +214,7 @@ def patient(bounds: Bounds, speed: float) -> Bounds:
         name: getattr(bounds, name) + wait_s
         for name in ("propagate_s", "step_s", "recover_s", "stall_s")
     }
-    return bounds._replace(**soon)
+    return bounds._replace(**soon, is_real=True)
 
 
 @dataclass

@@ -15,7 +15,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.statemachine import agreement, decisions, groups
 from kvpoll.statemachine.agreement import SUCCESS, Decision, Report, Ring
 from kvpoll.statemachine.decode.reads import frees_source
-from kvpoll.statemachine.hosting.dp_table import DpTable
+from kvpoll.statemachine.hosting.dp_table import FOR_FAILOVER, FOR_LATE_LEG, DpTable
 from kvpoll.statemachine.machine import IllegalFact, Local, Machine, Room, RoomMachine
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.endings import Endings
@@ -286,3 +286,15 @@ def test_a_view_has_arrows_only_where_a_fact_does_something():
         ("Transferring", to) for to in (None, "Failed", "Retired")
     }
     assert {to for _, to in arrows(sender, "ProgressMade")} == {None}
+
+
+@pytest.mark.parametrize("spare", [FOR_FAILOVER, FOR_LATE_LEG])
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_spare_dp_entry_does_not_outlive_the_next_request_in_its_room(spare, is_reused):
+    table = DpTable(Machine("dp_entry", REFERENCE), REFERENCE)
+    table.register((7, spare), rank=0, now_s=0)
+    if is_reused:
+        table.register((7, None), rank=1, now_s=0.1)
+        assert table.rank((7, 0), "D0", now_s=0.2) == 1
+    assert table.rank((7, 0), "D1", now_s=0.3) is None
+    assert table.rank((7, 0), "D1", now_s=5) == (None if is_reused else 0)

@@ -55,7 +55,7 @@ def test_texts_name_what_was_seen() -> None:
         "page 1, component P0/tp1: expected room 7 (attempt 0), found page 1 of room 8 (attempt 0) from P0/tp1"
     )
     assert said("S1", 0) == (
-        "kv page 12 went to room 8 (attempt 0) while write 1 of P0 for room 7 (attempt 0) was not settled"
+        "kv page 11 was freed while write 1 of P0 for room 7 (attempt 0) was not settled"
     )
     assert said("S6", 0) == "P1 took the pages, the request runs on P0, and D0 has not ended"
     assert said("S6", 3) == (

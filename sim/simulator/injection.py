@@ -1,0 +1,79 @@
+"""Tracks the faults of one run: which are active, and which have had their effect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Generic, TypeVar
+
+from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.simulator.fault_targets import (
+    FaultCluster,
+)
+from kvpoll.spec.invariants.monitor import SCHEDULER_PAUSE
+from kvpoll.spec.trace import FaultEnded
+
+Cluster_co = TypeVar("Cluster_co", bound=FaultCluster, covariant=True)
+
+
+def traced_kind(fault: Fault) -> str:
+    """Return a fault's kind in the trace, where a paused scheduler has a single name."""
+    return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
+
+
+class Injection(Generic[Cluster_co]):
+    """Holds the state that the effects of a run's faults share.
+
+    active: each active fault and its suspended handler, by fault id.
+    acted: the ids of the faults that have had an effect.
+    deferred: the calls that wait for the end of a pause, by fault id.
+    """
+
+    def __init__(self, cluster: Cluster_co) -> None:
+        self.cluster = cluster
+        self.world = cluster.world
+        self.active: dict[str, tuple[Fault, Iterator[None]]] = {}
+        self.acted: set[str] = set()
+        self.deferred: dict[str, list[Callable[[], None]]] = {}
+        self.rng = self.world.random("faults")
+        self._awaiting: dict[tuple[str, ...], list[Fault]] = {}
+        self.world.network.on_hit = self.hit
+
+    def end(self, fault: Fault) -> None:
+        """End a fault if it is active."""
+        if fault.id in self.active:
+            _, effect = self.active.pop(fault.id)
+            next(effect, None)
+            self.world.emit(
+                FaultEnded(
+                    t=self.world.now, node=fault.target, fault=fault.id, kind=traced_kind(fault)
+                )
+            )
+
+    def fired(self, fault: Fault) -> None:
+        """Record that the fault had an effect."""
+        self.acted.add(fault.id)
+        self.world.mark(fault.target, f"fault:{fault.kind.name}")
+
+    def await_hit(self, fault: Fault, effect: str, *nodes: str) -> None:
+        """Count a fault as fired once the cluster calls ``hit`` with this effect and these nodes.
+
+        A real process may report a hit after the fault's end, so only a later fault ends the wait.
+        """
+        key = (effect, *nodes)
+        overlapping = [other for other in self._awaiting.get(key, ()) if other.id in self.active]
+        self._awaiting[key] = overlapping if fault in overlapping else [*overlapping, fault]
+
+    def hit(self, effect: str, *nodes: str) -> None:
+        """Record that an effect on these nodes has met a message, a write or a request."""
+        for fault in self._awaiting.pop((effect, *nodes), ()):
+            self.fired(fault)
+
+    def spent(self, fault: Fault) -> None:
+        """End a fault that has used up its count, so that it excuses no later request."""
+        self.world.after(0.0, self.end, fault)
+
+    def defer(self, fault: Fault, call: Callable[[], None]) -> None:
+        """Postpone a call until the pause ``fault`` ends."""
+        if fault.id not in self.acted:
+            self.fired(fault)
+        self.deferred.setdefault(fault.id, []).append(call)
