@@ -104,18 +104,20 @@ def run(
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
     outcome = prepared.run(seed, trace=record, collect=events, progress=progress)()
-    for text in prepared.hook_warnings(outcome.uncalled):
+    hook_warnings = prepared.hook_warnings(outcome.uncalled)
+    for text in hook_warnings:
         warnings.warn(text, HookWarning, stacklevel=2)
     result = RunResult(prepared, outcome)
     if not outcome.interrupted:
-        _warn_of_doubts(result)
+        _warn_of_doubts(result, already=hook_warnings)
     return result
 
 
-def _warn_of_doubts(result: RunResult | ExploreResult) -> None:
+def _warn_of_doubts(result: RunResult | ExploreResult, already: Sequence[str] = ()) -> None:
     """Warn the caller of ``run`` or ``explore`` if the result tests less than it seems to."""
     for text in warnings_for(result.untested, result.coverage):
-        warnings.warn(text, UncheckedWarning, stacklevel=3)
+        if text not in already:
+            warnings.warn(text, UncheckedWarning, stacklevel=3)
     if result.holds:
         for text in result.prepared.decision_warnings():
             warnings.warn(text, PartialDefectWarning, stacklevel=3)

@@ -64,6 +64,7 @@ class Explored:
     broken: invariant id -> the shortest behaviour that violates it.
     unjudged: invariant id -> why it could not be checked.
     coverage: invariant id -> the requests that it checked or exempted in some interleaving.
+    selected: the invariants that were asked for by name.
     unfired: the fault kinds that never had an effect.
     stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
     depth: that of the breadth-first search, or the longest path of the depth-first one.
@@ -82,6 +83,7 @@ class Explored:
     unfired: tuple[str, ...]
     marks: frozenset[str] = field(default_factory=frozenset)
     coverage: Mapping[str, Coverage] = field(default_factory=dict)
+    selected: tuple[str, ...] = ()
 
     @property
     def holds(self) -> bool:
@@ -155,6 +157,7 @@ def explore(
         unfired=_unfired(scenario, result.witnessed),
         marks=frozenset(result.witnessed.marks),
         coverage=coverage,
+        selected=limits.only or (),
     )
 
 

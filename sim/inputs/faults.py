@@ -231,10 +231,20 @@ def engine_kinds() -> dict[str, Kind]:
 
 # ---------------------------------------------------------------------------------- drawn by a seed
 
+AFTER_RESTART: Final = {"bootstrap_slow": "bootstrap_amnesia", "bootstrap_error": "bootstrap_crash"}
+"""Among one fault of every kind, each of these begins when the other has restarted the server."""
+
 
 def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[Fault]:
     """One fault of every kind, each somewhere in [0, until_s) with drawn strength."""
-    return [draw_fault(rng, kind, topology, until_s) for kind in drawable(topology)]
+    faults = {kind.name: draw_fault(rng, kind, topology, until_s) for kind in drawable(topology)}
+    # Ranks cache their routes, so a fault of a server's responses meets no request in steady state.
+    for name, restart_name in AFTER_RESTART.items():
+        restart = faults[restart_name]
+        back_s = round(restart.at_s + restart.for_s, 4)
+        if back_s < until_s:
+            faults[name] = replace(faults[name], target=restart.target, at_s=back_s)
+    return list(faults.values())
 
 
 def drawable(topology: Topology) -> list[Kind]:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from kvpoll.sim.campaigns.plan import Prepared
+from kvpoll.sim.inputs.faults import table
+from kvpoll.sim.outcomes.results import shortfalls_json
+from kvpoll.sim.outcomes.unapplied import Tool, unapplied
 from kvpoll.spec.invariants.coverage import Coverage, never_called, total_of
 
 if TYPE_CHECKING:
@@ -20,7 +24,7 @@ TO_FIRE: Final = (
 
 
 class UncheckedWarning(UserWarning):
-    """A fault never fired, there was no request, or one of your invariants was never called."""
+    """A fault never fired, a setting was not applied, or something else was left untested."""
 
 
 class PartialDefectWarning(UserWarning):
@@ -50,16 +54,44 @@ def unfired_in(outcome: Outcome) -> list[str]:
     ]
 
 
-def untested_in_run(outcome: Outcome) -> list[str]:
+def _how_to_fire(kinds: Iterable[str]) -> str:
+    if any("after_s" in table()[kind].parameters for kind in kinds if kind in table()):
+        return f"{TO_FIRE}; the request must be on its target `after_s` after its dispatch"
+    return TO_FIRE
+
+
+def _shortfalls(prepared: Prepared, record: Mapping[str, Any]) -> list[str]:
+    """Describe what a run has played only in part, given its ``shortfalls_json``."""
+    messages = []
+    # A drawn fault was never asked to last for any particular time.
+    if prepared.plan.fault_mode == "scenario":
+        for fault in prepared.scenario.faults:
+            if fault.id in record.get("cut_short", ()):
+                name = _fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
+                messages.append(
+                    f"{name} did not last its {fault.for_s:g} s, because all faults end at "
+                    f"hostile_s = {prepared.scenario.timing.hostile_s:g}; raise that in [timing], "
+                    "or with --minutes"
+                )
+    if unsent := record.get("unsent"):
+        messages.append(f"the run ended before {unsent:,} of its requests; raise hostile_s")
+    if record.get("stayed"):
+        messages.append("a client had its response before its leaves_at_s; let it leave earlier")
+    return messages
+
+
+def untested_in_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> list[str]:
     """Return one sentence for each thing that a run was meant to test and did not."""
     if outcome.interrupted:
         return []
     messages = never_called_messages(outcome.coverage)
     if unfired := unfired_in(outcome):
-        messages.append(f"faults that never fired: {', '.join(unfired)}; {TO_FIRE}")
+        kinds = [fault.kind.name for fault in outcome.faults if fault.id in outcome.unfired]
+        messages.append(f"faults that never fired: {', '.join(unfired)}; {_how_to_fire(kinds)}")
     if outcome.holds and not outcome.requests:
         messages.append(NO_REQUEST)
-    return messages
+    messages += _shortfalls(prepared, shortfalls_json(outcome))
+    return [*messages, *unapplied(prepared, tool), *outcome.caveats]
 
 
 def unfired_in_seeds(records: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -87,19 +119,22 @@ def unfired_in_seeds(records: Sequence[Mapping[str, Any]]) -> list[str]:
     return sorted(names)
 
 
-def untested_in_seeds(records: Sequence[Mapping[str, Any]]) -> list[str]:
+def untested_in_seeds(prepared: Prepared, records: Sequence[Mapping[str, Any]]) -> list[str]:
     """Do ``untested_in_run`` for what none of these runs has tested."""
     messages = never_called_messages(total_of(records))
     if unfired := ", ".join(unfired_in_seeds(records)):
-        messages.append(f"faults that never fired in any seed: {unfired}; {TO_FIRE}")
+        kinds = [fault["kind"] for fault in records[0].get("faults", ()) if not fault["fired"]]
+        messages.append(f"faults that never fired in any seed: {unfired}; {_how_to_fire(kinds)}")
     if records and all(record.get("requests") == 0 for record in records):
         messages.append(NO_REQUEST)
-    return messages
+    if by_seed := [set(_shortfalls(prepared, record)) for record in records]:
+        messages += sorted(set.intersection(*by_seed))
+    return messages + unapplied(prepared, "run")
 
 
-def untested_in_search(explored: Explored) -> list[str]:
+def untested_in_search(prepared: Prepared, explored: Explored) -> list[str]:
     """Do ``untested_in_run`` for an exploration."""
-    messages = never_called_messages(explored.coverage)
+    messages = never_called_messages(explored.coverage) + unapplied(prepared, "explore")
     if not explored.holds:
         return messages
     if explored.stopped:
@@ -117,6 +152,10 @@ def untested_in_search(explored: Explored) -> list[str]:
         messages.append(NO_REQUEST)
     elif not explored.stopped and not any(counts.checked for counts in explored.coverage.values()):
         messages.append("no selected invariant had anything to check here; select others")
+    elif not explored.stopped:
+        for name in explored.selected:
+            if name in explored.unjudged:
+                messages.append(f"{name} was selected, but not checked: {explored.unjudged[name]}")
     return messages
 
 

@@ -116,7 +116,9 @@ class RunResult:
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        return untested_in_run(self.outcome)
+        return untested_in_run(self.prepared, self.outcome) + self.prepared.hook_warnings(
+            self.outcome.uncalled
+        )
 
     @property
     def deviations(self) -> list[str]:
@@ -196,7 +198,7 @@ class ExploreResult:
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        return untested_in_search(self.explored)
+        return untested_in_search(self.prepared, self.explored)
 
     @property
     def coverage(self) -> Mapping[str, Coverage]:

@@ -22,10 +22,12 @@ def deviations(outcome: Outcome, said: Expectation) -> list[str]:
     seen, wanted = set(outcome.violations), set(said.violates)
     unseen = [mark for mark in said.marks if not outcome.marks.get(mark)]
     causes = [cause for cause in said.causes if not outcome.causes.get(cause)]
+    missing = wanted - seen - {ANY, *outcome.inconclusive}
     surprises = {name for name in seen if not said.allows(name)}
     return [
         *(f"{name} broke and was not expected to" for name in sorted(surprises)),
-        *(f"{name} was expected to break and did not" for name in sorted(wanted - seen - {ANY})),
+        *(f"{name} was expected to break and did not" for name in sorted(missing)),
+        *(f"{name} is inconclusive" for name in sorted(outcome.inconclusive)),
         *(f"mark {mark!r} was never seen" for mark in unseen),
         *(f"no request failed with cause {cause!r}" for cause in causes),
         *(f"fault {fault!r} never did anything" for fault in outcome.unfired),
@@ -76,7 +78,7 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "scenario": outcome.scenario,
         "profile": outcome.profile,
         "seed": outcome.seed,
-        "verdict": "holds" if outcome.holds else "breaks",
+        "verdict": outcome.verdict,
         "interrupted": outcome.interrupted,
         **compared,
         "violations": violation_objects(outcome.violations, outcome.counts),
@@ -88,6 +90,7 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "ttft_s": percentiles(outcome.ttft_s),
         "marks": dict(sorted(outcome.marks.items())),
         **({"uncalled_hooks": outcome.uncalled} if outcome.uncalled else {}),
+        **shortfalls_json(outcome),
         "events": outcome.events,
         "simulated_s": outcome.simulated_s,
         "wall_s": round(outcome.wall_s, 3),
@@ -96,6 +99,18 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "digest": outcome.digest,
         "repeat": outcome.line,
     }
+
+
+def shortfalls_json(outcome: Outcome) -> dict[str, Any]:
+    """Return the keys that a run's JSON has only if the run fell short of its scenario."""
+    shortfalls = {
+        "cut_short": outcome.cut_short,
+        "unsent": outcome.unsent,
+        "stayed": outcome.stayed,
+        "caveats": outcome.caveats,
+        "inconclusive": violation_objects(outcome.inconclusive, {}),
+    }
+    return {key: value for key, value in shortfalls.items() if value}
 
 
 def violation_objects(

@@ -237,13 +237,9 @@ class _Strike:
     target: str
     share: float
 
-    def fired(self) -> None:
-        """Record that the fault has hit a write."""
-        self.injection.fired(self.fault)
-
     def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
         """Make a write that would take ``duration_s`` finish late, or land in part and fail."""
-        self.fired()
+        self.injection.fired(self.fault)
         late_s = self.fault.parameters["late_s"]
         end = transport.finish if late_s else functools.partial(self._fail, transport)
         transport.end_struck(write, duration_s + late_s, end)
@@ -262,6 +258,7 @@ def _strike_writes(injection: Injection[FaultCluster], fault: Fault) -> Iterator
         injection=injection, fault=fault, target=fault.target, share=fault.parameters["share"]
     )
     injection.cluster.transport.faults.append(strike)
+    injection.await_hit(fault, fault.kind.effect, fault.id)
     yield
     injection.cluster.transport.faults.remove(strike)
 

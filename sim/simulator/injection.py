@@ -54,18 +54,20 @@ class Injection(Generic[Cluster_co]):
         self.acted.add(fault.id)
         self.world.mark(fault.target, f"fault:{fault.kind.name}")
 
-    def await_hit(self, fault: Fault, effect: str, *nodes: str) -> None:
-        """Count a fault as fired once the cluster calls ``hit`` with this effect and these nodes.
+    def await_hit(self, fault: Fault, effect: str, *subject: str) -> None:
+        """Count a fault as fired once the cluster calls ``hit`` with this effect and subject.
+
+        subject: the nodes that the fault names, or its id if the cluster knows that.
 
         A real process may report a hit after the fault's end, so only a later fault ends the wait.
         """
-        key = (effect, *nodes)
+        key = (effect, *subject)
         overlapping = [other for other in self._awaiting.get(key, ()) if other.id in self.active]
         self._awaiting[key] = overlapping if fault in overlapping else [*overlapping, fault]
 
-    def hit(self, effect: str, *nodes: str) -> None:
-        """Record that an effect on these nodes has met a message, a write or a request."""
-        for fault in self._awaiting.pop((effect, *nodes), ()):
+    def hit(self, effect: str, *subject: str) -> None:
+        """Record that an effect has met a message, a write or a request."""
+        for fault in self._awaiting.pop((effect, *subject), ()):
             self.fired(fault)
 
     def spent(self, fault: Fault) -> None:

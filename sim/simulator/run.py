@@ -71,7 +71,8 @@ class Outcome:
     unsent: how many requests were due only after the end of the run.
     stayed: how many clients had their response before their ``leaves_at_s``.
     caveats: what real processes could not do as the scenario asks, one sentence each.
-    inconclusive: invariant id -> its first missed time bound, where the machine had fallen behind.
+    has_fallen_behind: the machine could not keep up with the clock of real processes.
+    inconclusive: invariant id -> its first missed time bound, if that came after such a lag.
     """
 
     scenario: str
@@ -99,6 +100,7 @@ class Outcome:
     unsent: int = 0
     stayed: int = 0
     caveats: list[str] = field(default_factory=list)
+    has_fallen_behind: bool = False
     inconclusive: dict[str, Violated] = field(default_factory=dict)
 
     @property

@@ -71,9 +71,6 @@ class WriteFault(Protocol):
     target: str
     share: float
 
-    def fired(self) -> None:
-        """Record that the fault has hit a write."""
-
     def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
         """Decide how a simulated write ends that would otherwise take ``duration_s``."""
 

@@ -197,7 +197,7 @@ def outcomes_of(events: list[Any], outcome: Outcome) -> Outcomes:
     R1 is left out, since a run ends before its tombstones do.
     """
     found: Outcomes = {
-        "violations": sorted(outcome.violations.keys() - {"R1"}),
+        "violations": sorted({*outcome.violations, *outcome.inconclusive} - {"R1"}),
         "unfired faults": outcome.unfired,
     }
     rids, requests, held = {}, {}, {}

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from support.real_runs import keeping_up
 
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario
 from kvpoll.sim.simulator.run import Outcome, Run
@@ -38,9 +39,9 @@ def simulated(scenario: Scenario, profile: str, events: list[Any]) -> Outcome:
 def staged(transport: str) -> Play:
     def play(scenario: Scenario, profile: str, events: list[Any]) -> Outcome:
         chosen = PROTOCOL.profile(profile).with_values(PATIENT)
-        return Staging(
-            PROTOCOL, scenario, chosen, speed=SPEED, transport=transport, collect=events
-        )()
+        return keeping_up(
+            Staging(PROTOCOL, scenario, chosen, speed=SPEED, transport=transport, collect=events)
+        )
 
     return play
 

@@ -9,6 +9,7 @@ from typing import Final
 
 import pytest
 from real_cluster import protocol
+from support.real_runs import keeping_up
 
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.trace import Admitted, Assigned
@@ -43,7 +44,7 @@ def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(
         Staging(protocol(), scenario, reference, speed=10.0),
     )
     with ThreadPoolExecutor(2) as pool:  # they spend their time waiting
-        broken, mended = pool.map(lambda staging: staging(), stagings)
+        broken, mended = pool.map(keeping_up, stagings)
     assert set(defect.shows) <= broken.violations.keys() and not broken.unfired
     assert set(defect.causes) <= broken.causes.keys()
     assert {
@@ -74,7 +75,6 @@ def test_requests_are_followed_across_real_ranks_without_attempt_numbers() -> No
 def test_a_real_run_without_attempt_numbers_waits_for_room_numbers_to_expire() -> None:
     """The survey came too early, and reported them as a leak."""
     scenario = load_scenario(find("happy"), protocol()).as_adapter("sglang")
-    outcome = Staging(
-        protocol(), scenario, protocol().profile("reference"), speed=10.0, transport="tcp"
-    )()
+    reference = protocol().profile("reference")
+    outcome = keeping_up(Staging(protocol(), scenario, reference, speed=10.0, transport="tcp"))
     assert {name: found.text for name, found in outcome.violations.items()} == {}

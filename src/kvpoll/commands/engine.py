@@ -16,11 +16,12 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, seconds
-from kvpoll.commands.verdict import show_view_command
+from kvpoll.commands.screen import VIOLATED, Screen, seconds
+from kvpoll.commands.verdict import report_untested, show_view_command
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.outcomes.unapplied import unapplied
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.engine_run import check, pair_class, serving, stage
@@ -42,7 +43,9 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
             f"--engine: the servers can only run profile {REFERENCE}, not {prepared.profile.name}"
         )
     check(scenario, prepared.faults(arguments.seed), pair_class(engine), connector)
-    result = Result(scenario.name, engine, connector)
+    result = Result(scenario.name, engine, connector, untested=unapplied(prepared, "engine"))
+    if scenario.topology.adapter not in ("", engine):
+        result.untested.append(f"--engine {engine} ignores any other adapter; leave it out")
     with contextlib.ExitStack() as stack:
         # so that SIGTERM stops the servers
         stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))
@@ -62,7 +65,8 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
         if kept is not None:
             show_view_command(shlex.join(["kvpoll", "validate", kept]), screen)
         screen.say(line)
-    return VIOLATED if result.problems else HOLDS
+    status = report_untested(result.untested, screen, is_error=arguments.require_checked)
+    return VIOLATED if result.problems else status
 
 
 @contextlib.contextmanager

@@ -289,6 +289,8 @@ def _show_counterexample(
 ) -> None:
     explored = result.explored
     known = result.prepared.protocol.invariants
+    if wanted is not None and wanted not in explored.broken:
+        screen.warn(f"--show {wanted}: that invariant did not break, so another one is shown")
     first = explored.broken.get(str(wanted)) or _broken(explored)[0][1]
     screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
     for line in order_of(first.prefix):

@@ -190,6 +190,7 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
         screen.json(as_object(outcome, prepared.expectation))
     else:
         run.show(prepared, outcome, record, screen)
+    screen.warn(*outcome.caveats)
     return run.status(outcome)
 
 

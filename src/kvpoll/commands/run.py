@@ -29,7 +29,15 @@ from kvpoll.commands.options import (
     open_to_write,
 )
 from kvpoll.commands.plan import doubts, plan_of
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
+from kvpoll.commands.screen import (
+    HOLDS,
+    INCONCLUSIVE,
+    INTERRUPTED,
+    VIOLATED,
+    Advance,
+    Screen,
+    plural,
+)
 from kvpoll.commands.verdict import (
     report_untested,
     show_answers,
@@ -50,6 +58,8 @@ from kvpoll.spec.source import BadInput
 
 LISTED: Final = 3
 """The most faults, and the most violations, that are described without --verbose."""
+
+STATUSES: Final = {"holds": HOLDS, "breaks": VIOLATED, "inconclusive": INCONCLUSIVE}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -154,10 +164,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(sim.RunResult(prepared, outcome).as_json())
     else:
         show(prepared, outcome, record, screen, verbose=arguments.verbose)
-    screen.warn(*prepared.hook_warnings(outcome.uncalled))
-    idle_status = report_untested(
-        untested_in_run(outcome), screen, is_error=arguments.require_checked
-    )
+    untested = untested_in_run(prepared, outcome, "real" if arguments.real else "run")
+    untested += prepared.hook_warnings(outcome.uncalled)
+    idle_status = report_untested(untested, screen, is_error=arguments.require_checked)
     return max(status(outcome), idle_status)
 
 
@@ -196,7 +205,7 @@ def _recording(
 
 def status(outcome: Outcome) -> int:
     """Exit status of one run."""
-    return INTERRUPTED if outcome.interrupted else HOLDS if outcome.holds else VIOLATED
+    return INTERRUPTED if outcome.interrupted else STATUSES[outcome.verdict]
 
 
 # ------------------------------------------------------------------------------------- what to show
@@ -264,9 +273,15 @@ def _summarize_faults(outcome: Outcome, screen: Screen) -> None:
         return
     for fault in by_time(outcome.faults):
         what = f"{fault.kind.name.replace('_', ' ')} on {fault.target}"
-        lasts = f", for {fault.for_s:g} s" if 0 < fault.for_s < FOR_EVER_S else ""
+        lasts = f", for {_duration(fault, outcome)}" if 0 < fault.for_s < FOR_EVER_S else ""
         effect = "; it never took effect" if fault.id in outcome.unfired else ""
         screen.wrap(f"fault: {what} {_beginning(fault)}{lasts}{effect}", 0, 2)
+
+
+def _duration(fault: Fault, outcome: Outcome) -> str:
+    if fault.id in outcome.cut_short:
+        return f"{outcome.cut_short[fault.id]:g} s instead of {fault.for_s:g} s"
+    return f"{fault.for_s:g} s"
 
 
 def _beginning(fault: Fault) -> str:
@@ -312,7 +327,7 @@ def _fault_cells(fault: Fault, outcome: Outcome) -> list[str]:
             f"{name}={value}" for name, value in fault.trigger.items() if name != "event"
         )
         at = f"{fault.trigger['event']} {pattern} + {at}"
-    lasts = "to the end" if fault.for_s >= FOR_EVER_S else f"{fault.for_s:g} s"
+    lasts = "to the end" if fault.for_s >= FOR_EVER_S else _duration(fault, outcome)
     given = " ".join(f"{name}={value}" for name, value in fault.parameters.items())
     return [
         fault.kind.name,
@@ -384,7 +399,7 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbo
         )
     if outcome.holds:
         screen.say("holds: no invariant broke", "green")
-    else:
+    elif outcome.violations:
         screen.say(f"breaks: {plural(len(outcome.violations), 'invariant')}", "red")
         if verbose:
             show_violations(
@@ -392,7 +407,13 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbo
             )
         else:
             _show_reasons(outcome, prepared, screen)
-    if said is not None and not outcome.interrupted:
+    if outcome.inconclusive:
+        missed = with_names(", ".join(outcome.inconclusive))
+        screen.prose(
+            f"inconclusive: the machine fell behind, and then the time bounds of {missed} were "
+            "missed; repeat with a lower --speed"
+        )
+    elif said is not None and not outcome.interrupted:
         surprises = deviations(outcome, said)
         told = (
             f"NOT as expected: {'; '.join(surprises)}"

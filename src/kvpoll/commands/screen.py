@@ -21,6 +21,8 @@ from kvpoll.moved import forward
 
 HOLDS, VIOLATED, BAD_INPUT, DEFECT = 0, 1, 2, 3
 """The exit statuses. DEFECT is an internal error of kvpoll."""
+INCONCLUSIVE: Final = 4
+"""The exit status of a real run that missed only time bounds, on a machine that fell behind."""
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C (128 + SIGINT). ``cli.main`` has its own copy, for use before this
 module is loaded.

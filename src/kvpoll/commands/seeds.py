@@ -63,11 +63,12 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     except KeyboardInterrupt:
         interrupted = True
     done = [records[seed] for seed in wanted if seed in records]
+    untested = untested_in_seeds(prepared, done)
     if uncalled := [set(record.get("uncalled_hooks", ())) for record in done]:
-        screen.warn(*prepared.hook_warnings(set.intersection(*uncalled)))
+        untested += prepared.hook_warnings(set.intersection(*uncalled))
     status = _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
     is_error = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
-    return max(status, report_untested(untested_in_seeds(done), screen, is_error=is_error))
+    return max(status, report_untested(untested, screen, is_error=is_error))
 
 
 def _differences(section: Record) -> str:

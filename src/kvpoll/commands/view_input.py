@@ -126,7 +126,9 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
         try:
             if (outcome := run()).interrupted:
                 raise KeyboardInterrupt
-            screen.warn(*prepared.hook_warnings(outcome.uncalled), *untested_in_run(outcome))
+            screen.warn(
+                *prepared.hook_warnings(outcome.uncalled), *untested_in_run(prepared, outcome)
+            )
         except Missing as error:
             notices.append(
                 "The run stops early, because this profile cannot follow the scenario's order: "

@@ -22,6 +22,7 @@ from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import MOMENT, SIDES, Incident, Inside, Result
+from kvpoll.staging.real_limits import out_of_reach
 from kvpoll.staging.servers.server import Pair
 from kvpoll.statemachine.mapping import Sizes
 
@@ -78,12 +79,12 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
             if sided and not made.CAN_ABORT
             else None
         )
+        if node := out_of_reach(fault):
+            why = f"only the simulator can apply it to {node}"
         if why is not None:
             told = f"cannot inject fault {fault.kind.name!r}: {why}"
             raise source.error(("fault", index), f"{told}; remove it, or pass --faults none")
-        is_of_server = effect == "server_slow" or (
-            effect == "process_down" and fault.parameters.get("amnesia")
-        )
+        is_of_server = effect in ("server_slow", "process_down")
         is_hooked = is_ours and made.CAN_DISTURB_BOOTSTRAP and is_of_server
         if (
             effect in ("process_down", "pause", "server_slow")

@@ -35,6 +35,7 @@ from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.fault_targets import SlowableCluster
 from kvpoll.sim.simulator.injector import Injector
+from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
 from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.staging.cluster.config import LAUNCHER
@@ -52,7 +53,9 @@ LOOKS_S: Final = (1, 15, 60)
 """Seconds after the last answer at which the held memory is measured."""
 
 LISTEN_S: Final = 0.005
+HITS_S: Final = 0.05
 AT_ONCE: Final = 8
+ANSWER_TOKENS: Final = 32
 
 SCALED_TOKENS: Final = 4000
 """The prompt tokens of all requests together, at most, where several ranks share the cores. A
@@ -84,6 +87,7 @@ class Result:
     faults that acted, and those that did not.
     broken: protocol violations in the traces of kvpoll's endpoints. marks: the notable events in
     those traces.
+    untested: what the servers did not run as the scenario asks, one sentence each.
     """
 
     scenario: str
@@ -97,6 +101,7 @@ class Result:
     broken: list[str] = field(default_factory=list)
     marks: list[str] = field(default_factory=list)
     fired: list[str] = field(default_factory=list)
+    untested: list[str] = field(default_factory=list)
 
     @property
     def problems(self) -> list[str]:
@@ -129,6 +134,7 @@ class Engine:
     def __init__(self, stage: Incident, name: str) -> None:
         self.stage, self.name, self.up = stage, name, True
         self.slowdowns: list[tuple[str, float]] = []
+        self._slowed_passes = self.server.slowed_passes()
 
     @property
     def server(self) -> Server:
@@ -142,6 +148,14 @@ class Engine:
         """
         factor = sum(factor for target, factor in self.slowdowns if engine_of(target) == self.name)
         self.server.slow_down(factor * getattr(self.stage.topology, SIDES[self.name]).iteration_s)
+
+    def report_slowed(self) -> None:
+        """Count the engine's slowdowns as fired if a pass was delayed since the last call."""
+        before = self._slowed_passes
+        self._slowed_passes = self.server.slowed_passes()
+        for target, _ in self.slowdowns:
+            if engine_of(target) == self.name and self._slowed_passes > before:
+                self.stage.network.on_hit("slow_rank", target)
 
     def crash(self) -> None:
         """SIGKILL to all of its processes."""
@@ -191,6 +205,10 @@ class Clients:
         if rid in self.active:
             self.active[rid].cancel()
 
+    def is_leg_open(self, request: Request, side: str) -> bool:
+        """Return whether the request is unanswered. A client cannot see its legs apart."""
+        return request.rid in self.active
+
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
         """Ask one server, or both, to abort a request."""
         for name in SIDES.values() if side is None else [side]:
@@ -220,6 +238,7 @@ class Incident:
         self._awaited = [fault.trigger for fault in faults if fault.trigger not in (None, MOMENT)]
         self._waits = any(fault.trigger == MOMENT for fault in faults)
         self._began_s = 0.0
+        self._errors: list[BaseException] = []
         self._trace: TraceFile | None = None
         self._ends: set[asyncio.Task[None]] = set()
         self._nonce = random.getrandbits(32)
@@ -334,7 +353,7 @@ class Incident:
             await self.pair.answer(prompt(*PROBE), 1)
 
     def _size(self, arrival: Arrival) -> tuple[int, int]:
-        return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, 32)
+        return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, ANSWER_TOKENS)
 
     def _rid(self, rid: str) -> str:
         """The engine's id for a request. It is unique, since the engine may remember those of an
@@ -366,6 +385,8 @@ class Incident:
                 self.stream.subscribe(event, partial(self.after, 0.0, self._tell, self.inside))
         for engine, change in product(self.engines(), (FaultBegan, FaultEnded)):
             self.stream.subscribe(change, partial(self._soon, engine.apply_slowdowns))
+        asyncio.get_running_loop().set_exception_handler(self._note_error)
+        self._look_for_hits()
         self.injector.schedule()
         self.after(self.scenario.timing.hostile_s, self.injector.heal)
         moment = asyncio.create_task(self._see_reserved()) if self._waits else None
@@ -386,6 +407,37 @@ class Incident:
             if result.probes[-1].told not in SERVED:
                 break  # the others would wait as long
         result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
+        result.untested += self._shortfalls(arrivals)
+        if self._errors:
+            raise BadInput(f"error in the harness, so the run has no verdict: {self._errors[0]!r}")
+
+    def _note_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Keep the exception of a timer, such as a fault's, which asyncio would only log."""
+        if "handle" in context:
+            self._errors.append(context["exception"])
+        loop.default_exception_handler(context)
+
+    def _look_for_hits(self) -> None:
+        """Keep checking for the effects that the servers report through files."""
+        for engine in self.engines():
+            engine.report_slowed()
+        if self.servers[0].take_hit():
+            self.network.on_hit("server_slow", "B0")
+        self.after(HITS_S, self._look_for_hits)
+
+    def _shortfalls(self, arrivals: Sequence[Arrival]) -> Iterator[str]:
+        for fault, lasted_s in self.injector.cut_short.items():
+            yield (
+                f"fault {fault} ended after {lasted_s:g} s, with the last request or at hostile_s; "
+                "lower its for_s, or add a later request"
+            )
+        if any(self._size(each) != (each.input_tokens, each.output_tokens) for each in arrivals):
+            yield (
+                f"--engine cut prompts to {self._longest:,} tokens and answers to {ANSWER_TOKENS}; "
+                "use shorter requests"
+            )
+        if max(*self.topology.prefill.sizes, *self.topology.decode.sizes) > 2:
+            yield "--engine ran at most two ranks in each dimension; use a smaller topology"
 
     async def _ask_all(self, arrivals: Sequence[Arrival]) -> list[Answer]:
         """Run all clients. A later turn waits for the previous answer, and is left out if the load
@@ -477,8 +529,9 @@ class Incident:
         fault.
         """
         for kind, content in inside.listen():
-            if kind == "struck":
-                self.network.struck(content["fault"])
+            if kind == "hit":
+                key = [name.replace(self.pair.bootstrap, "P0") for name in content["key"]]
+                self.network.on_hit(*key)
             elif kind == "happened":
                 self.emit(decode(content["event"].replace(self.pair.bootstrap, "P0")))
                 self.after(0.0, self._tell, inside)

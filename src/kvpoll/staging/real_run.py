@@ -12,7 +12,7 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -20,7 +20,7 @@ from typing import Any, Final
 from kvpoll.judge.merged import merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.inputs.faults import Fault, table
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.fault_targets import RoutedCluster
@@ -31,20 +31,24 @@ from kvpoll.sim.simulator.run import (
     Outcome,
     Recorder,
     Run,
+    count_unsent,
     expiry_s,
     quiet_time_s,
 )
 from kvpoll.sim.simulator.sessions import send_later_turns
-from kvpoll.spec.adapters import ADAPTERS
-from kvpoll.spec.invariants import Bounds, Watch
+from kvpoll.spec.invariants import INVARIANTS, Bounds, Watch
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import EVENTS, FaultBegan, Healed, Marked, Resulted, Stream
+from kvpoll.spec.trace import Healed, Marked, Resulted, Stream
 from kvpoll.staging.cluster.config import Lengths, Plan
 from kvpoll.staging.cluster.launcher import START_LIMIT_S, Launcher
+from kvpoll.staging.real_limits import (
+    KV_PAGES_MAX,
+    caveats,
+    default_transport,
+    require_faults,
+    require_topology,
+)
 from kvpoll.staging.signals import hearing
-
-STAGEABLE: Final = frozenset(kind.effect for kind in table().values() if "real" in kind.tools)
-"""Effects of faults that can be staged on real processes."""
 
 PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
 """One page of a staged cluster, before it is divided among ranks: 4 layers, 8 heads, 32 KiB in all.
@@ -52,7 +56,6 @@ PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
 A scenario is about the number and owners of its pages, so their size need not match.
 """
 
-KV_PAGES_MAX: Final = 2048
 SPEED_MAX: Final = 200.0
 """Above this speed, the invariants' bounds (L2: 2 s) are shorter than the scheduling delays of a
 busy machine.
@@ -92,7 +95,10 @@ class Stage:
         self.interrupted = False
 
     def play(self, arrivals: Sequence[Arrival]) -> None:
-        """Run all phases; Ctrl-C ends them early. Raises BadInput if a process does not start."""
+        """Run all phases; Ctrl-C or an error of the harness ends them early.
+
+        Raises BadInput if a process does not start.
+        """
         # An exception would be lost in whatever callback it comes.
         numbers = (
             (signal.SIGINT, signal.SIGTERM)
@@ -119,13 +125,7 @@ class Stage:
                 self._at(arrival.t, self._submit, f"r{number}", arrival)
             if arrival.leaves_at_s is not None:
                 self._at(arrival.leaves_at_s, launcher.router.client_leaves, f"r{number}")
-        for fault in injector.faults:
-            if fault.trigger is not None:
-                self._send_on_after(fault, fault.trigger)
-        # the injector takes this moment for time 0
-        after, launcher.after = launcher.after, self._at
-        injector.schedule()  # its subscribers run after those above
-        launcher.after = after
+        injector.schedule(at=self._at)
         self.until("load", timing.hostile_s, lambda: self.is_ending)
 
         injector.heal()
@@ -146,6 +146,7 @@ class Stage:
         )
         # only tombstones remain, so delays do no harm
         launcher.change_speed(max(REST_SPEED, launcher.loop.speed))
+        launcher.lags.tolerance_s = CORE_WAIT_S * launcher.loop.speed
         self.until("quiet", until_s)
         launcher.survey()
 
@@ -177,28 +178,8 @@ class Stage:
         while not launcher.loop.has_reached(t) and not enough():
             launcher.run_until(min(t, launcher.now + LOOK_S * launcher.loop.speed))
             self.look()
-            if launcher.loop.stopped:
+            if launcher.loop.stopped or launcher.errors:
                 raise KeyboardInterrupt
-
-    def _send_on_after(self, fault: Fault, trigger: Mapping[str, Any]) -> None:
-        """Unblock the first rank that reports the trigger once the fault has begun, and any other
-        rank at once.
-        """
-        launcher = self.launcher
-        seen: list[str] = []
-
-        def happened(event: Any) -> None:
-            if event.fits(trigger):
-                if seen or fault.at_s > 0:
-                    launcher.send_on(event.node)
-                seen.append(event.node)
-
-        def began(event: FaultBegan) -> None:
-            if event.fault == fault.id and seen:
-                launcher.loop.soon(launcher.send_on, seen[0])
-
-        launcher.stream.subscribe(EVENTS[trigger["event"]], happened)
-        launcher.stream.subscribe(FaultBegan, began)
 
 
 def patient(bounds: Bounds, speed: float) -> Bounds:
@@ -251,13 +232,11 @@ class Staging(Run):
                 stage.play(arrivals)
             finally:
                 launcher.close()
-            failed = [
-                f"{each.node}: {told}"
-                for each in launcher.members.values()
-                for told in each.stats.get("failed", ())
-            ]
-            if wrong := launcher.unexpected + failed:
-                raise BadInput(f"{scenario.source.name}: the cluster failed: {wrong[0]}")
+            if errors := launcher.unexpected + launcher.errors:
+                problem = "the cluster failed, so the run has no verdict on the protocol"
+                raise BadInput(
+                    f"{scenario.source.name}: {problem}; error in the harness: {errors[0]}"
+                )
             return self._judged(stage, arrivals, began)
 
     def _plan(self, folder: Path) -> Plan:
@@ -273,6 +252,8 @@ class Staging(Run):
             if topology.mla
             else replace(PAGE, heads=heads)
         )
+        # A real page has fewer tokens than the scenario's page that it stands for.
+        page_s = topology.page_tokens * topology.kv_bytes_per_token / topology.link_bytes_per_s
         return Plan(
             prefill=prefill,
             decode=decode,
@@ -294,7 +275,7 @@ class Staging(Run):
             adapter=topology.adapter,
             groups=topology.groups,
             awaits=tuple(dict(each.trigger) for each in self.schedule if each.trigger is not None),
-            s_per_token=topology.kv_bytes_per_token / topology.link_bytes_per_s,
+            s_per_token=page_s / PAGE.page_tokens,
         )
 
     def _judged(self, stage: Stage, arrivals: list[Arrival], began: float) -> Outcome:
@@ -303,7 +284,8 @@ class Staging(Run):
         marks = dict(launcher.marks)
         if self.collect is not None:
             stream.subscribe_all(self.collect.append)
-        watch = Watch(stream, patient(launcher.protocol.bounds_of(launcher.profile), self.speed))
+        bounds = self.scenario.topology.bounds(self.protocol.bounds_of(self.profile))
+        watch = Watch(stream, patient(bounds, self.speed))
         if self.trace is not None:
             more = {"real": True, "transport": self.transport, "speed": self.speed}
             Recorder(stream, self.header(arrivals) | more, self.trace)
@@ -317,13 +299,22 @@ class Staging(Run):
             stream.emit(event)
         watch.finish(stage.ended_s)
         router = launcher.router
+        inconclusive = {
+            name: first
+            for name, first in watch.first.items()
+            if INVARIANTS[name].klass != "safety" and launcher.lags.any_before(first.t)
+        }
+        violations = {
+            name: first for name, first in watch.first.items() if name not in inconclusive
+        }
+        lag_advice = launcher.lags.advice(self.speed, self.profile.number("heartbeat_interval_s"))
         return Outcome(
             scenario=self.scenario.name,
             profile=self.profile.name,
             seed=self.seed,
             line=self.line,
-            violations=dict(watch.first),
-            counts={name: count for name, count in watch.counts.items() if count},
+            violations=violations,
+            counts={name: watch.counts[name] for name in violations},
             marks=marks,
             unfired=stage.injector.unfired,
             requests=router.admitted,
@@ -336,56 +327,25 @@ class Staging(Run):
             interrupted=stage.interrupted,
             faults=stage.injector.faults,
             coverage=watch.coverage,
+            names=watch.names,
+            cut_short=stage.injector.cut_short,
+            unsent=count_unsent(arrivals, stage.ended_s),
+            stayed=router.stayed,
+            caveats=[*lag_advice, *caveats(self.scenario, self.schedule, self.transport)],
+            has_fallen_behind=bool(lag_advice),
+            inconclusive=inconclusive,
         )
 
     def require_stageable(self) -> None:
         """Raise BadInput unless the scenario can run on real processes."""
-        source, faults = self.scenario.source, self.schedule
         self.scenario.require_plain(self.profile, "a run on real processes")
         if self.speed > SPEED_MAX:
             raise BadInput(
                 f"--speed {self.speed:g}: must be at most {SPEED_MAX:g}; above that, "
                 "normal delays look like timeouts"
             )
-        if self.scenario.order:
-            raise source.error(
-                ("order",), "only the simulator can follow an `order`; remove --real"
-            )
-        if self.scenario.topology.prefill.sizes.cp > 1:
-            told = "--real does not support context parallelism; use cp = 1"
-            raise source.error(("topology", "prefill", "cp"), told)
-        if self.scenario.topology.decode.sizes.pp > 1:
-            raise source.error(
-                ("topology", "decode", "pp"), "--real does not support decode pipelines; use pp = 1"
-            )
-        if self.scenario.topology.scheduler != "batch":
-            told = "--real runs the batch scheduler; remove scheduler"
-            raise source.error(("topology",), told)
-        if self.scenario.topology.fails_over:
-            raise source.error(
-                ("topology", "fails_over"), "only the simulated router fails over; remove --real"
-            )
-        if not self.scenario.topology.has_digest:
-            raise source.error(
-                ("topology", "has_digest"),
-                "only simulated engines have this setting; remove --real",
-            )
-        for index, fault in enumerate(faults):
-            if (fault.trigger or {}).get("node", "")[:1] == "B":
-                told = (
-                    "with --real a fault cannot be triggered by a bootstrap server event; use at_s"
-                )
-                raise source.error(("fault", index, "trigger"), told)
-        unstaged = {
-            fault.kind.name: index
-            for index, fault in enumerate(faults)
-            if fault.kind.effect not in STAGEABLE
-        }
-        if unstaged:
-            told = f"{', '.join(sorted(unstaged))} cannot be injected into real processes"
-            raise source.error(
-                ("fault", min(unstaged.values())), f"{told}; remove them, or pass --faults none"
-            )
+        require_faults(self.scenario, self.schedule)
+        require_topology(self.scenario)
 
 
 def real_run(
@@ -394,10 +354,9 @@ def real_run(
     """The run of one seed on real processes. Raises BadInput, before anything starts, if they
     cannot run it.
 
-    transport: by default that of the scenario's adapter, or else shm.
+    transport: by default that of the scenario or its adapter, or else shm.
     """
-    adapter = prepared.scenario.topology.adapter
-    default = ADAPTERS[adapter].transport if adapter else "shm"
+    default = default_transport(prepared.scenario.topology)
     transport = transport or default
     speed = prepared.scenario.timing.real_speed if speed is None else speed
     more = ["--real", "--speed", f"{speed:g}"] + (

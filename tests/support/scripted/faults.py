@@ -4,6 +4,7 @@ else how it ends.
 
 from itertools import product
 
+from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.statemachine.ranks.host import Path, Problem
 from support.scripted.calls import SETTINGS
 from support.scripted.cases import COUNTING, NEVER, SHAPES, Case, D, P, fault
@@ -20,6 +21,11 @@ def served(at, room=2, within_s=0.4, **more):
 
 def cut(at, for_s, kind="partition"):
     return fault(kind, "P0", at, for_s, peer="D0")
+
+
+def _check_prefills_health(cluster):
+    """The scripted router sends nothing else that a partition could stop."""
+    cluster.world.network.send("R", "P0", "Ping", NOBODY, lambda: None)
 
 
 def lost_messages():
@@ -145,6 +151,7 @@ def bystanders():
             served(0, 0, 20.4, gap_s=20),
             topology,
             outage,
+            calls=[(2, _check_prefills_health)],
             most={"Metadata": 1, "GET": 3},
         )
         for engine in ("P0", "D0"):

@@ -29,15 +29,16 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import (
     FaultBegan,
     FaultEnded,
-    GivenUp,
     HealthReported,
     Marked,
     NodeStopped,
     Stream,
     decode,
+    encode,
 )
 from kvpoll.staging.cluster.child import Child
 from kvpoll.staging.cluster.config import LAUNCHER, Plan, ProcessConfig, RankConfig
+from kvpoll.staging.cluster.lag import Lags, watch_lag
 from kvpoll.staging.cluster.process import run_engine, run_server
 from kvpoll.staging.cluster.staged import Faults
 from kvpoll.staging.harness.ports import free_port
@@ -47,6 +48,8 @@ from kvpoll.statemachine.ranks.host import Request, engine_of, is_of, rank_name
 from kvpoll.statemachine.roles import Machines
 
 START_LIMIT_S: Final = 60.0
+RESTART_WALL_S: Final = 0.4
+"""A restart may take this long even on an idle machine."""
 SURVEY_LIMIT_S: Final = 5.0
 LOOK_S: Final = 0.05
 """Wall-clock seconds between two checks for a child that has exited."""
@@ -64,6 +67,8 @@ class Member:
         self.memory: tuple[int, int] | None = None
         self.has_begun = False
         self.stats: dict[str, Any] = {}
+        self.born_t = 0.0
+        self._trace = Path()
 
     @property
     def pid(self) -> int | None:
@@ -81,6 +86,8 @@ class Member:
         """
         launcher = self.launcher
         self.endpoint, self.has_begun, self.stats = None, False, {}
+        self.born_t = launcher.now
+        self._trace = launcher.new_trace(self.node, self.epoch + 1)
         return config(
             node=self.node,
             epoch=self.epoch + 1,
@@ -90,7 +97,7 @@ class Member:
             profile=launcher.profile.name,
             adapter=launcher.plan.adapter,
             defects=tuple(own.file for own in launcher.profile.defects if not own.is_shipped),
-            trace=launcher.new_trace(self.node, self.epoch + 1),
+            trace=self._trace,
             control_port=self.control_port,
             **more,
         )
@@ -102,9 +109,19 @@ class Member:
         if acts is not None:
             self.order("faults", **acts)
 
-    def died(self) -> None:
-        """Trace that the node's process is proven to have ended."""
-        self.launcher.emit(NodeStopped(self.launcher.now, self.node, self.epoch))
+    def died(self, alive_t: float) -> None:
+        """Trace the end of the node's process, which was still running at ``alive_t``.
+
+        A peer may notice the exit before the launcher does, and free pages on that proof (S1). So
+        the event ends the node's own trace, where it is dated no earlier than the last one.
+        """
+        event = NodeStopped(alive_t, self.node, self.epoch)
+        with self._trace.open("r+b") as file:
+            # SIGKILL may have cut the last line.
+            file.seek(sum(len(line) for line in file if line.endswith(b"\n")))
+            file.write(f"{encode(event)}\n".encode())
+            file.truncate()
+        self.launcher.stream.emit(event)
 
     def order(self, kind: str, **content: Any) -> bool:
         """Send the node a command. Returns False if it is not listening."""
@@ -132,21 +149,19 @@ class Server(Member):
         return self.pid is not None
 
     def start(self, amnesia: bool = True) -> None:
-        """Start a process with empty tables, unless one is running. Raises BadInput if ``amnesia``
-        is false.
-        """
-        if not amnesia:
-            raise BadInput(
-                f"{self.name}: a real server that was killed has lost its tables; "
-                "give amnesia = true"
-            )
-        if not self.up:
-            self.process.begin(self.launcher.log, run_server, self.born(ProcessConfig), self.port)
+        """Start a process, unless one is running. amnesia: it begins with empty tables."""
+        if self.up:
+            return
+        journal = self.launcher.plan.folder / f"{self.name}.journal"
+        if amnesia:
+            journal.unlink(missing_ok=True)
+        config = self.born(ProcessConfig)
+        self.process.begin(self.launcher.log, run_server, config, self.port, journal)
 
     def stop(self) -> None:
         """SIGKILL the server."""
         if self.process.kill():
-            self.died()
+            self.died(self.launcher.now)
 
     def suffer(self, acts: dict[str, Any] | None) -> None:
         self.order("disturb", slow_s=self.slow_s, error_share=self.error_share)
@@ -162,12 +177,10 @@ class Rank(Member):
         self.place = place
 
     def give_up(self, request: Request, cause: str) -> bool:
-        """Fail a request on this rank alone, as a worker error does. The process checks whether it
-        has it.
-        """
-        self.launcher.emit(GivenUp(self.launcher.now, self.node, request.pair, cause))
-        self.order("abort_room", pair=request.pair, cause=cause)
-        return True
+        """Ask the process to fail a request on this rank alone. It reports whether it has."""
+        since_dispatch_s = self.launcher.now - request.t
+        self.order("abort_room", pair=request.pair, cause=cause, within_s=since_dispatch_s)
+        return False
 
 
 class Engine:
@@ -212,13 +225,14 @@ class Engine:
         )
         self.process.begin(launcher.log, run_engine, configs)
 
-    def crash(self) -> None:
-        """SIGKILL the engine, and notify the router."""
+    def crash(self, alive_t: float | None = None) -> None:
+        """SIGKILL the engine, and notify the router. alive_t: when it last ran, if not now."""
         if self.up:
+            alive_t = self.launcher.now if alive_t is None else alive_t
             self.up = False
             self.process.kill()
             for rank in self.ranks.values():
-                rank.died()
+                rank.died(alive_t)
             self.launcher.router.engine_crashed(self.name)
 
     def has_begun(self) -> bool:
@@ -259,6 +273,8 @@ class Launcher:
         self.after = self.loop.after
         self.marks: dict[str, int] = {}
         self.unexpected: list[str] = []
+        self._errors: dict[str, str] = {}
+        self.lags = Lags(tolerance_s=profile.number("heartbeat_interval_s"))
         self.traces: list[Path] = []
         self.world = self
         self.origin: float | None = None
@@ -357,6 +373,7 @@ class Launcher:
         for member in expected:
             self._greeted(member)
         self._look()
+        watch_lag(self.loop, partial(self.lags.add, LAUNCHER))
 
     def complaint(self) -> str:
         """The last line that a process of the cluster wrote to its standard error."""
@@ -365,23 +382,26 @@ class Launcher:
     def _greeted(self, member: Member) -> None:
         """Handle a "hello": start a server at once, and a rank together with its engine."""
         if isinstance(member, Server) and self.origin is not None:
-            member.has_begun = member.order("begin", origin=self.origin)
             member.suffer(None)
+            member.has_begun = member.order("begin", origin=self.origin)
         elif isinstance(member, Rank):
             home = self.engine(engine_of(member.node))
             if home is not None and not home.has_begun():
                 home.introduce()
 
-    def _look(self) -> None:
+    def _look(self, last_look_t: float = 0.0) -> None:
         """Record the processes that have exited by themselves."""
+        interval_s = LOOK_S * self.loop.speed
+        # The fork server takes a moment to pass an exit on.
+        alive_t = last_look_t - interval_s
         parts: list[Server | Engine] = [*self.servers, *self.engines()]
         for part in parts:
             if part.process.status is not None:
                 self.unexpected.append(
                     f"{part.name} ended with status {part.process.status}: {self.complaint()}"
                 )
-                part.stop() if isinstance(part, Server) else part.crash()
-        self.after(LOOK_S * self.loop.speed, self._look)
+                part.stop() if isinstance(part, Server) else part.crash(alive_t)
+        self.after(interval_s, self._look, self.now)
 
     def below(self, target: str) -> list[Member]:
         """The members that a name covers: one node, or every rank of an engine."""
@@ -397,8 +417,14 @@ class Launcher:
             for process in processes:
                 process.signal(number)
 
+        def resume() -> None:
+            send(signal.SIGCONT)
+            for member in self.members.values():
+                if member.process in processes:
+                    self.lags.resumed(member.node, self.now)
+
         send(signal.SIGSTOP)
-        return partial(send, signal.SIGCONT)
+        return resume
 
     def close(self) -> None:
         """SIGKILL all processes at once; their traces are already on disk. Safe to call twice."""
@@ -427,21 +453,34 @@ class Launcher:
                 if message.kind == "hello":
                     member.endpoint, member.memory = envelope.endpoint, content.get("memory")
                     member.control_port = int(envelope.endpoint.rpartition(":")[2])
+                    self._note_start(member)
                     self._greeted(member)
                 else:
                     self._told(member, message.kind, content)
+
+    def _note_start(self, member: Member) -> None:
+        """Count a slow restart as lag, because it has prolonged a fault."""
+        if self.origin is not None:
+            due_t = member.born_t + RESTART_WALL_S * self.loop.speed
+            self.lags.add(member.node, due_t, late_s=self.now - due_t)
 
     def _told(self, member: Member, kind: str, content: dict[str, Any]) -> None:
         if kind == "surveyed":
             self._surveyed.add(member.node)
         elif kind == "handover":
             self._handovers[content["rid"]] = content["handover"]
-        elif kind == "struck":
-            self.network.struck(content["fault"])
+        elif kind == "hit":
+            self.network.on_hit(*content["key"])
+        elif kind == "late":
+            self.lags.add(member.node, **content)
         elif kind == "happened":
             self.stream.emit(decode(content["event"], member.node))
+            # The rank waits for this. Its timer follows that of any fault which the event begins.
+            self.after(0.0, member.order, "go_on")
         else:
             member.stats |= content
+            for error in content.get("failed", ()):
+                self._errors.setdefault(member.node, error)
             if kind == "health" and (home := self.engine(engine_of(member.node))) is not None:
                 home.report_health()
 
@@ -459,10 +498,11 @@ class Launcher:
         for member in self.members.values():
             member.order("speed", at=at, speed=speed)
 
-    def send_on(self, node: str) -> None:
-        """Unblock a rank that is waiting for a triggered fault."""
-        if node in self.members:
-            self.members[node].order("go_on")
+    @property
+    def errors(self) -> list[str]:
+        """Describe the exceptions that the launcher or any process instance has caught."""
+        own = [f"{LAUNCHER}: {error}" for error in self.loop.failed]
+        return own + [f"{node}: {error}" for node, error in self._errors.items()]
 
     def run_until(self, t: float) -> None:
         """Turn the loop until this time."""

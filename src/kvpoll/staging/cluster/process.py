@@ -7,7 +7,6 @@ launcher.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import random
@@ -17,11 +16,9 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, cast
 
-from aiohttp import web
-
-from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
@@ -38,12 +35,14 @@ from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WITH_ASSIGNED, Pair
+from kvpoll.spec.trace import WITH_ASSIGNED, GivenUp, Pair, Stepped
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.config import LAUNCHER, ProcessConfig, RankConfig
 from kvpoll.staging.cluster.endpoint_rank import EndpointRank
 from kvpoll.staging.cluster.endpoints import open_endpoint, request_of
+from kvpoll.staging.cluster.lag import watch_lag
 from kvpoll.staging.cluster.pattern import PatternPool
+from kvpoll.staging.cluster.server import StagedServer
 from kvpoll.staging.cluster.staged import Staged, order_in, request_in, tell_launcher
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -55,6 +54,9 @@ from kvpoll.statemachine.roles import Machines
 
 SWITCH_S: Final = 0.0005
 """Python's thread switch interval in an engine, as the adapters set it."""
+
+STATS_WALL_S: Final = 0.5
+"""A process reports its statistics and errors at this interval."""
 
 _log: Final = logging.getLogger("kvpoll.runtime")
 
@@ -97,26 +99,20 @@ def listen(config: ProcessConfig) -> ControlPlane:
         return ControlPlane(config.node, config.epoch, secret=own_secret())
 
 
-class StagedServer(BootstrapServer):
-    """A bootstrap server that delays requests by ``slow_s`` wall-clock seconds, and fails
-    ``error_share`` of them.
-    """
-
-    slow_s = error_share = 0.0
-
-    @web.middleware
-    async def _guard(self, request: web.Request, handler: Any) -> web.StreamResponse:
-        await asyncio.sleep(self.slow_s)
-        if random.random() < self.error_share:
-            return web.Response(status=500, text="staged")
-        return await super()._guard(request, handler)
-
-
-def run_server(config: ProcessConfig, port: int) -> None:
+def run_server(config: ProcessConfig, port: int, journal: Path) -> None:
     """Run a bootstrap server on ``port`` and obey the launcher, until the launcher kills this
     process.
     """
     station = Station(config)
+    tell = partial(tell_launcher, station.plane, config.launcher)
+
+    def report_hit(effect: str) -> None:
+        station.loop.post(partial(tell, "hit", key=(effect, config.node)))
+
+    def report_errors() -> None:
+        station.loop.after(STATS_WALL_S * station.loop.speed, report_errors)
+        tell("stats", failed=[*station.loop.failed, *server.defects.counts])
+
     server = StagedServer(
         station.protocol,
         station.profile,
@@ -125,6 +121,8 @@ def run_server(config: ProcessConfig, port: int) -> None:
         emit=station.trace,
         node=config.node,
         now=lambda: station.loop.now,
+        journal=journal,
+        on_hit=report_hit,
     )
 
     def receive() -> None:
@@ -133,6 +131,8 @@ def run_server(config: ProcessConfig, port: int) -> None:
             if kind == "begin":
                 station.loop.origin = content["origin"]
                 server.start()
+                watch_lag(station.loop, partial(tell, "late"))
+                report_errors()
             elif kind == "speed":
                 station.loop.change_speed(**content)
             elif kind == "disturb":
@@ -142,7 +142,7 @@ def run_server(config: ProcessConfig, port: int) -> None:
                 )
 
     server.listen()  # a port that is taken ends this process before it sends "hello"
-    tell_launcher(station.plane, config.launcher, "hello")
+    tell("hello")
     station.loop.run(receive)
 
 
@@ -339,14 +339,35 @@ class Member:
         self.report_health()
 
     def send_stats(self) -> None:
-        """Send the launcher this rank's statistics, twice per wall-clock second."""
-        self.loop.after(0.5 * self.loop.speed, self.send_stats)
+        """Send the launcher this rank's statistics, and again after ``STATS_WALL_S``."""
+        self.loop.after(STATS_WALL_S * self.loop.speed, self.send_stats)
         memory = {"free": len(self.memory.free), "size": self.memory.size}
         self.endpoint.do(
             self._tell_stats,
             self._standing() | memory | {"queues": self.worker.gauges},
             [*self.loop.failed],
         )
+
+    def watch_lag(self) -> None:
+        """Report to the launcher when the engine's thread or the endpoint's falls behind."""
+        report = partial(self._tell, "late")
+        self.endpoint.do(watch_lag, self.endpoint.host.loop, report)
+        watch_lag(self.loop, lambda **lag: self.endpoint.do(partial(report, **lag)))
+
+    def _abort_room(self, pair: Pair, cause: str, within_s: float) -> None:
+        """Abort a request on this rank, if it comes within so many seconds of idle turns.
+
+        At a high speed a turn takes longer than ``idle_s``, so the abort may overtake its request.
+        """
+        for transfer in self.rank.transfers.values():
+            if request_of(transfer) == pair and not transfer.is_released:
+                self.host.mark(self.config.node, f"staged:{cause}")
+                self.host.emit(GivenUp(self.loop.now, self.config.node, pair, cause))
+                transfer.abort(cause)
+                return
+        idle_s = self.shape.idle_s
+        if within_s > idle_s:
+            self.loop.after(idle_s, self._abort_room, pair, cause, within_s - idle_s)
 
     def _survey(self, tables: dict[str, int], overdue: int) -> None:
         self.rank.tables, self.rank.late_timers = tables, overdue
@@ -360,7 +381,8 @@ class Member:
         more = {} if self.counts_attempts else {"kvpoll_trace": WITH_ASSIGNED}
         host.stream.subscribe_all(_open_trace(config, host.profile, **more))
         host.on_command = self._command
-        self.staged = Staged(host, self._tell, config.plan.awaits if config.epoch == 0 else ())
+        self.staged = Staged(host, self._tell, config.plan.awaits)
+        host.stream.subscribe(Stepped, self._report_stage_abort)
         self.loop.post(self._take_health, host.rank.can_serve(), False)
         (region,) = host.pool.regions()
         self._tell("hello", memory=(region.address, region.nbytes))
@@ -379,15 +401,18 @@ class Member:
                 self.worker.accept, (kind, request_in(rest[0])) if kind == "open" else (kind, *rest)
             )
         elif order == "abort_room":
-            for transfer in self.endpoint.transfers.values():
-                if request_of(transfer) == tuple(content["pair"]) and not transfer.is_released:
-                    host.mark(host.node, f"staged:{content['cause']}")
-                    transfer.abort(content["cause"])
+            pair = tuple(content["pair"])
+            self.loop.post(self._abort_room, pair, content["cause"], content["within_s"])
         elif order == "survey":
             # behind every timer that is due, however late this process is
             host.after(0.0, self._count_tables)
         else:
             self.staged.order(order, content)
+
+    def _report_stage_abort(self, step: Stepped) -> None:
+        is_abort = step.fact == "AbortRequested" and step.detail == "stage_abort"
+        if is_abort and step.poll_after != step.poll_before:
+            self._tell("hit", key=("stage_abort", step.node))
 
     def _count_tables(self) -> None:
         host, rank = self.endpoint.host, self.endpoint.rank
@@ -442,4 +467,5 @@ def run_engine(configs: tuple[RankConfig, ...]) -> None:
     loop.clock = members[0].endpoint.host.loop.clock
     for member in members:
         loop.post(member.send_stats)
+        loop.post(member.watch_lag)
     loop.run(lambda: None)

@@ -62,6 +62,7 @@ class Faults:
         self.slow: list[tuple[str, float]] = []
         # These are the simulator's WriteFault objects, which a rank process must not import.
         self.faults: list[Any] = []
+        self.on_hit: Callable[..., None] = lambda effect, *subject: None
         self._is_known = False
 
     def restore(self, left: str, right: str) -> None:
@@ -70,12 +71,6 @@ class Faults:
 
     def hurry(self) -> None:
         """No-op: messages that are already delayed keep their arrival time."""
-
-    def struck(self, fault: str) -> None:
-        """Record that this fault has hit a write."""
-        for strike in self.faults:
-            if strike.fault.id == fault:
-                strike.fired()
 
     def told(
         self, s_per_token: float, name: Callable[[str], str] = lambda node: node
@@ -121,6 +116,7 @@ class Staged:
         self._may_go_on = False
         self._due: dict[str, float] = {}
         self._cut: dict[str, Envelope] = {}
+        self._reported: set[tuple[str, ...]] = set()
         self._take = host.take
         for event_type in EVENTS.values():  # after the trace, so that the event is already written
             host.stream.subscribe(event_type, self._halt)
@@ -181,20 +177,54 @@ class Staged:
             self.host.take = self.take  # type: ignore[method-assign]
             self.host.writes.use(StruckTransport(self))
         self.acts = acts
+        self._reported.clear()
         for node, envelope in list(self._cut.items()):
             # both ends learn that something was lost, as from the control plane
-            if not self.is_cut(node):
+            if not self._cut_links(node):
                 del self._cut[node]
                 self.host.plane.send(envelope.endpoint, node, envelope.epoch, wire.Missed(1))
                 self._take(envelope, wire.Missed(1))
 
-    def is_cut(self, node: str) -> bool:
-        """Whether the link between this process and a node is severed."""
+    def report_hit(self, *key: str) -> None:
+        """Report to the launcher, once, that an active fault has met a message or a write."""
+        if key not in self._reported:
+            self._reported.add(key)
+            self.tell("hit", key=key)
+
+    def _cut_links(self, node: str) -> list[tuple[str, str]]:
+        """Return the severed links between this process and a node."""
         own = self.host.node
-        return engine_of(own) != engine_of(node) and any(
-            (covers(a, own) and covers(b, node)) or (covers(a, node) and covers(b, own))
+        if engine_of(own) == engine_of(node):
+            return []
+        return [
+            (a, b)
             for a, b in self.acts["severed"]
-        )
+            if (covers(a, own) and covers(b, node)) or (covers(a, node) and covers(b, own))
+        ]
+
+    def blocks(self, node: str) -> bool:
+        """Return whether a severed link stops something to or from a node, and report that."""
+        links = self._cut_links(node)
+        for link in links:
+            self.report_hit("sever", *link)
+        return bool(links)
+
+    def _draw_delay_s(self, sender: str) -> float:
+        delay_s = 0.0
+        for target, extra_s, is_random in self.acts["delays"]:
+            if covers(target, sender):
+                self.report_hit("delay_messages", target)
+                delay_s += extra_s * (self.host.rng.random() if is_random else 1.0)
+        return delay_s
+
+    def _draw_duplicate(self, sender: str) -> bool:
+        if engine_of(sender) == engine_of(self.host.node):
+            return False
+        for target, share in self.acts["duplicating"]:
+            if covers(target, sender) and self.host.rng.random() < share:
+                self.report_hit("duplicate_messages", target)
+                return True
+        return False
 
     def take(self, envelope: Envelope, message: Any) -> None:
         """Receive a message, which may be dropped, delayed or duplicated. Messages of one sender
@@ -204,7 +234,7 @@ class Staged:
         if isinstance(message, wire.Command) and wire.hint_in(message) is None:
             self._take(envelope, message)
             return
-        if self.is_cut(node):
+        if self.blocks(node):
             self._cut[node] = envelope
             host.mark(host.node, "message_lost")
             if hasattr(message, "incarnation"):
@@ -213,15 +243,8 @@ class Staged:
                     Lost(host.now, host.node, node, kind, message.incarnation, envelope.serial)
                 )
             return
-        delay_s = sum(
-            extra_s * (host.rng.random() if is_random else 1.0)
-            for target, extra_s, is_random in self.acts["delays"]
-            if covers(target, node)
-        )
-        again = engine_of(node) != engine_of(host.node) and any(
-            covers(target, node) and host.rng.random() < share
-            for target, share in self.acts["duplicating"]
-        )
+        delay_s = self._draw_delay_s(node)
+        again = self._draw_duplicate(node)
         if again:
             host.mark(host.node, "message_duplicated")
         due = self._due[node] = max(self._due.get(node, 0.0), host.now + delay_s)
@@ -257,22 +280,21 @@ class StruckTransport:
         staged, host, acts = self.staged, self.staged.host, self.staged.acts
         struck = (each for each in acts["strikes"] if covers(each["target"], host.node))
         strike = next((each for each in struck if host.rng.random() < each["share"]), None)
-        if staged.is_cut(self._to):
+        if staged.blocks(self._to):
             strike = CUT
         layout = host.pool.layout
         tokens = copies.total * layout.page_tokens / (layout.page_bytes * len(layout.planes))
-        slow = (
-            each
-            for target, each in acts["slow"]
-            if covers(target, host.node) or covers(target, self._to)
-        )
-        late_s = tokens * sum(slow)
+        late_s = 0.0
+        for target, s_per_token in acts["slow"]:
+            if covers(target, host.node) or covers(target, self._to):
+                staged.report_hit("slow_link", target)
+                late_s += tokens * s_per_token
         if strike is None and not late_s:
             return self.inner.post(peer, copies, tag)
         handle = next(self._numbers)
         self._posted[handle] = None
         if strike is not None and strike is not CUT:
-            staged.tell("struck", fault=strike["fault"])
+            staged.report_hit("strike_writes", strike["fault"])
         if strike is None or strike["late_s"]:
             host.after(
                 late_s + (0.0 if strike is None else strike["late_s"]),

@@ -11,14 +11,17 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.spec.protocol import REFERENCE, load
-from kvpoll.staging.cluster.process import StagedServer
+from kvpoll.staging.cluster.server import StagedServer
 
 FILE: Final = "bootstrap.json"
+JOURNAL: Final = "bootstrap.journal"
+HIT: Final = "bootstrap.hit"
+"""The server creates this file when it delays a request."""
 POLL_S: Final = 0.02
 
 
 class Remote:
-    """The bootstrap server, as a fault injector sees it. Every restart loses its tables."""
+    """The bootstrap server, as a fault injector sees it."""
 
     name = "B0"
 
@@ -42,9 +45,19 @@ class Remote:
         self._write()
 
     def start(self, amnesia: bool) -> None:
-        """Listen again."""
+        """Listen again, with empty tables if ``amnesia`` is set."""
+        if amnesia:
+            self._file.with_name(JOURNAL).unlink(missing_ok=True)
         self._is_down = False
         self._write()
+
+    def take_hit(self) -> bool:
+        """Return whether a request was delayed since the last call."""
+        try:
+            self._file.with_name(HIT).unlink()
+        except FileNotFoundError:
+            return False
+        return True
 
     def _write(self) -> None:
         new = self._file.with_suffix(".new")
@@ -60,6 +73,8 @@ class Controlled:
     def __init__(self, folder: Path, host: str, port: int) -> None:
         self._address, self._file = (host, port), folder / FILE
         self._server: StagedServer | None = None
+        # A new prefill process has none of its predecessor's tables.
+        (folder / JOURNAL).unlink(missing_ok=True)
         self._obey()
         threading.Thread(target=self._run, name="kvpoll staged bootstrap", daemon=True).start()
 
@@ -75,7 +90,13 @@ class Controlled:
             else (False, 0.0)
         )
         if self._server is None and not is_down:
-            self._server = StagedServer(load(), load().profile(REFERENCE), *self._address)
+            self._server = StagedServer(
+                load(),
+                load().profile(REFERENCE),
+                *self._address,
+                journal=self._file.with_name(JOURNAL),
+                on_hit=lambda effect: self._file.with_name(HIT).touch(),
+            )
             self._server.start()
         if self._server is not None:
             self._server.slow_s = slow_s

@@ -126,9 +126,10 @@ def test_a_vocabulary_that_names_no_effect_is_refused(
 def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
     """Under the reference; one kind at a time, so that a violation names its culprit."""
     kind = kinds()[name]
-    run = Played(
-        TRAFFIC + fault_text(kind) if kind in drawable(Topology()) else DIRECT + fault_text(kind)
-    )
+    # Once decode has looked its routes up, a fault of the server's responses meets no request.
+    begins_s = 0.0 if name in faults.AFTER_RESTART else BEGINS_S
+    text = fault_text(kind).replace(f"at_s = {BEGINS_S}", f"at_s = {begins_s}")
+    run = Played(TRAFFIC + text if kind in drawable(Topology()) else DIRECT + text)
     (began,), (ended,) = run.of(trace.FaultBegan), run.of(trace.FaultEnded)
     assert (began.kind, ended.kind, began.fault, ended.fault) == (
         name,
@@ -137,8 +138,8 @@ def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
         f"{name}-0",
     )
     strikes_s = [event.t for event in run.of(trace.Marked) if event.mark == f"fault:{name}"]
-    ends_s = strikes_s[-1] if "count" in kind.parameters else BEGINS_S + LASTS_S
-    assert (began.t, ended.t) == (BEGINS_S, ends_s)
+    ends_s = strikes_s[-1] if "count" in kind.parameters else begins_s + LASTS_S
+    assert (began.t, ended.t) == (begins_s, ends_s)
     assert bool(began.severs) == kind.severs
     assert run.outcome.unfired == []
     assert run.outcome.marks[f"fault:{name}"] >= 1

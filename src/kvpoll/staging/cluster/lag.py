@@ -1,0 +1,74 @@
+"""Notices when the machine cannot keep up with the clock of a cluster.
+
+At speed 20, a process that waits 0.1 s for a core has been silent for a whole heartbeat interval.
+The timeouts that follow say nothing about the protocol. So each loop measures how late its timers
+run, and the launcher collects that. All times are in the cluster's seconds, unless named otherwise.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from kvpoll.runtime.hosting.loop import Loop
+
+TICK_WALL_S: Final = 0.02
+"""A loop measures at this interval, and reports a timer that is later than this."""
+
+
+class Lag(NamedTuple):
+    """Something that was due on ``node`` at ``due_t`` happened ``late_s`` later."""
+
+    node: str
+    due_t: float
+    late_s: float
+
+
+def watch_lag(loop: Loop, report: Callable[..., None]) -> None:
+    """Call ``report(due_t=, late_s=)`` whenever the loop is late. Call it in the loop's thread."""
+
+    def tick(due_t: float) -> None:
+        interval_s = TICK_WALL_S * loop.speed
+        late_s = loop.now - due_t
+        if late_s > interval_s:
+            report(due_t=due_t, late_s=late_s)
+        loop.after(interval_s, tick, loop.now + interval_s)
+
+    tick(loop.now)
+
+
+class Lags:
+    """Keeps the lags that exceed ``tolerance_s``, except for the time that a fault has paused."""
+
+    def __init__(self, tolerance_s: float) -> None:
+        self.tolerance_s = tolerance_s
+        self.excessive: list[Lag] = []
+        self._resumed_t: dict[str, float] = {}
+
+    def resumed(self, node: str, t: float) -> None:
+        """Note the end of a node's pause."""
+        self._resumed_t[node] = t
+
+    def add(self, node: str, due_t: float, late_s: float) -> None:
+        """Note that a node was late."""
+        able_t = max(due_t, self._resumed_t.get(node, -math.inf))
+        lag = Lag(node, able_t, late_s=due_t + late_s - able_t)
+        if lag.late_s > self.tolerance_s:
+            self.excessive.append(lag)
+
+    def any_before(self, t: float) -> bool:
+        """Return whether the cluster had fallen behind by this time."""
+        return any(lag.due_t <= t for lag in self.excessive)
+
+    def advice(self, speed: float, tolerance_s: float) -> list[str]:
+        """Describe the worst lag, if there was any, with a speed at which it would be tolerated."""
+        if not self.excessive:
+            return []
+        worst = max(self.excessive, key=lambda lag: lag.late_s)
+        slower = speed * tolerance_s / worst.late_s / 2
+        return [
+            f"this machine could not keep up with --speed {speed:g}: {worst.node} fell "
+            f"{worst.late_s:.1f} s behind, so requests may have failed or waited for that alone; "
+            f"repeat with --speed {float(f'{slower:.1g}'):g}, or on an idle machine"
+        ]

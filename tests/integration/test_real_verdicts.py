@@ -1,0 +1,132 @@
+"""A run on real processes blames the protocol only for what the protocol has done."""
+
+import json
+import signal
+
+import pytest
+import requests
+from support.fault_cases import scenario_with
+from support.markers import in_ci
+from support.real_runs import run_real
+
+from kvpoll import sim
+from kvpoll.cli import main
+from kvpoll.sim.inputs.scenario import find
+from kvpoll.sim.outcomes.results import deviations
+from kvpoll.spec.source import BadInput
+from kvpoll.staging.cluster.lag import Lags
+from kvpoll.staging.cluster.launcher import Launcher, Server
+from kvpoll.staging.cluster.server import StagedServer
+
+FOUNDING = {
+    "bootstrap-crash": "sglang-1.0.1",
+    "late-start": "sglang-1.0.1",
+    "pp-abort": "sglang-0.5.23",
+}
+RUNS = [(name, profile) for name, engine in FOUNDING.items() for profile in ("reference", engine)]
+
+
+@pytest.mark.parametrize(("name", "profile"), RUNS)
+def test_a_founding_fault_breaks_only_the_engine(name, profile, tmp_path):
+    result = sim.run(name, profile=profile)
+    assert result.holds == (profile == "reference")
+    assert result.deviations + result.untested == []
+    _, _, counterpart = result.prepared.scenario.story.partition("kvpoll explore ")
+    assert find(counterpart).parent.name == "small"
+    assert main(["view", name, "--profile", profile, "--out", str(tmp_path / "page.html")]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "profile"), in_ci(RUNS, ("late-start", "reference")))
+def test_and_so_it_does_on_real_processes(name, profile):
+    outcome, _ = run_real(name, profile)
+    assert deviations(outcome, sim.run(name, profile=profile).prepared.expectation) == []
+
+
+def test_a_standby_server_has_the_tables_of_the_one_that_was_killed(tmp_path):
+    journal = tmp_path / "journal"
+
+    def post(route, body):
+        with StagedServer(port=0, is_open=True, journal=journal, on_hit=print) as server:
+            return requests.post(f"http://{server.address}/{route}", json=body, timeout=10)
+
+    assert post("register_dp_rank", {"bootstrap_room": 7, "dp_rank": 1}).ok
+    cut_record = journal.read_bytes()[:-5]
+    journal.write_bytes(journal.read_bytes() + cut_record)
+    assert post("register_dp_rank", {"bootstrap_room": 8, "dp_rank": 0}).ok
+    assert post("query_dp_ranks", {"bootstrap_rooms": [7, 8]}).json() == {"7": 1, "8": 0}
+    journal.unlink()
+    assert post("query_dp_ranks", {"bootstrap_rooms": [7, 8]}).json() == {}
+
+
+@pytest.mark.slow
+def test_an_error_of_the_harness_is_no_violation(monkeypatch):
+    monkeypatch.setattr(Server, "stop", lambda server: 1 / 0)
+    with pytest.raises(BadInput, match="error in the harness: R: ZeroDivisionError"):
+        run_real("bootstrap-crash")
+
+
+@pytest.mark.slow
+def test_faults_that_miss_are_reported_and_hold_up_nothing():
+    scenario = scenario_with("pp_abort")
+    at_probe = {"event": "Queued", "node": "D0", "rid": "probe0"}
+    scenario["timing"]["real_speed"] = 10
+    scenario["fault"] = [
+        {"kind": "pp_abort", "target": "P0", "stage": 1, "after_s": 10},
+        {"kind": "slow_link", "target": "P0", "for_s": 1, "factor": 5},
+        {"kind": "rank_crash", "target": "P0", "trigger": at_probe},
+    ]
+    outcome, _ = run_real(scenario)
+    assert outcome.unfired == ["pp_abort-0", "slow_link-1", "rank_crash-2"]
+    assert outcome.holds
+    assert outcome.succeeded == outcome.requests
+
+
+@pytest.mark.parametrize("ends", [{"peer": "R"}, {"target": "B0"}])
+def test_a_link_that_real_processes_cannot_cut_is_refused(ends):
+    scenario = scenario_with("partition")
+    scenario["fault"][0] |= ends
+    with pytest.raises(BadInput, match="with --real, partition cannot act on"):
+        run_real(scenario)
+
+
+@pytest.fixture
+def starved_prefill(monkeypatch):
+    """Prefill gets no CPU time from second 4 to 80, behind the back of the injector."""
+    start = Launcher.start
+
+    def start_and_starve(launcher, *arguments):
+        start(launcher, *arguments)
+        process = launcher.engine("P0").process
+        launcher.after(4, process.signal, signal.SIGSTOP)
+        launcher.after(80, process.signal, signal.SIGCONT)
+
+    monkeypatch.setattr(Launcher, "start", start_and_starve)
+
+
+@pytest.mark.slow
+def test_a_missed_bound_on_a_starved_machine_is_inconclusive(starved_prefill, capsys):
+    status = main(["run", "happy", "--real", "--json"])
+    printed = capsys.readouterr()
+    result = json.loads(printed.out)
+    assert (status, result["verdict"], result["violations"]) == (4, "inconclusive", [])
+    assert "L4" in [each["invariant"] for each in result["inconclusive"]]
+    assert "repeat with --speed" in printed.err
+
+
+@pytest.mark.slow
+def test_a_safety_violation_stands_on_a_machine_that_has_fallen_behind(monkeypatch, capsys):
+    monkeypatch.setattr(Lags, "any_before", lambda lags, t: True)
+    assert main(["run", "sglang-24772", "--profile", "before-sglang-24772", "--real"]) == 1
+    assert "S3" in capsys.readouterr().out
+
+
+def test_neither_a_short_lag_nor_an_injected_pause_counts():
+    lags = Lags(tolerance_s=2)
+    lags.add("D0", due_t=1, late_s=1.5)
+    lags.resumed("P0", 20)
+    lags.add("P0", due_t=5, late_s=15.5)
+    assert not lags.any_before(100)
+    lags.add("P0", due_t=30, late_s=3)
+    assert not lags.any_before(29)
+    assert lags.any_before(31)
