@@ -32,6 +32,7 @@ from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
 from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order import is_known
+from kvpoll.sim.inputs.race_numbers import numbered
 from kvpoll.sim.inputs.scenario_checks import read_kind, refuse_fuzzer_fault, require_above_0
 from kvpoll.sim.inputs.scenario_workload import REQUEST as REQUEST
 from kvpoll.sim.inputs.scenario_workload import WORKLOADS as WORKLOADS
@@ -280,16 +281,21 @@ class Scenario:
 
 
 def find(name: str) -> Path:
-    """The path of a scenario, given a path or the name of a bundled one. Raises BadInput for an
-    unknown name.
+    """Return the path of a scenario. Raises BadInput for an unknown name.
+
+    name: a path, the name of a bundled scenario, or the number of a race's issue or fix.
     """
     path = Path(name)
     if path.suffix == ".toml" or path.is_file():
         return path
     names = {path.stem: path for path in SCENARIOS.rglob("*.toml")}
-    if name not in names:
+    dashed = name.replace("#", "-")
+    meant = [dashed] if dashed in names else numbered(name, names)
+    if not meant:
         raise BadInput(f"unknown scenario {name!r}{nearest(name, names)}")
-    return names[name]
+    if len(meant) > 1:
+        raise BadInput(f"{name!r} may be {' or '.join(meant)}; give one of these names")
+    return names[meant[0]]
 
 
 def names_available(kind: str = "") -> list[str]:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.campaigns.races import race_names
+from kvpoll.sim.inputs.race_numbers import numbered
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.outcomes.symptoms import in_words
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
@@ -50,7 +51,12 @@ class Race(NamedTuple):
             *map(in_words, self.invariants),
         ]
         text = " ".join(texts).casefold()
-        return all(word.upper() in self.invariants or word.casefold() in text for word in words)
+        return all(
+            word.upper() in self.invariants
+            or word.casefold() in text
+            or numbered(word, [self.name])
+            for word in words
+        )
 
 
 def link(upstream: str) -> str:

@@ -82,13 +82,9 @@ def _is_recorded(name: str) -> bool:
 
 
 def simulated(arguments: argparse.Namespace, screen: Screen) -> Subject:
-    """Run the scenario under one or two profiles. "sglang#24772" is accepted for "sglang-24772".
-    Raises BadInput.
-    """
+    """Run the scenario under one or two profiles. Raises BadInput."""
     (name,) = arguments.inputs
-    plan = replace(
-        plan_of(arguments), scenario=name if Path(name).is_file() else name.replace("#", "-")
-    )
+    plan = replace(plan_of(arguments), scenario=name)
     first, other = prepare(plan), arguments.compare
     scenario = first.scenario
     screen.warn(*doubts(first))
