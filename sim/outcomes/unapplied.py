@@ -122,10 +122,9 @@ def changed_keys(scenario: Scenario) -> list[str]:
 def _ignored_keys(prepared: Prepared, tool: Tool) -> Iterator[str]:
     topology = prepared.scenario.topology
     changed = changed_keys(prepared.scenario)
-    if tool in ("real", "engine"):
-        for fault in prepared.scenario.faults:
-            scaled = SCALED_BY_FAULTS.get(fault.kind.name, ())
-            changed = [key for key in changed if key not in scaled]
+    for fault in prepared.scenario.faults:
+        scaled = SCALED_BY_FAULTS.get(fault.kind.name, ())
+        changed = [key for key in changed if key not in scaled]
     if tool == "engine":
         yield from _ignores("--engine", [key for key in changed if key not in READ_BY_ENGINES])
         return

@@ -189,6 +189,9 @@ def retimed(scenario: Scenario, number: int) -> Scenario:
 
 # -- outcomes
 
+HIT_HEARTBEATS = ("server_slow", "server_errors", "delay_messages", "duplicate_messages", "sever")
+"""A heartbeat may be all that these effects meet, and the simulator sends fewer of those."""
+
 
 def outcomes_of(events: list[Any], outcome: Outcome) -> Outcomes:
     """For each request its result and the pools that still hold pages for it; and the broken
@@ -198,7 +201,11 @@ def outcomes_of(events: list[Any], outcome: Outcome) -> Outcomes:
     """
     found: Outcomes = {
         "violations": sorted({*outcome.violations, *outcome.inconclusive} - {"R1"}),
-        "unfired faults": outcome.unfired,
+        "unfired faults": [
+            fault.id
+            for fault in outcome.faults
+            if fault.id in outcome.unfired and fault.kind.effect not in HIT_HEARTBEATS
+        ],
     }
     rids, requests, held = {}, {}, {}
     for event in events:

@@ -1,6 +1,6 @@
 """Each fault of ``spec/faults.toml`` has its effect in each tool that lists it.
 
-The tools that need an engine have their cells in ``engines/test_every_fault_sglang.py``.
+The tools that need an engine have their cells in ``engines/test_faults_sglang.py``.
 """
 
 import pytest

@@ -23,7 +23,15 @@ from kvpoll.commands.options import (
     repeated,
 )
 from kvpoll.commands.run import run_of
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
+from kvpoll.commands.screen import (
+    HOLDS,
+    INCONCLUSIVE,
+    INTERRUPTED,
+    VIOLATED,
+    Screen,
+    plural,
+    seconds,
+)
 from kvpoll.commands.verdict import show_reason, show_violations
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.races import Row, choose, race_names
@@ -65,6 +73,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         show(rows, screen, arguments.verbose)
         screen.command(line)
+    screen.warn(*dict.fromkeys(caveat for row in rows for caveat in row.outcome.caveats))
     return status(rows)
 
 
@@ -72,7 +81,10 @@ def status(rows: Sequence[Row]) -> int:
     """The exit status: 0 if every run matches its scenario's expectation."""
     if any(row.outcome.interrupted for row in rows):
         return INTERRUPTED
-    return VIOLATED if any(row.deviations for row in rows) else HOLDS
+    verdicts = {row.outcome.verdict for row in rows if row.deviations}
+    if verdicts == {"inconclusive"}:
+        return INCONCLUSIVE
+    return VIOLATED if verdicts else HOLDS
 
 
 # -------------------------------------------------------------------------------------- what to run
@@ -169,7 +181,7 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
     screen.wrap(f"{rows[0].race}: {rows[0].title}", 0, 2, "bold")
     for row in (row for row in rows if not row.outcome.holds):
         outcome = row.outcome
-        screen.wrap(f"breaks under {row.said.profile.name}", 2, 4, "red")
+        screen.wrap(f"{outcome.verdict} under {row.said.profile.name}", 2, 4, "red")
         if verbose:
             show_violations(outcome.violations, outcome.counts, screen, 4)
         else:
@@ -228,7 +240,7 @@ def _cells(row: Row) -> dict[str, str]:
         "race": row.race,
         "profile": row.said.profile.name,
         **({} if row.simulated is None else {"simulated": " ".join(row.simulated) or "holds"}),
-        "verdict": "holds" if outcome.holds else "breaks",
+        "verdict": outcome.verdict,
         "invariants": names.strip() or "-",
         "first at": seconds(
             min((violated.t for violated in outcome.violations.values()), default=None)
