@@ -2,10 +2,13 @@
 
 A file is either read whole or line by line. Pipes, devices and packed data have no size, so the
 limit applies to what is read. docs/limits.md lists the numbers, and a test compares the two.
+The variable ``KVPOLL_FILE_LIMIT_SCALE`` multiplies all of them.
 """
 
 from __future__ import annotations
 
+import math
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +17,22 @@ from typing import IO, AnyStr, Final, NamedTuple
 from kvpoll.spec.bad_input import BadInput
 
 MIB: Final = 1 << 20
+SCALE_VARIABLE: Final = "KVPOLL_FILE_LIMIT_SCALE"
+
+
+def scale() -> int:
+    """Return the factor by which the user has raised every limit. Raises BadInput."""
+    given = os.environ.get(SCALE_VARIABLE, "").strip() or "1"
+    if not re.fullmatch(r"[1-9][0-9]{0,5}", given):
+        raise BadInput(f"{SCALE_VARIABLE} must be a whole number from 1 to 999999, got {given!r}")
+    return int(given)
+
+
+def how_to_raise(needed: float = 0) -> str:
+    """Return the advice for an input of at least ``needed`` times a default limit."""
+    # A stream is refused at its first byte too many, so its whole size is not known.
+    factor = max(math.ceil(needed), 2 * scale())
+    return f"raise the limit with {SCALE_VARIABLE}={factor}"
 
 
 class Limit(NamedTuple):
@@ -23,11 +42,17 @@ class Limit(NamedTuple):
     mib: int
     remedy: str = "check that this is the right file"
 
+    @property
+    def size_max(self) -> int:
+        """The limit in force, in bytes."""
+        return self.mib * MIB * scale()
+
     def check(self, size: int, where: Path | str) -> None:
         """Raise BadInput, prefixed with ``where``, if this many bytes are too many."""
-        if size > self.mib * MIB:
+        if size > self.size_max:
             raise BadInput(
-                f"{where}: is over {self.mib:,} MiB, the limit of {self.what}; {self.remedy}"
+                f"{where}: is over {self.size_max // MIB:,} MiB, the limit of {self.what}; "
+                f"{self.remedy}, or {how_to_raise(size / (self.mib * MIB))}"
             )
 
     def read(self, path: Path) -> bytes:
@@ -42,7 +67,7 @@ class Limit(NamedTuple):
 
     def lines(self, file: IO[AnyStr], name: Path | str) -> Iterator[AnyStr]:
         """Yield the lines of an open file, of which each has this limit. Raises BadInput."""
-        size_max = self.mib * MIB
+        size_max = self.size_max
         number = 0
         while line := file.readline(size_max + 1):
             number += 1
@@ -52,7 +77,7 @@ class Limit(NamedTuple):
 
 
 CREDENTIAL: Final = Limit("a secret or token file", 1)
-TOML: Final = Limit("a TOML file", 4, "move a long list of requests to a workload file")
+TOML: Final = Limit("a TOML file", 16, "move a long list of requests to a workload file")
 PYTHON: Final = Limit("a Python file", 4)
 SETTINGS: Final = Limit("a JSON file of settings", 16)
 FINDING_HEADER: Final = Limit("the header of a finding", 1)
@@ -78,9 +103,8 @@ _STRING_OR_COMMENT: Final = re.compile(
     r"|'[^'\n]*+'?"
     r"|#.*"
 )
-_LONG_WORD: Final = re.compile(rf"(?<![\w-])[\w-]{{{WORD_CHARACTERS_MAX + 1}}}")
-_LONG_KEY: Final = re.compile(rf"(?:\.[\w \t-]*+){{{KEY_PARTS_MAX}}}")
-_TABLE: Final = re.compile(r"\[\[?|=[ \t]*+\{|\.(?=[\w \t.-]*+[=\]])")
+# A header like [[workload.requests]] counts once, since all of them share their parent.
+_TABLE: Final = re.compile(r"\[\[\w++\.\w++\]\]|\[\[?|=[ \t]*+\{|\.(?=[\w \t.-]*+[=\]])")
 
 
 def check_toml(text: str, name: str) -> None:
@@ -88,13 +112,24 @@ def check_toml(text: str, name: str) -> None:
     TOML.check(len(text), name)
     # A string may be a part of a key, so a letter takes its place.
     code = _STRING_OR_COMMENT.sub(lambda found: "s" + "\n" * found[0].count("\n"), text)
-    for pattern, problem in (
-        (_LONG_WORD, f"a key or number has over {WORD_CHARACTERS_MAX} characters"),
-        (_LONG_KEY, f"a dotted key has over {KEY_PARTS_MAX} parts"),
-    ):
-        if found := pattern.search(code):
-            line = code.count("\n", 0, found.start()) + 1
-            raise BadInput(f"{name}:{line}: {problem}; shorten it, or quote it if it is text")
-    for count, _ in enumerate(_TABLE.finditer(code), start=1):
-        if count > TABLES_MAX:
-            raise BadInput(f"{name}: has over {TABLES_MAX:,} tables and lists; {TOML.remedy}")
+    characters_max = WORD_CHARACTERS_MAX * scale()
+    if word := re.search(rf"(?<![\w-])[\w-]{{{characters_max + 1},}}", code):
+        problem = f"a key or number has over {characters_max} characters"
+        raise _too_long(name, word, problem, len(word[0]) / WORD_CHARACTERS_MAX)
+    parts_max = KEY_PARTS_MAX * scale()
+    if key := re.search(rf"(?:\.[\w \t-]*+){{{parts_max}}}[\w \t.-]*+", code):
+        problem = f"a dotted key has over {parts_max} parts"
+        raise _too_long(name, key, problem, (key[0].count(".") + 1) / KEY_PARTS_MAX)
+    tables = sum(1 for _ in _TABLE.finditer(code))
+    if tables > TABLES_MAX * scale():
+        raise BadInput(
+            f"{name}: has over {TABLES_MAX * scale():,} tables and lists; {TOML.remedy}, "
+            f"or {how_to_raise(tables / TABLES_MAX)}"
+        )
+
+
+def _too_long(name: str, found: re.Match[str], problem: str, needed: float) -> BadInput:
+    line = found.string.count("\n", 0, found.start()) + 1
+    return BadInput(
+        f"{name}:{line}: {problem}; shorten it, quote it if it is text, or {how_to_raise(needed)}"
+    )

@@ -83,6 +83,9 @@ class Source:
             raise BadInput(
                 f"{self.name}:{line}: not valid TOML: {error}{_paste_hint(text, line)}"
             ) from None
+        except ValueError:
+            # Python has its own limit for the digits of an integer.
+            raise BadInput(f"{self.name}:1: a number has too many digits; shorten it") from None
         except RecursionError:
             raise BadInput(f"{self.name}:1: nested too deeply to be read") from None
         self._lines = _index(text)

@@ -12,7 +12,9 @@ from kvpoll.fuzzing.findings.known import load_known
 from kvpoll.fuzzing.guidance.corpus_file import load_corpus
 from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.interface import TransportError
+from kvpoll.sim.inputs.scenario import load_scenario
 from kvpoll.spec import file_limits
+from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 
 DOTTED = ".".join("a" * 20_000)
@@ -45,7 +47,9 @@ def test_a_command_refuses_a_huge_file(command, capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     huge(command.split()[-1])
     assert main(command.split()) == 2
-    assert re.search(r"huge\S* is over [\d,]+ MiB, the limit of ", capsys.readouterr().err)
+    assert re.search(
+        r"huge\S* is over [\d,]+ MiB, the limit of .*_SCALE=\d", capsys.readouterr().err
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,12 +62,12 @@ def test_a_command_refuses_a_huge_file(command, capsys, monkeypatch, tmp_path):
     ],
 )
 def test_a_reader_refuses_a_huge_file(read, tmp_path):
-    with pytest.raises((BadInput, TransportError), match="MiB, the limit of "):
+    with pytest.raises((BadInput, TransportError), match=r"MiB, the limit of .*_SCALE=\d"):
         read(huge(tmp_path / "huge.json"))
 
 
 def test_a_file_without_an_end_is_refused():
-    with pytest.raises(BadInput, match="is over 4 MiB"):
+    with pytest.raises(BadInput, match="is over 16 MiB"):
         Source("/dev/zero")
 
 
@@ -95,3 +99,38 @@ def test_the_manual_states_the_limits():
     for limit in vars(file_limits).values():
         if isinstance(limit, file_limits.Limit):
             assert re.search(rf"\| {limit.mib:,} \| .*{limit.what}", manual)
+
+
+BEYOND_A_LIMIT = {
+    "size": lambda: "x = 1 #" + " " * (33 << 20),
+    "word": lambda: f"x.{'a' * 600} = 1",
+    "key": lambda: f"x{'.a' * 48} = 1",
+    "tables": lambda: f"x = [{'[],' * 100_001}]",
+}
+
+
+@pytest.mark.parametrize("limit", BEYOND_A_LIMIT)
+def test_the_proposed_setting_raises_the_limit(limit, monkeypatch, tmp_path):
+    path = tmp_path / "large.toml"
+    path.write_text(BEYOND_A_LIMIT[limit]())
+    with pytest.raises(BadInput) as refused:
+        Source(path)
+    monkeypatch.setenv(*str(refused.value).split()[-1].split("="))
+    assert list(Source(path).data) == ["x"]
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "64MiB", "nan"])
+def test_a_wrong_setting_is_named(value, monkeypatch):
+    monkeypatch.setenv("KVPOLL_FILE_LIMIT_SCALE", value)
+    with pytest.raises(BadInput, match="KVPOLL_FILE_LIMIT_SCALE must be a whole number"):
+        Source("small.toml", "x = 1")
+
+
+@pytest.mark.slow
+def test_a_scenario_of_75000_requests_opens(tmp_path):
+    request = "[[workload.requests]]\nat_s = 1.5\ninput_tokens = 2000\noutput_tokens = 200\n"
+    path = tmp_path / "long.toml"
+    path.write_text(
+        'format = 3\ntitle = "long"\n[workload]\nkind = "requests"\n' + request * 75_000
+    )
+    assert len(load_scenario(path, load()).requests) == 75_000

@@ -210,18 +210,23 @@ def checked_in(path: Path) -> list[str]:
 
 def _header(path: Path) -> dict[str, Any]:
     """The header of a finding's file, which may span several lines. The events are not read."""
+    size_max = file_limits.FINDING_HEADER.size_max
+    data = b""
     try:
         with path.open("rb") as file:
-            data = file.read(file_limits.FINDING_HEADER.mib * file_limits.MIB)
+            data = file.read(size_max)
         header, _ = json.JSONDecoder().raw_decode(
             data.decode(json.detect_encoding(data), "replace").lstrip()
         )
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
+        remedy = "give a file of `kvpoll fuzz`"
+        if len(data) == size_max:
+            remedy += f", or {file_limits.how_to_raise()}"
         raise BadInput(
             f"{path}: does not start with a JSON object of at most "
-            f"{file_limits.FINDING_HEADER.mib} MiB ({error}); give a file of `kvpoll fuzz`"
+            f"{size_max // file_limits.MIB} MiB ({error}); {remedy}"
         ) from None
     if not isinstance(header, dict) or not header.keys() >= {"kvpoll_fuzz", "case"}:
         raise BadInput(
