@@ -6,6 +6,7 @@ Every function raises BadInput for a tensor that does not fit.
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -50,6 +51,41 @@ def planes_in(
     layout: Layout, tensors: object, axes: Axes | None
 ) -> list[tuple[Layout, list[Tensor]]]:
     """Return each group with its stride, order and tensor shape, and the tensors of its planes."""
+    try:
+        return _planes_in(layout, tensors, axes)
+    except _Misfit as error:
+        raise BadInput(f"{error}{_other_order(layout, tensors, axes)}") from None
+
+
+class _Misfit(BadInput):
+    """The sizes or strides are wrong, which another order of the names may fix."""
+
+
+def _other_order(layout: Layout, tensors: object, axes: Axes | None) -> str:
+    """Return the second remedy, if the tensors are accepted with the names in another order."""
+    for other in _reordered(axes):
+        try:
+            _planes_in(layout, tensors, other)
+        except BadInput:
+            continue
+        return f", or pass axes={json.dumps(other)}"
+    return ""
+
+
+def _reordered(axes: Axes | None) -> Iterator[Axes]:
+    """Yield ``axes`` with the names in each order, for one group at a time."""
+    if isinstance(axes, Mapping):
+        given = {group: " ".join(parsed(names)) for group, names in axes.items()}
+        for group, names in axes.items():
+            for order in itertools.permutations(parsed(names)):
+                yield given | {group: " ".join(order)}
+    elif axes is not None:
+        yield from map(" ".join, itertools.permutations(parsed(axes)))
+
+
+def _planes_in(
+    layout: Layout, tensors: object, axes: Axes | None
+) -> list[tuple[Layout, list[Tensor]]]:
     groups = [group for _, group in layout.groups]
     all_names = _names_by_group(groups, axes)
     named_groups = list(zip(groups, all_names, strict=True))
@@ -100,10 +136,10 @@ def _entries(
     if is_one_tensor:
         assert names[0] is not None
         _check_rank("the tensor", tensors, names[0])
-        tensors = tensors.unbind(names[0].index("layers"))
+        tensors = tensors.movedim(names[0].index("layers"), 0)
     if not isinstance(tensors, Mapping):
         if len(tensors) != len(layout.all_layers):
-            raise BadInput(
+            raise _Misfit(
                 f"KV pool: tensors for {len(tensors)} layers, "
                 f"but the layout has {len(layout.all_layers)}"
             )
@@ -177,36 +213,25 @@ def _check_named(what: str, tensor: Tensor, group: Layout, names: tuple[str, ...
     sizes = ", ".join(f"{name}={axis.size}" for name, axis in axes.items())
     seen = f"KV pool: {what}: the tensor is [{sizes}]"
     if not tensor.numel() or axes.get("kv", Axis(2)).size != 2:
-        raise BadInput(
+        raise _Misfit(
             f"{seen}; 'kv' has the size 2, and no axis is empty: check the order of the names"
         )
     found = fit(axes, group.geometry)
     if found is None:
-        raise BadInput(
+        raise _Misfit(
             f"{seen} with the strides {list(tensor.stride())}, so its pages overlap or are not "
             "contiguous; allocate it with tokens and heads, in either order, "
-            f"and then dim as its innermost axes{_other_order(axes, group)}"
+            f"and then dim as its innermost axes"
         )
     if changes := found.changes(group.geometry):
-        raise BadInput(
+        raise _Misfit(
             f"{seen}, which the layout would misread; give the Layout {', '.join(changes)}"
-            f"{_other_order(axes, group)}"
         )
     if found.order == "NHD":
         shape = (group.pages, found.page_tokens, group.local_heads, group.head_dim)
     else:
         shape = (group.pages, group.local_heads, found.page_tokens, group.head_dim)
     return Found(tensor, stride=found.stride * group.element_bytes, order=found.order, shape=shape)
-
-
-def _other_order(axes: dict[str, Axis], group: Layout) -> str:
-    """Return the second remedy, if the same names in another order would fit the layout."""
-    for names in itertools.permutations(axes):
-        renamed = dict(zip(names, axes.values(), strict=True))
-        found = fit(renamed, group.geometry) if renamed.get("kv", Axis(2)).size == 2 else None
-        if found is not None and not found.changes(group.geometry):
-            return f', or pass axes="{" ".join(names)}"'
-    return ""
 
 
 def _check_unnamed(what: str, tensor: Tensor, group: Layout) -> Found:
@@ -222,7 +247,7 @@ def _check_unnamed(what: str, tensor: Tensor, group: Layout) -> Found:
             "or name its axes with axes="
         )
     if not tensor[0].is_contiguous():
-        remedy = adoption_remedy(group.geometry._replace(tensor_shape=shape))
+        remedy = adoption_remedy(group.geometry._replace(tensor_shape=shape), tensor.stride())
         raise BadInput(f"KV pool: {what}: a page is not contiguous; {remedy}")
     if pages > 1 and not tensor.stride(0):
         raise BadInput(

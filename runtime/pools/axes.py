@@ -224,16 +224,18 @@ def misreading(prefill: Geometry, decode: Geometry) -> str | None:
     return None
 
 
-def adoption_remedy(layout: Geometry) -> str:
-    """The remedy for a tensor that was adopted without names."""
+def adoption_remedy(layout: Geometry, strides: Sequence[int] = ()) -> str:
+    """The remedy for a tensor that was adopted without names. Without strides it is dense."""
     shape = layout.tensor_shape
     for names in _namings(layout):
-        axes = dict(zip(names, map(Axis, shape, _dense_strides(shape)), strict=True))
+        axes = dict(zip(names, map(Axis, shape, strides or _dense_strides(shape)), strict=True))
         found = fit(axes, layout)
         if found is not None:
             remedy = f'give KVPool.adopt axes="{" ".join(names)}"'
             changes = ", ".join(found.changes(layout))
             return f"{remedy}, and the Layout {changes}" if changes else remedy
+    if strides:
+        return "allocate it with tokens and heads, in either order, and then dim innermost"
     return 'name its axes in KVPool.adopt, such as axes="pages heads tokens dim"'
 
 

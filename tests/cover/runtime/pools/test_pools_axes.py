@@ -356,3 +356,30 @@ def test_a_misread_tensor_fails_the_transfer_on_both_sides() -> None:
             with end:
                 assert end.wait(timeout_s=LIMIT_S) == KVPoll.Failed
                 assert re.fullmatch('layout_mismatch: .*axes="pages heads tokens dim"', end.failure)
+
+
+@pytest.mark.parametrize(
+    "axes",
+    [
+        "pages layers kv heads tokens dim",
+        "layers pages kv tokens heads dim",
+        "pages layers tokens kv heads dim",
+    ],
+)
+def test_the_proposed_axes_are_accepted(axes):
+    cache = torch.zeros(7, 5, 2, 16, 3, 8)
+    layout = Layout(
+        tuple(range(5)), pages=7, page_tokens=16, heads=3, head_dim=8, dtype="float32", rows=2
+    )
+    with pytest.raises(BadInput) as refused:
+        KVPool.adopt(layout, cache, axes=axes)
+    proposed = re.search('axes="(.+)"', str(refused.value))[1]
+    assert proposed == "pages layers kv tokens heads dim"
+    assert KVPool.adopt(layout, cache, axes=proposed).layout.order == "NHD"
+
+
+def test_no_axes_are_proposed_for_a_view_that_none_fit():
+    layout = Layout((0,), pages=7, page_tokens=16, heads=3, head_dim=8, dtype="float32", rows=2)
+    views = [torch.zeros(7, 16, 3, 16)[..., ::2] for _ in "kv"]
+    with pytest.raises(BadInput, match="not contiguous; allocate it"):
+        KVPool.adopt(layout, [views])
