@@ -21,6 +21,7 @@ Names are imported on first use, because matplotlib is optional and takes half a
 from typing import TYPE_CHECKING, Any
 
 from kvpoll.lazy import import_lazily
+from kvpoll.spec.extras import how_to_install
 
 if TYPE_CHECKING:
     from kvpoll.reports.drawing.gauges import (
@@ -69,5 +70,5 @@ def __getattr__(name: str) -> Any:
         if (error.name or "").partition(".")[0] != "matplotlib":
             raise
         raise ImportError(
-            "figures need matplotlib, which is missing: pip install '/path/to/kvpoll[reports]'"
+            f"figures need matplotlib, which is missing: {how_to_install(error.name)}"
         ) from None

@@ -21,6 +21,7 @@ from statistics import linear_regression, median, variance
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvpoll.sim.inputs.workload import WORKLOADS, Arrival, from_model, read_model, read_mooncake
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput
 
 Number = TypeVar("Number", int, float)
@@ -369,7 +370,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     except ModuleNotFoundError as error:
         print(
-            f"{error.name} is not installed; pip install '/path/to/kvpoll[reports]'",
+            f"{error.name} is not installed; {how_to_install(error.name)}",
             file=sys.stderr,
         )
         return 2

@@ -23,6 +23,7 @@ from typing import Any, Final
 from kvpoll.sim.campaigns.campaign import Record, record_or_crash
 from kvpoll.sim.campaigns.plan import Prepared, simulator_digest
 from kvpoll.sim.hooks.loading import HookError
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput
 
 RETRIES: Final = 8
@@ -69,9 +70,7 @@ def connected(cores: int | None = None) -> Iterator[Any]:
     turned them on.
     """
     if find_spec("ray") is None:
-        raise BadInput(
-            "--backend ray needs Ray, which is not installed: pip install '/path/to/kvpoll[ray]'"
-        )
+        raise BadInput(f"--backend ray needs Ray, which is not installed: {how_to_install('ray')}")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     started_here = Path(
         os.environ.get("RAY_TMPDIR") or tempfile.gettempdir(), "ray", "ray_current_cluster"
@@ -122,7 +121,7 @@ def _result(ray: Any, done: Any, seed: int) -> Record:
         if isinstance(cause := getattr(error, "cause", None), HookError):
             raise cause from None
         reason = str(error).strip().rpartition("\n")[2]
-        fix = "install the same kvpoll[sim] on every node, and check their memory"
+        fix = "install the same kvpoll[sim,ray] on every node, and check their memory"
         raise BadInput(f"seed {seed} could not run on Ray: {reason}; {fix}; {KEPT}") from None
     if record is None:
         raise BadInput(

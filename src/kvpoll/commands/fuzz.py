@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.sim.inputs.user_files import importing_from, run_file
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.signals import hearing
 
@@ -152,9 +153,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     try:
         api = import_module("kvpoll.fuzzing.api")
     except ModuleNotFoundError as error:
-        raise BadInput(
-            f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'"
-        ) from None
+        raise BadInput(f"`kvpoll fuzz` needs {error.name}: {how_to_install(error.name)}") from None
     backend = _backend(arguments.backend)
     if arguments.decode:
         backend = api.vllm_connector(backend, arguments.decode)

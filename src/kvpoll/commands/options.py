@@ -36,16 +36,41 @@ class Paragraphs(argparse.HelpFormatter):
         )
 
 
+class _Store(argparse.Action):
+    """Stores an option's value as argparse does, and records one that it replaces."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        assert isinstance(parser, Parser)
+        earlier = parser.given.get(self, values)
+        if option_string and earlier != values:
+            parser.overridden.append(
+                f"{option_string} {earlier} is ignored, because {option_string} {values} "
+                "follows; give the option once"
+            )
+        parser.given[self] = values
+        setattr(namespace, self.dest, values)
+
+
 class Parser(argparse.ArgumentParser):
     """A parser that raises BadInput with the nearest valid name instead of exiting.
 
     notes: a subcommand's own epilog, without the examples and exit statuses that are added to it.
+    overridden: a warning for each value that a repeated option has replaced.
     """
 
     notes = ""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(allow_abbrev=False, **options)
+        self.given: dict[argparse.Action, Any] = {}
+        self.overridden: list[str] = []
+        self.register("action", None, _Store)
 
     def error(self, message: str) -> NoReturn:
         """Raise BadInput instead of printing the usage and exiting."""

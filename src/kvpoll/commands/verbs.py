@@ -25,6 +25,7 @@ from kvpoll.commands.options import Paragraphs, Parser
 from kvpoll.commands.released.flags import rewritten
 from kvpoll.commands.screen import BAD_INPUT, DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen
 from kvpoll.spec.blame import blame_of
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
@@ -93,6 +94,11 @@ EXAMPLES: Final = {
 
 DISK_IS_FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
+OUT_OF_MEMORY: Final = (
+    "out of memory; give the process more (see `ulimit -v`), or use a smaller input: "
+    "in a scenario, fewer ranks, kv_pages or requests"
+)
+
 EXIT_STATUSES: Final = {
     HOLDS: "success",
     VIOLATED: "a check failed",
@@ -118,13 +124,17 @@ def perform(words: list[str]) -> int:
         # exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return INTERRUPTED
+    except MemoryError as error:
+        # The frames hold what has filled the memory, and printing needs some.
+        traceback.clear_frames(error.__traceback__)
+        return _complain(OUT_OF_MEMORY, BAD_INPUT)
     except Exception as error:
         if (
             isinstance(error, ModuleNotFoundError)
             and (error.name or "kvpoll").partition(".")[0] != "kvpoll"
         ):
             told = f"`kvpoll {words[0]}` needs {error.name}, which is not installed"
-            return _complain(f"{told}: pip install '/path/to/kvpoll[sim]'", BAD_INPUT)
+            return _complain(f"{told}: {how_to_install(error.name)}", BAD_INPUT)
         if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
             return _complain(
                 f"cannot write: {error.strerror}; free some disk space and retry", BAD_INPUT
@@ -162,8 +172,12 @@ def _act(words: list[str]) -> int:
     if words[0].startswith("-"):
         _top().parse_args(words)
     arguments = read(words)
-
-    return int(arguments.act(arguments, Screen()))
+    overridden = arguments.parser.overridden
+    if overridden and getattr(arguments, "require_checked", False):
+        raise BadInput(overridden[0])
+    screen = Screen()
+    screen.warn(*overridden)
+    return int(arguments.act(arguments, screen))
 
 
 def _top() -> Parser:

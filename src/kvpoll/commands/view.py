@@ -15,6 +15,7 @@ from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.commands.view_input import Subject
 from kvpoll.reports.viewer import html
 from kvpoll.sim.campaigns.plan import SWARM
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
 
 FIGURES: Final = (".png", ".svg", ".pdf")
@@ -49,7 +50,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--compare", metavar="PROFILE", help=says)
     says = "the request to show, by id or room number (default: that of the first violation)"
     parser.add_argument("--request", metavar="ID", help=says)
-    says = "space the events evenly by their order (default), or by time"
+    says = "space the events by their order, with long waits widened (default), or by time"
     parser.add_argument("--spacing", choices=("order", "time"), default="order", help=says)
     parser.set_defaults(seed=None)
     parser.epilog = (
@@ -104,8 +105,7 @@ def _check_targets(arguments: argparse.Namespace, inputs: list[str]) -> None:
     for package, is_needed in (("matplotlib", suffix in FIGURES), ("perfetto", arguments.perfetto)):
         if is_needed and find_spec(package) is None:
             raise BadInput(
-                f"this output needs {package}, which is missing: "
-                "pip install '/path/to/kvpoll[reports]'"
+                f"this output needs {package}, which is missing: {how_to_install(package)}"
             )
     taken = {Path(name).resolve() for name in inputs}
     for target in filter(None, (arguments.out, arguments.perfetto)):

@@ -99,5 +99,5 @@ def test_without_aiohttp_it_says_what_to_install() -> None:
     done = processes.run(processes.python("-c", program), status=BAD_INPUT)
     assert (
         done.stderr
-        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n"
+        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll'\n"
     )

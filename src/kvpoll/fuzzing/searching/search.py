@@ -26,6 +26,7 @@ from kvpoll.fuzzing.searching.sweep_plan import SweepPlan
 from kvpoll.fuzzing.searching.triage import Triage
 from kvpoll.fuzzing.searching.worker import serve
 from kvpoll.fuzzing.system.forks import Child
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput
 
 REFUSALS_MAX: Final = 100
@@ -195,7 +196,7 @@ def _trace(driver: type[Cluster], coverage: bool) -> tuple[Tracer | None, str]:
     try:
         return Tracer(driver.traced_files()), ""
     except ImportError:
-        return None, "SlipCover is missing: pip install '/path/to/kvpoll[testing]'"
+        return None, f"SlipCover is missing: {how_to_install('slipcover')}"
 
 
 def _check_something_was_tested(report: Report) -> None:
