@@ -293,7 +293,7 @@ class Played(NamedTuple):
                 "prompts extended by their earlier turns, as in AIPerf (not with --trace-fields)",
             ),
             (
-                self.rows - len(self.arrivals) - self.without_prompt,
+                self.rows - len(self.arrivals) - self.without_prompt - self.without_request,
                 "after the end of the run (see --minutes)",
             ),
         ):

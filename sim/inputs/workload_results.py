@@ -48,6 +48,15 @@ def _is_of_dynamo(record: Fields) -> bool:
     return any(str(_at(record, path)).startswith("dynamo.") for path in _enveloped("schema"))
 
 
+def _is_of_sglang(record: Fields) -> bool:
+    # Either benchmark can drive the other engine, so their own keys count before "backend".
+    if "total_output_tokens_retokenized" in record:
+        return True
+    if "total_token_throughput" in record:
+        return False
+    return "input_lens" in record and str(record.get("backend")).startswith("sglang")
+
+
 def _enveloped(*paths: str) -> list[str]:
     """Add each path below "event", where Dynamo's file sink puts a record."""
     return [prefix + path for path in paths for prefix in ("event.", "")]
@@ -64,9 +73,14 @@ TOOLS: Final = (
             "input_sequence_length.avg",
         ),
         times=("metadata.request_start_ns", "metadata.timestamp_ns"),
-        prompts=("metrics.input_sequence_length.value", "metrics.usage_prompt_tokens.value"),
+        prompts=(
+            "metrics.input_sequence_length.value",
+            "metrics.usage_prompt_tokens.value",
+            # A request that failed has loaded the server too.
+            "metrics.error_isl.value",
+        ),
         outputs=("metrics.output_sequence_length.value", "metrics.usage_completion_tokens.value"),
-        remedy="give the profile_export.jsonl of a run in which a request succeeded",
+        remedy="give the profile_export.jsonl of a run, which has one record a request",
     ),
     Tool(
         name="Dynamo trace",
@@ -77,6 +91,18 @@ TOOLS: Final = (
         prompts=_enveloped("request.input_tokens", "request.replay.input_length"),
         outputs=_enveloped("request.output_tokens"),
         remedy="give a trace with request_end records",
+    ),
+    Tool(
+        name="SGLang benchmark",
+        unit="s",
+        wrote=_is_of_sglang,
+        times=("start_times",),
+        prompts=("input_lens",),
+        outputs=("output_lens",),
+        remedy=(
+            "SGLang's benchmark saves no arrival times; run it with --output-details and add a "
+            'list "start_times" in seconds, or give its rate to a scenario\'s poisson workload'
+        ),
     ),
     Tool(
         name="vLLM benchmark",

@@ -28,7 +28,7 @@ def dynamo(at_ms, **request):
 
 
 AIPERF = [
-    aiperf(-500, error_isl=550),
+    aiperf(-500),
     aiperf(1500, input_sequence_length=300, output_sequence_length=1),
     aiperf(700) | {"metrics": None},
     aiperf(0, input_sequence_length=900, output_sequence_length=40),
@@ -66,6 +66,24 @@ def test_a_result_file_needs_no_option(played, records, skipped, time):
     assert [arrival[:3] for arrival in found.arrivals] == EXPECTED
     assert (found.without_request, found.rows) == (skipped, 2 + skipped)
     assert f"time, prompt and output from {time}, " in str(found)
+    assert "after the end" not in str(found)
+
+
+def test_a_request_that_failed_is_played(played):
+    found = played([AIPERF[-1], aiperf(1500, error_isl=300)])
+    assert [arrival[:3] for arrival in found.arrivals] == EXPECTED
+
+
+def test_the_advice_for_sglangs_file_works(played):
+    saved = {
+        "total_output_tokens_retokenized": 40,
+        "input_lens": [900, 300],
+        "output_lens": [40, 0],
+    }
+    with pytest.raises(BadInput, match=r"SGLang's benchmark .* \"start_times\""):
+        played([saved])
+    found = played([saved | {"start_times": [0, 1.5]}])
+    assert [arrival[:3] for arrival in found.arrivals] == EXPECTED
 
 
 def test_its_fields_can_be_named(played):
