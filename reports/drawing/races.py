@@ -21,13 +21,14 @@ import msgspec
 
 from kvpoll.reports.drawing.gauges import draw_success_curve, gauge_row
 from kvpoll.reports.drawing.spacetime import Panel, draw
+from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import Protocol, load
-from kvpoll.spec.trace import Admitted, Violated, is_of
+from kvpoll.spec.trace import Admitted, Pair, Violated, is_of
 
 Progress = Callable[[str], None]
 
@@ -37,7 +38,8 @@ class Figure:
     """What to draw of one scenario: the expectations side by side, the request to follow, a gauge
     below.
 
-    hidden: the control messages that play no part in the race. "HTTP" hides all HTTP requests.
+    hidden: the messages and routes that play no part in the race. "HTTP" hides the HTTP requests,
+        except for those whose answer changes the request's state.
     hidden_nodes: the nodes or engines that play no part in it.
     until_s: when the figure ends, if only consequences follow.
     """
@@ -51,7 +53,7 @@ class Figure:
     until_s: float = math.inf
 
 
-PIPELINE_ROUTINE = ("HTTP", "StageStatus", "AbortAck")
+PIPELINE_ROUTINE = ("HTTP", "GET /route", "StageStatus", "AbortAck")
 
 FIGURES = (
     Figure("sglang-24772", ("before-sglang-24772", "after-sglang-24772"), "r0"),
@@ -67,12 +69,13 @@ FIGURES = (
         ("after-sglang-27028", "reference"),
         "r21",
         "num_prefill_bootstrap_queue_reqs",
-        hidden=("HTTP", "AbortAck"),
+        hidden=("HTTP", "GET /route", "AbortAck"),
     ),
     Figure(
         "sglang-22901",
         ("before-sglang-22901", "after-sglang-22901", "after-sglang-22901+dp_lookup=query"),
         "r1",
+        hidden=("HTTP", "GET /route", "Abort", "AbortAck", "Cancel"),
     ),
     Figure("sglang-25125", ("before-sglang-25125", "after-sglang-25125"), "r0"),
     Figure(
@@ -81,7 +84,6 @@ FIGURES = (
         "r6",
         hidden=("HTTP", "Metadata", "Status Success"),
         hidden_nodes=("P0",),
-        until_s=1.71,
     ),
     Figure("sglang-29725", ("sglang-0.5.23", "reference"), ""),
     Figure(
@@ -117,7 +119,7 @@ def draw_all(out: Path, progress: Progress = lambda line: None, trials: int = 40
     return [*drawn, curve]
 
 
-def draw_race(protocol: Protocol, figure: Figure, out: Path) -> Path:
+def draw_race(protocol: Protocol, figure: Figure, out: Path, captions: bool = True) -> Path:
     """Run one scenario under the chosen expectations and draw one request under each."""
     scenario = load_scenario(find(figure.scenario), protocol)
     runs = [_recorded(protocol, scenario, _expectation(scenario, label)) for label in figure.labels]
@@ -125,10 +127,11 @@ def draw_race(protocol: Protocol, figure: Figure, out: Path) -> Path:
     panels = []
     for label, (events, outcome) in zip(figure.labels, runs, strict=True):
         expectation = _expectation(scenario, label)
-        shown = _events_of_race(events, figure, expectation)
+        shown = _events_of_race(events, figure, expectation, focus)
         panels.append(Panel(_heading(label), _said_of(expectation, outcome), shown, focus))
     title = f"{scenario.race or scenario.name}: {scenario.title}"
-    return draw(panels, out, title, [gauge_row(figure.gauge)] if figure.gauge else None)
+    extra = [gauge_row(figure.gauge)] if figure.gauge else None
+    return draw(panels, out, title, extra, by_order=True, captions=captions)
 
 
 def _heading(label: str) -> str:
@@ -140,7 +143,9 @@ def _heading(label: str) -> str:
     )
 
 
-def _events_of_race(events: list[Any], figure: Figure, expectation: Expectation) -> list[Any]:
+def _events_of_race(
+    events: list[Any], figure: Figure, expectation: Expectation, focus: Pair | None
+) -> list[Any]:
     """Leave out the hidden messages, and the violations that merely follow from the race."""
 
     def is_hidden(node: str) -> bool:
@@ -149,10 +154,11 @@ def _events_of_race(events: list[Any], figure: Figure, expectation: Expectation)
     names = {event.pair: event.rid for event in events if isinstance(event, Admitted)}
     kept: list[Any] = []
     reported = set()
-    for event in events:
-        if event.t > figure.until_s or is_hidden(event.node):
+    idle_calls = _idle_calls(events, focus) if "HTTP" in figure.hidden else set()
+    for index, event in enumerate(events):
+        if index in idle_calls or event.t > figure.until_s or is_hidden(event.node):
             continue
-        if any(is_hidden(getattr(event, field, "")) for field in ("to", "peer")):
+        if any(is_hidden(getattr(event, field, "")) for field in ("to", "peer", "sender")):
             continue
         if isinstance(event, Admitted):
             shown_ranks = tuple(rank for rank in event.prefill if not is_hidden(rank))
@@ -166,10 +172,21 @@ def _events_of_race(events: list[Any], figure: Figure, expectation: Expectation)
                 text = plain(event.invariant, event.text, names)
                 kept.append(msgspec.structs.replace(event, text=text))
             continue
-        message = "HTTP" if hasattr(event, "route") else getattr(event, "message", None)
+        message = getattr(event, "route", None) or getattr(event, "message", None)
         if message not in figure.hidden:
             kept.append(event)
     return kept
+
+
+def _idle_calls(events: list[Any], focus: Pair | None) -> set[int]:
+    """Return the events of the HTTP requests whose answer leaves a request's state as it is."""
+    timeline = Timeline(events)
+    changes = {(span.node, events[span.begin].t) for span in timeline.spans if span.pair == focus}
+    idle = {index for index, event in enumerate(events) if hasattr(event, "route")}
+    for link in timeline.links:
+        if (link.source, events[link.end].t) in changes:
+            idle -= {link.begin, link.end}
+    return idle
 
 
 def _expectation(scenario: Scenario, label: str) -> Expectation:

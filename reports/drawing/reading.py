@@ -96,6 +96,7 @@ class Story(NamedTuple):
     beats: collectives.
     violations: the Violated events of this request, and those that name no request.
     healed_s: when the fault phase ended, or None.
+    unreleased: the ranks that still hold the request or its pages when the run is over.
     """
 
     pair: Pair | None
@@ -110,6 +111,7 @@ class Story(NamedTuple):
     violations: list[Any]
     healed_s: float | None
     roles: Mapping[str, str] = MappingProxyType({})
+    unreleased: tuple[str, ...] = ()
 
     @property
     def anchors(self) -> list[float]:
@@ -247,6 +249,9 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
     ]
     violations = [e for e in events if isinstance(e, trace.Violated) and e.pair in (pair, None)]
     begin_s, end_s = _window(events, pair, drawn, violations)
+    unreleased = tuple(node for node, held in timeline.unreleased if held == pair)
+    if unreleased:
+        end_s = events[-1].t
     drawn = _thinned(
         [arrow for arrow in drawn if arrow.begin_s <= end_s and arrow.end_s >= begin_s]
     )
@@ -270,6 +275,7 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
             (e.t for e in events if isinstance(e, trace.Healed) and begin_s <= e.t <= end_s), None
         ),
         {lane: timeline.roles.get(lane) or ROLES.get(lane[:1], "") for lane in taking_part},
+        unreleased,
     )
 
 
@@ -364,11 +370,18 @@ def _mark(event: Any, pair: Pair, rids: set[str]) -> tuple[str, str] | None:
     return None
 
 
+def _collective_label(event: trace.CollectiveEntered) -> str:
+    shape = event.shape
+    if isinstance(shape, tuple | list):
+        shape = ", ".join(map(str, shape)) or "empty"
+    return f"{event.kind} ({shape})"
+
+
 def _beats(
     timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float
 ) -> list[Beat]:
     return [
-        Beat(event.node, event.t, index not in timeline.mismatches, f"{event.kind} ({event.shape})")
+        Beat(event.node, event.t, index not in timeline.mismatches, _collective_label(event))
         for index, event in enumerate(timeline.events)
         if isinstance(event, trace.CollectiveEntered)
         and event.node in taking_part

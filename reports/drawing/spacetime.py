@@ -18,26 +18,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from matplotlib import patheffects
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing.frame import HEADROOM, LEASE, PITCH, Frame
 from kvpoll.reports.drawing.legend import ARROW_COLOURS, BAR, MARKS, Legend, draw_legend
 from kvpoll.reports.drawing.reading import (
     Arrow,
     Fault,
-    Story,
-    axes_of,
     findings,
     lane_order,
-    look_of,
     story,
 )
+from kvpoll.reports.drawing.state_bars import draw_bars
 from kvpoll.reports.drawing.style import (
     LINE,
     MARGIN,
@@ -45,10 +42,10 @@ from kvpoll.reports.drawing.style import (
     Places,
     Segment,
     Sheet,
-    Warp,
     centred,
     clock,
 )
+from kvpoll.reports.drawing.time_axis import draw_axis, draw_waits, time_axes
 from kvpoll.spec.trace import Pair
 
 
@@ -74,12 +71,6 @@ ExtraRow = Callable[[Axes, Panel], None]
 
 
 _GUTTER: Final = 18.0
-_HEADROOM: Final = 18.0
-_PITCH: Final = 46.0
-_LEASE: Final = (8.0, 12.0)
-"""Top and bottom of the lease bar, below the middle of its lane."""
-_EDGE: Final = 9.0
-"""Padding at both ends of the time axis, so that a mark at the first instant is whole."""
 _EXTRA_ROW: Final = 134.0
 _ALIKE: Final = 4.0
 """Extra rows share the length of their x axis while the longest is at most this many times the
@@ -88,39 +79,10 @@ shortest.
 _BEAT_APART: Final = 4.0
 _BUNDLE: Final = 14.0
 """Arrows of one label and a common end that leave within this many points share one label."""
-_PASSING: Final = 4.0
-"""Least width of a poll bar: Failed is often left for Retired in the same instant, and must be
-seen.
-"""
 _STUB: Final = 14.0
 """How far an arrow that never arrives leans to the right."""
 _NOTED: Final = ("loop stopped", "illegal fact", "refused")
 """Marks whose label is worth a line of text below the panel."""
-
-
-Corner = tuple[float, float, float]
-"""Left, top and width; the height follows from the lanes."""
-
-
-class _Frame:
-    """Where one panel's times and lanes are on the sheet, and which areas are occupied."""
-
-    def __init__(
-        self, sheet: Sheet, told: Story, time: Warp, lane_names: list[str], at: Corner
-    ) -> None:
-        self.sheet, self.told, self.time = sheet, told, time
-        self.left, self.top, self.width = at
-        self.right = self.left + self.width
-        self.lane_names = lane_names
-        self.floor = self.top + _HEADROOM + _PITCH * len(lane_names)
-        self.places = Places((self.left, self.top, self.right, self.floor))
-        self.segments = _segments(self)
-
-    def x(self, t: float) -> float:
-        return self.left + _EDGE + self.time(t) * (self.width - 2 * _EDGE)
-
-    def y(self, node: str) -> float:
-        return self.top + _HEADROOM + _PITCH * (self.lane_names.index(node) + 0.5)
 
 
 def draw(
@@ -129,6 +91,7 @@ def draw(
     title: str,
     extra: Sequence[ExtraRow] | None = None,
     by_order: bool = False,
+    captions: bool = True,
 ) -> Path:
     """Draw 1 to 4 panels side by side, with common lanes, into ``out`` (.png, .svg or .pdf).
     Returns its path.
@@ -136,7 +99,8 @@ def draw(
     * title: the heading of the figure.
     * extra: each callable adds a row of ordinary axes, and is called with (axes, panel) for each
       panel; see ``gauge_row``.
-    * by_order: space the instants evenly, whatever time lies between them.
+    * by_order: space the instants evenly. A long wait is wider with either spacing.
+    * captions: False leaves out the title, the headings and the sentences below the panels.
 
     The file holds no date and no version, so the same traces give the same bytes. Raises ValueError
     for no panels, more than four, another suffix, or a folder that does not exist.
@@ -147,12 +111,16 @@ def draw(
             f"{out}: a space-time figure has 1 to 4 panels side by side, not {len(panels)}"
         )
     with style.dressed():
-        style.save(compose(panels, title, extra or (), by_order), out)
+        style.save(compose(panels, title, extra or (), by_order, captions), out)
     return out
 
 
 def compose(
-    panels: Sequence[Panel], title: str, extra: Sequence[ExtraRow] = (), by_order: bool = False
+    panels: Sequence[Panel],
+    title: str,
+    extra: Sequence[ExtraRow] = (),
+    by_order: bool = False,
+    captions: bool = True,
 ) -> Figure:
     """The figure that ``draw`` saves, for callers that want it unsaved. Call inside
     ``style.dressed()``.
@@ -161,19 +129,23 @@ def compose(
     stories = [story(panel.events, panel.focus) for panel in panels]
     roles = {lane: role for told in stories for lane, role in told.roles.items()}
     names = sorted(roles, key=lambda lane: lane_order(lane, roles[lane]))
-    axes = [style.evenly(told.anchors) for told in stories] if by_order else axes_of(stories)
+    axes = time_axes(stories, by_order)
     label_width = max([_lane_label_width(name, roles[name]) for name in names], default=0.0)
     left = MARGIN + label_width + 6
     width = (sheet.width - MARGIN - left - _GUTTER * (len(panels) - 1)) / len(panels)
     columns = [left + place * (width + _GUTTER) for place in range(len(panels))]
-    y = _title(sheet, title)
-    top = max(_heading(sheet, panel, x, y, width) for panel, x in zip(panels, columns, strict=True))
+    top = MARGIN
+    if captions:
+        y = _title(sheet, title)
+        top = max(
+            _heading(sheet, panel, x, y, width) for panel, x in zip(panels, columns, strict=True)
+        )
     frames = [
-        _Frame(sheet, told, time, names, (x, top, width))
+        Frame(sheet, told, time, names, (x, top, width))
         for told, time, x in zip(stories, axes, columns, strict=True)
     ]
     _lane_labels(frames[0], roles, label_width)
-    sheet.text(MARGIN + label_width, frames[0].floor + 9.5, "t (s)", style.QUIET, ha="right")
+    sheet.text(MARGIN, frames[0].floor + 9.5, "t (s)", style.QUIET)
     for frame in frames:
         _panel(frame, legend)
     wordless = {
@@ -183,7 +155,7 @@ def compose(
     }
     for frame in frames:
         _arrow_labels(frame, frame.places, wordless, legend)
-    y = max(_findings(frame) for frame in frames)
+    y = max(map(_findings, frames)) if captions else frames[0].floor + 20
     for row in extra:
         y = _extra(sheet, row, panels, columns, y, width)
     return sheet.finish(draw_legend(sheet, legend, y) + MARGIN)
@@ -212,36 +184,38 @@ def _lane_label_width(name: str, role: str) -> float:
     return max(style.text_width_pt(name, style.TEXT_PT, "bold"), style.text_width_pt(role))
 
 
-def _lane_labels(frame: _Frame, roles: dict[str, str], width: float) -> None:
+def _lane_labels(frame: Frame, roles: dict[str, str], width: float) -> None:
     for name in frame.lane_names:
         x, y = MARGIN + width, frame.y(name)
         frame.sheet.text(x, y - 4.5, name, size_pt=style.TEXT_PT, weight="bold", ha="right")
         frame.sheet.text(x, y + 6, roles[name], style.QUIET, ha="right")
 
 
-def _panel(frame: _Frame, legend: Legend) -> None:
+def _panel(frame: Frame, legend: Legend) -> None:
     """Draw one panel except for its arrow labels. What must be legible claims its space first."""
-    for _, path in frame.segments:
+    segments = _segments(frame)
+    for _, path in segments:
         for segment in path:
             frame.places.cross(segment)
+    draw_waits(frame)
     _ground(frame)
-    _bars(frame, legend)
-    _axis(frame)
+    draw_bars(frame, legend)
+    draw_axis(frame)
     _marks_on(frame, legend)
     _beats_on(frame, legend)
     _violation_flags(frame)
     _fault_bands(frame)
-    for arrow, path in frame.segments:
+    for arrow, path in segments:
         _arrow(frame, arrow, path)
         legend.arrows.add(arrow.kind)
     legend.has_cuts |= bool(frame.time.breaks)
 
 
-def _ground(frame: _Frame) -> None:
+def _ground(frame: Frame) -> None:
     sheet = frame.sheet
     for place, name in enumerate(frame.lane_names):
         y = frame.y(name)
-        band = (frame.left, y - _PITCH / 2, frame.right, y + _PITCH / 2)
+        band = (frame.left, y - PITCH / 2, frame.right, y + PITCH / 2)
         sheet.rectangle(band, style.BAND if place % 2 == 0 else style.PAPER, zorder=0)
         if name in frame.told.lanes:
             for begin, end in _lives(frame, name):
@@ -249,14 +223,19 @@ def _ground(frame: _Frame) -> None:
     if frame.told.healed_s is not None:
         x = frame.x(frame.told.healed_s)
         sheet.line(
-            [x, x], [frame.top + 4, frame.floor], style.GREEN, 1.0, linestyle=(0, (6, 3)), zorder=1
+            [x, x],
+            [frame.top + HEADROOM, frame.floor],
+            style.GREEN,
+            1.0,
+            linestyle=(0, (6, 3)),
+            zorder=1,
         )
-        _beside(frame, x, frame.top + 8, "faults over", style.GREEN)
+        _beside(frame, x, frame.top + HEADROOM + PITCH - 8, "faults over", style.GREEN)
     if not frame.lane_names:
         sheet.text(frame.left, frame.top + 8, "no request in this trace", style.QUIET)
 
 
-def _lives(frame: _Frame, name: str) -> Iterator[tuple[float, float]]:
+def _lives(frame: Frame, name: str) -> Iterator[tuple[float, float]]:
     """The intervals in which a lane's process is up."""
     begin: float | None = frame.left
     for mark in frame.told.marks:
@@ -269,139 +248,16 @@ def _lives(frame: _Frame, name: str) -> Iterator[tuple[float, float]]:
         yield begin, frame.right
 
 
-def _beside(frame: _Frame, x: float, y: float, words: str, colour: str) -> None:
+def _beside(frame: Frame, x: float, y: float, words: str, colour: str) -> None:
     """Draw a label just right of x, or else just left of it. It is omitted if neither fits."""
     width = style.text_width_pt(words) + 4
     boxes = [(x + 2, y - 5, x + 2 + width, y + 5), (x - 2 - width, y - 5, x - 2, y + 5)]
     box = frame.places.best(boxes, crossings=99)
     if box is not None:
-        frame.sheet.text(box[0] + 2, y, words, colour)
+        frame.sheet.text(box[0] + 2, y, words, colour, bbox=style.TEXT_BACKING)
 
 
-def _axis(frame: _Frame) -> None:
-    sheet, y = frame.sheet, frame.floor
-    sheet.line([frame.left, frame.right], [y, y], style.QUIET, 0.8, zorder=3)
-    for anchor in frame.told.anchors:
-        sheet.line([frame.x(anchor)] * 2, [y, y + 2], style.NEUTRAL, 0.6, zorder=3)
-    for t, words in _ticks(frame):
-        sheet.line([frame.x(t)] * 2, [y, y + 4], style.QUIET, 0.8, zorder=3)
-        sheet.text(frame.x(t), y + 9.5, words, style.QUIET, ha="center")
-    for begin_s, end_s in frame.time.breaks:
-        if frame.told.begin_s <= begin_s and end_s <= frame.told.end_s:
-            _break(frame, begin_s, end_s)
-
-
-def _break(frame: _Frame, begin_s: float, end_s: float) -> None:
-    """Draw a cut through the lanes where idle time is left out, with the gap's duration
-    above it.
-    """
-    sheet, x = frame.sheet, (frame.x(begin_s) + frame.x(end_s)) / 2
-    top, floor = frame.top + _HEADROOM, frame.floor
-    sheet.rectangle((x - 2.2, top, x + 2.2, floor), style.PAPER, zorder=3)
-    for side in (-2.2, 2.2):
-        sheet.line(
-            [x + side] * 2, [top, floor], style.NEUTRAL, 0.6, linestyle=(0, (2, 2)), zorder=3
-        )
-        sheet.line([x + side - 2, x + side + 2], [floor + 4, floor - 4], style.INK, 1.1, zorder=5)
-    words = _span(end_s - begin_s)
-    width, y = style.text_width_pt(words) + 4, frame.top + 9
-    box = frame.places.best(
-        [centred(x + dx, y, width, 10) for dx in (0, -12, 12, -20, 20)], crossings=99
-    )
-    if box is not None:
-        sheet.text((box[0] + box[2]) / 2, y, words, style.QUIET, ha="center")
-
-
-def _span(seconds: float) -> str:
-    if seconds < 0.9995:
-        return f"{seconds * 1000:.3g} ms"
-    return f"{seconds:.3g} s" if seconds < 1000 else f"{seconds:.0f} s"
-
-
-def _ticks(frame: _Frame) -> list[tuple[float, str]]:
-    """The times that get a label: ends and breaks first, then violations, then any others
-    that fit.
-    """
-    told = frame.told
-    wanted = [told.begin_s, told.end_s]
-    wanted += [t for gap in frame.time.breaks for t in gap if told.begin_s <= t <= told.end_s]
-    wanted += [event.t for event in told.violations]
-    wanted += [told.healed_s] if told.healed_s is not None else []
-    wanted += [bar.begin_s for bar in told.bars if bar.machine == "poll"]
-    wanted += told.anchors
-    room = style.text_width_pt("00.000") + 3
-    chosen: list[float] = []
-    for t in wanted:
-        if all(abs(frame.x(t) - frame.x(other)) >= room for other in chosen):
-            chosen.append(t)
-    chosen.sort()
-    around = [math.inf, *(after - before for before, after in pairwise(chosen)), math.inf]
-    beside = [min(pair) for pair in pairwise(around)]
-    return [(t, clock(t, gap)) for t, gap in zip(chosen, beside, strict=True)]
-
-
-def _bars(frame: _Frame, legend: Legend) -> None:
-    ends = ("Success", "Failed")
-    passing_last = sorted(
-        frame.told.bars, key=lambda bar: (bar.begin_s == bar.end_s, bar.state in ends)
-    )
-    for bar in passing_last:
-        look = look_of(bar)
-        if look is None or bar.end_s < frame.told.begin_s or bar.node not in frame.lane_names:
-            continue
-        (legend.polls if bar.machine == "poll" else legend.leases).add(bar.state)
-        y = frame.y(bar.node)
-        low, high = (-BAR, BAR) if bar.machine == "poll" else _LEASE
-        begin = frame.x(bar.begin_s)
-        box = (
-            begin,
-            y + low,
-            max(frame.x(bar.end_s), begin + (_PASSING if bar.machine == "poll" else 0)),
-            y + high,
-        )
-        passing = bar.begin_s == bar.end_s
-        edge = {"edgecolor": style.PAPER if not look.hatch else style.NEUTRAL, "linewidth": 0.5}
-        frame.sheet.rectangle(
-            box, look.fill, hatch=look.hatch, zorder=2.5 if passing else 2, **edge
-        )
-        frame.places.claim(box)
-        if bar.machine == "poll":
-            _bar_name(frame, box, bar.state, look)
-
-
-def _bar_name(frame: _Frame, box: Box, state: str, look: style.Look) -> None:
-    """Write the state's name, or its short name, in its bar, where it fits and the fewest arrows
-    cross it.
-    """
-    for words in (state, look.short):
-        width = style.text_width_pt(words) + 4
-        spots = [
-            (begin + (end - begin - width) * share, end - begin)
-            for begin, end in _uncut(frame, box[0], box[2])
-            if end - begin >= width + 1
-            for share in (0.5, 0.35, 0.65, 0.2, 0.8, 0.05, 0.95)
-        ]
-        spots.sort(key=lambda spot: -spot[1])
-        boxes = [(x, box[1] + 1, x + width, box[3] - 1) for x, _ in spots]
-        if boxes:
-            x = min(boxes, key=frame.places.crossings)[0]
-            halo = [patheffects.withStroke(linewidth=2.2, foreground=look.fill)]
-            y = (box[1] + box[3]) / 2 - 0.2
-            frame.sheet.text(x + 2, y, words, look.text, zorder=3.5, path_effects=halo)
-            return
-
-
-def _uncut(frame: _Frame, begin: float, end: float) -> list[tuple[float, float]]:
-    """The parts of a stretch of the axis between the cuts of its idle gaps."""
-    cuts = [(frame.x(gap[0]) + frame.x(gap[1])) / 2 for gap in frame.time.breaks]
-    edges = [begin, *(cut for cut in cuts if begin < cut < end), end]
-    return [
-        (left + 2.5 * (left in cuts), right - 2.5 * (right in cuts))
-        for left, right in pairwise(edges)
-    ]
-
-
-def _marks_on(frame: _Frame, legend: Legend) -> None:
+def _marks_on(frame: Frame, legend: Legend) -> None:
     for mark in frame.told.marks:
         look = MARKS.get(mark.kind, MARKS["admitted"])
         x, y = frame.x(mark.at_s), frame.y(mark.node) - (BAR + 5 if look.above else 0)
@@ -410,27 +266,26 @@ def _marks_on(frame: _Frame, legend: Legend) -> None:
         legend.marks.add(mark.kind)
 
 
-def _beats_on(frame: _Frame, legend: Legend) -> None:
+def _beats_on(frame: Frame, legend: Legend) -> None:
     """Draw collectives as ticks below the lease bar. Those that are too close together share a
     tick. A rank's first unlike one is named, if there is room.
     """
     last: dict[tuple[str, bool], float] = {}
     for beat in frame.told.beats:
-        x, y = frame.x(beat.at_s), frame.y(beat.node) + _LEASE[1] + 1.5
+        x, y = frame.x(beat.at_s), frame.y(beat.node) + LEASE[1] + 1.5
         if x - last.get((beat.node, beat.agrees), -math.inf) < _BEAT_APART:
             continue
         if not beat.agrees and (beat.node, False) not in last:
-            words = f"in {beat.label}"
-            box = (x + 4, y - 4, x + 4 + style.text_width_pt(words), y + 6)
-            if frame.places.best([box], crossings=99):
-                frame.sheet.text(x + 4, y + 1, words, style.ALARM)
+            words = f"enters collective: {beat.label}"
+            _beside(frame, x + 1, y + 4, words, style.ALARM)
         last[beat.node, beat.agrees] = x
         colour, width = (style.QUIET, 0.6) if beat.agrees else (style.ALARM, 1.4)
         frame.sheet.line([x, x], [y, y + 3.5], colour, width, zorder=2)
+        frame.places.cross((x, y, x, y + 3.5))
         legend.marks.add("collective" if beat.agrees else "collective of unlike shape")
 
 
-def _violation_flags(frame: _Frame) -> None:
+def _violation_flags(frame: Frame) -> None:
     flagged: set[tuple[str, str]] = set()
     for event in frame.told.violations:
         if (event.invariant, event.node) in flagged:
@@ -440,29 +295,31 @@ def _violation_flags(frame: _Frame) -> None:
         y = frame.y(event.node) - BAR - 8 if event.node in frame.lane_names else frame.top + 9
         steps = [
             (side * part * (width + 1) / 2, dy)
-            for part in range(12)
-            for dy in (0, -6, 30)
+            for part in range(24)
+            for dy in (0, 33)
             for side in (-1, 1)
         ]
         boxes = [
             centred(x + dx, y + dy, width, 12)
             for dx, dy in sorted(steps, key=lambda step: math.hypot(*step))
         ]
-        box = frame.places.best(boxes, crossings=99) or boxes[0]
+        # Of the nearest free places, take the one that the fewest arrows cross.
+        nearest = [box for box in boxes if frame.places.free(box)][:4]
+        box = frame.places.best(nearest, crossings=99) or boxes[0]
         frame.sheet.flag(box, event.invariant)
-        top = frame.top + (_HEADROOM if event.node in frame.lane_names else 9)
+        top = frame.top + (HEADROOM if event.node in frame.lane_names else 9)
         frame.sheet.line(
             [x, x], [top, frame.floor], style.ALARM, 0.9, linestyle=(0, (1, 2)), zorder=3.2
         )
 
 
-def _fault_bands(frame: _Frame) -> None:
+def _fault_bands(frame: Frame) -> None:
     for fault in frame.told.faults:
         x0 = frame.x(fault.begin_s)
         x1 = max(frame.x(fault.end_s), x0 + 4)
         for name in {*fault.struck, *fault.severed}:
             y, struck = frame.y(name), name in fault.struck
-            box = (x0, y - _PITCH / 2 + 1, x1, y + _PITCH / 2 - 1)
+            box = (x0, y - PITCH / 2 + 1, x1, y + PITCH / 2 - 1)
             hatch = "" if struck else "///"
             frame.sheet.rectangle(
                 box,
@@ -476,10 +333,10 @@ def _fault_bands(frame: _Frame) -> None:
         _fault_name(frame, fault, x0, frame.y(first))
 
 
-def _fault_name(frame: _Frame, fault: Fault, x0: float, y: float) -> None:
+def _fault_name(frame: Frame, fault: Fault, x0: float, y: float) -> None:
     words = fault.kind.replace("_", " ")
     width = style.text_width_pt(words) + 3
-    rows = (y - _PITCH / 2 + 7, y + _PITCH / 2 - 6, y - BAR - 6)
+    rows = (y - PITCH / 2 + 7, y + PITCH / 2 - 6, y - BAR - 6)
     boxes = [
         (x, row - 5, x + width, row + 5)
         for row in rows
@@ -490,8 +347,8 @@ def _fault_name(frame: _Frame, fault: Fault, x0: float, y: float) -> None:
         for row in rows
         for step in range(-20, 20)
     ]
-    # further left it would seem to name something else
-    boxes = [box for box in boxes if box[2] >= x0 - 6]
+    # further away it would seem to name something else
+    boxes = [box for box in boxes if box[2] >= x0 - 6 and box[0] <= frame.x(fault.end_s) + 2]
     box = frame.places.best(boxes, crossings=99)
     if box is not None:
         frame.sheet.text(
@@ -499,7 +356,7 @@ def _fault_name(frame: _Frame, fault: Fault, x0: float, y: float) -> None:
         )
 
 
-def _segments(frame: _Frame) -> list[tuple[Arrow, list[Segment]]]:
+def _segments(frame: Frame) -> list[tuple[Arrow, list[Segment]]]:
     """Each arrow with the strokes that draw it: one, or two for a request that is answered."""
     found = []
     for arrow in frame.told.arrows:
@@ -527,22 +384,22 @@ def _segments(frame: _Frame) -> list[tuple[Arrow, list[Segment]]]:
     return found
 
 
-def _stroke(frame: _Frame, source: str, target: str, x0: float, x1: float) -> Segment:
+def _stroke(frame: Frame, source: str, target: str, x0: float, x1: float) -> Segment:
     down = frame.y(target) > frame.y(source)
     return (x0, _rim(frame, source, down), x1, _rim(frame, target, not down))
 
 
-def _rim(frame: _Frame, node: str, below: bool) -> float:
+def _rim(frame: Frame, node: str, below: bool) -> float:
     """Where arrows touch a lane: at the rim of its bars, or near the line of a lane that
     has none.
     """
     y = frame.y(node)
     if node[:1] in ("R", "B"):
         return y + 3 if below else y - 3
-    return y + _LEASE[1] if below else y - BAR
+    return y + LEASE[1] if below else y - BAR
 
 
-def _arrow(frame: _Frame, arrow: Arrow, path: list[Segment]) -> None:
+def _arrow(frame: Frame, arrow: Arrow, path: list[Segment]) -> None:
     colour = _arrow_colour(arrow)
     sheet, last = frame.sheet, path[-1]
     if arrow.kind == "write":
@@ -565,7 +422,7 @@ def _arrow_colour(arrow: Arrow) -> str:
 
 
 def _arrow_labels(
-    frame: _Frame, places: Places, wordless: set[str], legend: Legend | None
+    frame: Frame, places: Places, wordless: set[str], legend: Legend | None
 ) -> set[str]:
     """Label each bundle of arrows: with text where it fits, else with a number that the legend
     explains.
@@ -575,7 +432,7 @@ def _arrow_labels(
     alike.
     """
     failed: set[str] = set()
-    for arrow, path in _bundled(frame.segments):
+    for arrow, path in _bundled(_segments(frame)):
         segment = path[0] if arrow.kind == "request" else path[-1]
         if arrow.label in wordless:
             _number_arrow(frame, places, arrow, segment, legend)
@@ -583,8 +440,15 @@ def _arrow_labels(
         box = places.best(_word_boxes(arrow, segment), crossings=0)
         if box is None:
             failed.add(arrow.label)
+            _number_arrow(frame, places, arrow, segment, legend)
         elif legend is not None:
-            frame.sheet.text(box[0] + 2, (box[1] + box[3]) / 2, arrow.label, _label_colour(arrow))
+            frame.sheet.text(
+                box[0] + 2,
+                (box[1] + box[3]) / 2,
+                arrow.label,
+                _label_colour(arrow),
+                bbox=style.TEXT_BACKING,
+            )
     return failed
 
 
@@ -618,13 +482,16 @@ def _along(segment: Segment, share: float) -> tuple[float, float]:
 def _word_boxes(arrow: Arrow, segment: Segment) -> list[Box]:
     width, gap = style.text_width_pt(arrow.label) + 4, 4 if arrow.kind == "write" else 2
     spots = [_along(segment, share) for share in (0.5, 0.4, 0.6, 0.3, 0.7, 0.2, 0.8)]
+    x0, y0, x1, y1 = segment
+    # A slanted arrow would cut the corner of its own label.
+    gap += min(6, math.ceil(5 * abs((x1 - x0) / (y1 - y0))))
     right = [(x + gap, y - 5, x + gap + width, y + 5) for x, y in spots]
     left = [(x - gap - width, y - 5, x - gap, y + 5) for x, y in spots]
     return [*right, *left]
 
 
 def _number_arrow(
-    frame: _Frame, places: Places, arrow: Arrow, path: Segment, legend: Legend | None
+    frame: Frame, places: Places, arrow: Arrow, path: Segment, legend: Legend | None
 ) -> None:
     shares = [0.5 + sign * step / 20 for step in range(9) for sign in (1, -1)]
     discs = [centred(*_along(path, share), 11.6, 11.6) for share in shares]
@@ -635,7 +502,7 @@ def _number_arrow(
         frame.sheet.badge((disc[0] + disc[2]) / 2, (disc[1] + disc[3]) / 2, number, colour)
 
 
-def _findings(frame: _Frame) -> float:
+def _findings(frame: Frame) -> float:
     y = frame.floor + 26
     broken = findings(frame.told)
     for text in broken or ["no violation for this request"]:

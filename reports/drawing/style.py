@@ -170,6 +170,8 @@ Picture = Callable[[float, float], None]
 MARGIN: Final = 10.0
 LINE: Final = 11.5
 SWATCH: Final = 20.0
+TEXT_BACKING: Final = {"facecolor": PAPER, "linewidth": 0, "pad": 0.6, "alpha": 0.85}
+"""A text's ``bbox``, which keeps lines from running through it."""
 
 
 class Sheet:

@@ -19,6 +19,8 @@ from kvpoll.spec.trace import Pair
 ROLES: Final = {"R": "router", "B": "bootstrap", "P": "prefill", "D": "decode"}
 """The first letter of a simulated node's name -> its role, in the order of the lanes."""
 
+FINAL_STATES: Final = ("Success", "Failed")
+
 _NAMED_BY_ROLE: Final = re.compile(r"[RBPD]\d*(/|$)")
 
 _ABOUT_A_TARGET: Final = (
@@ -134,7 +136,8 @@ class Timeline:
         node.
 
         A violation that names no request belongs to the event that caused it. A leak, which is
-        found when a node is inspected, belongs to the oldest request that is stuck there.
+        found when a node is inspected, belongs to the oldest request that is stuck there. A
+        mismatched collective belongs to the request that its ranks have queued differently.
         """
         surveyed = {(event.t, event.node) for _, event in self._of(trace.Surveyed)}
         found: dict[int, Pair | None] = {}
@@ -148,9 +151,53 @@ class Timeline:
             found[index] = (
                 event.pair
                 or cause
+                or self._disputed(index)
                 or (self._stuck(event.node, index) if where in surveyed else None)
             )
         return found
+
+    def collective_before(self, violation: int) -> list[int]:
+        """Return each rank's entry into the mismatched collective that a violation reports."""
+        if violation - 1 not in self.mismatches:
+            return []
+        return next(entries for entries in self._mismatched if violation - 1 in entries)
+
+    def _disputed(self, violation: int) -> Pair | None:
+        """Return the request that changed queues last, preferably one on which the ranks differ."""
+        entries = {self.events[index].node: index for index in self.collective_before(violation)}
+        if not entries:
+            return None
+        queues: dict[Pair | None, dict[str, str]] = {}
+        for index, event in self._of(trace.Queued):
+            if index < entries.get(event.node, 0):
+                by_rank = queues.pop(self.pairs[index], dict.fromkeys(entries, ""))
+                queues[self.pairs[index]] = by_rank | {event.node: event.entered}
+        differing = [pair for pair, by_rank in queues.items() if len(set(by_rank.values())) > 1]
+        return next(reversed(differing or list(queues)), None)
+
+    @cached_property
+    def unreleased(self) -> list[tuple[str, Pair]]:
+        """Each rank and request whose state or pages are left after the final check for leaks.
+
+        A trace that ends before that check has none, since its requests may still finish.
+        """
+        leaking = {
+            event.node
+            for _, event in self._of(trace.Surveyed)
+            if any(entries for _, entries in event.tables)
+        }
+        states = {
+            (event.node, event.incarnation.pair): event.poll_after
+            for _, event in self._of(trace.Stepped)
+        }
+        ended = {"Absent", "Retired"}
+        if ended.isdisjoint(states.values()):
+            # The trace of a connector does not record that a finished request is cleared.
+            ended.update(FINAL_STATES)
+        lasting = {(span.node, span.pair) for span in self.spans if span.end == self.last}
+        left = {key for key in lasting if states[key] not in ended}
+        left |= {(hold.node, hold.pair) for hold in self.holds if hold.is_open and hold.pages}
+        return sorted((node, pair) for node, pair in left if node in leaking)
 
     def _stuck(self, node: str, index: int) -> Pair | None:
         live = (
@@ -429,7 +476,12 @@ class Timeline:
 
     @cached_property
     def mismatches(self) -> set[int]:
-        """The CollectiveEntered events of collectives whose ranks differ in kind or shape.
+        """The CollectiveEntered events of collectives whose ranks differ in kind or shape."""
+        return {index for entries in self._mismatched for index in entries}
+
+    @cached_property
+    def _mismatched(self) -> list[list[int]]:
+        """The ``mismatches``, by collective.
 
         A process that restarts numbers its collectives from the beginning.
         """
@@ -443,9 +495,7 @@ class Timeline:
                 entered[event.group, stops[engine], event.sequence][index] = repr(
                     (event.kind, event.shape)
                 )
-        return {
-            index for forms in entered.values() if len(set(forms.values())) > 1 for index in forms
-        }
+        return [list(forms) for forms in entered.values() if len(set(forms.values())) > 1]
 
 
 def _begin(each: Link | Hold | Span) -> int:
