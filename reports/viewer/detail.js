@@ -22,7 +22,8 @@ function describe(run, event, invariants) {
   if (Object.hasOwn(invariants, invariant)) add("Must hold", invariants[invariant]);
   if (step) add(`Earlier, on ${step.node.name}`, ...step.detail[1].filter(row => canBreak(row, event)).map(row => tableRow(run, row)));
   add("Row taken", ...rows.map(row => tableRow(run, row)));
-  if (!step) for (const [name, value] of facts) add(name, value);
+  for (const [name, value] of facts) add(name, value);
+  add("Leads to it", ...(event.leads ?? []).slice(0, OWNERS_MAX).map(leadLine));
   if (event.node.lanes.length === 1) {
     const states = ["poll", "lease"].map(machine => run.stateAt(event.request, lane, machine, event.index));
     if (type !== "Stepped" && states[0]) add("State here", states.filter(Boolean).join(", lease "));
@@ -30,6 +31,10 @@ function describe(run, event, invariants) {
   }
   const heading = `${event.node.name}: ${invariant ? `${invariant} violated` : label}`;
   return [element("h3", "", heading), element("div", "where", where.join(" · ")), list];
+}
+
+function leadLine({event, part}) {
+  return element("div", "", `${event.t.toFixed(4)} s, ${event.node.name}: ${event.note.label} (${part})`);
 }
 
 /** A row of a table. Its defect is pointed out only if it can explain a violation of this run. */

@@ -74,7 +74,9 @@ class LanePainter {
       pen.fillRect(x, extent[0], width, extent[1]);
       pen.strokeRect(x, extent[0], width, extent[1]);
       pen.globalAlpha = 1;
-      if (isPoll) this.nameBar([span.state, look.short], isOver ? colour.ink : look.text, x, ...extent);
+      const seconds = this.run.events[span.end].t - this.run.events[span.begin].t;
+      const timed = seconds >= PAUSE_S && !isOver ? [`${span.state} for ${formatSeconds(seconds)}`] : [];
+      if (isPoll) this.nameBar([...timed, span.state, look.short], isOver ? colour.ink : look.text, x, ...extent);
     }
     pen.fillStyle = colour.ink;
     for (const hold of this.run.holdsOf.get(request) ?? []) {

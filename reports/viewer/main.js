@@ -39,9 +39,20 @@ class Viewer {
     if (request === null && pane.run.opening) this.setRequest(pane.run.opening.request);
     else if (request === null && (linked ?? first)) this.setSubject(pane.run, linked ?? first);
     else this.setRequest(request ?? pane.run.requests[pane.run.focus]?.name);
+    if (request === null && !linked && first) this.hideBystanders(pane.run, first);
     this.filter();
     const asked = request === null ? first : pane.events.find(event => event.note.tone === "violation");
     if (linked ?? asked) this.reveal(pane, linked ?? asked);
+  }
+
+  /** When ranks disagree, hides the ranks of the other side, which would push them out of sight. */
+  hideBystanders(run, violation) {
+    const entries = (violation.leads ?? []).filter(({event}) => event.note.type === "CollectiveEntered");
+    if (!entries.length) return;
+    const otherSide = run.lanes[violation.node.lanes[0]]?.role === "decode" ? "prefill" : "decode";
+    const bystanders = run.lanes.filter(lane => lane.role === otherSide);
+    if (bystanders.length > 1) this.hiddenLanes = new Set(bystanders.map(lane => lane.name));
+    for (const box of byId("ranks").querySelectorAll("input")) box.checked = !this.hiddenLanes.has(box.value);
   }
 
   setRequest(name) {
@@ -59,10 +70,11 @@ class Viewer {
     byId("story").textContent = data.story;
     byId("command").textContent = data.command;
     byId("spacing").value = data.byOrder ? "order" : "time";
+    byId("show-overview").checked = runs.some(isLong);
     byId("compare").checked = runs.length > 1;
     byId("compare").parentElement.hidden = runs.length < 2;
     byId("next-violation").disabled = runs.every(run => run.first === null);
-    const violations = runs.flatMap(run => run.events.filter(event => event.note.invariant).map(event => [run.requests[event.request]?.name, event.note.invariant]));
+    const violations = runs.flatMap(run => run.events.filter(event => event.note.invariant).map(event => [run.requests[event.subject]?.name, event.note.invariant]));
     const broken = groupBy(violations, ([name]) => name);
     byId("request").append(new Option("all", ALL));
     this.requestNames.forEach((name, number) => {
@@ -141,8 +153,16 @@ class Viewer {
     byId("ranks").firstElementChild.textContent = this.hiddenLanes.size ? `Ranks (${this.hiddenLanes.size} hidden)` : "Ranks";
     document.querySelector("main").classList.toggle("comparing", isComparing);
     for (const pane of this.panes) pane.root.hidden = !isComparing && pane !== this.active;
+    this.showOverview();
     for (const pane of this.shown) pane.filter(filters, isComparing);
     this.activate(this.active);
+  }
+
+  showOverview() {
+    byId("overview").hidden = !byId("show-overview").checked;
+    if (byId("overview").hidden) return;
+    for (const pane of this.shown) pane.overview ??= overviewOf(pane.run, event => this.reveal(pane, event, true));
+    byId("overview").replaceChildren(...this.shown.map(pane => pane.overview));
   }
 
   /** Makes a pane the one that the keys move, and brings the other to the corresponding event. */

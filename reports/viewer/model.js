@@ -14,6 +14,10 @@ function countBelow(sorted, value) {
   return low;
 }
 
+function formatSeconds(seconds) {
+  return `${seconds < 100 ? Number(seconds.toPrecision(3)) : Math.round(seconds)} s`;
+}
+
 function groupBy(items, keyOf) {
   const groups = new Map();
   for (const item of items) {
@@ -51,6 +55,22 @@ class Run {
     this.faults = data.faults.map(([lanes, ...when]) => ({lanes, ...lasting(...when)}));
     this.violations = this.events.filter(event => event.note.invariant);
     this.downtimes = this.findDowntimes();
+    this.unreleased = new Set(data.unreleased.map(String));
+    for (const [index, leads] of Object.entries(data.leads)) {
+      const violation = this.events[index];
+      violation.leads = Object.entries(leads).map(([lead, part]) => ({event: this.events[lead], part}));
+      for (const {event, part} of violation.leads) event.lead ??= `${violation.note.invariant}: ${part}`;
+    }
+  }
+
+  /** Whether any rank has a state or pages of the request just after an event. */
+  isOpen(request, index) {
+    const states = (this.spansOf.get(request) ?? []).filter(span => span.machine === "poll" && span.state !== "Retired");
+    return [...states, ...this.holdsOf.get(request) ?? []].some(({begin, end}) => begin <= index && index < end);
+  }
+
+  isUnreleased(request, lane) {
+    return this.unreleased.has(String([lane, request]));
   }
 
   /** The stretches in which a lane's process is not running. */
@@ -88,19 +108,22 @@ class Run {
       const begin = mine[0]?.index ?? Infinity, end = mine.findLast(event => event.note.tone !== "routine")?.index ?? -1;
       const setup = events.filter(event => event.index < begin && event.request === ALL && event.note.tone !== "routine" && isNear(event));
       const from = setup.length <= SETUP_MAX ? 0 : begin;
-      const isContext = ({index, note}) => note.tone === "violation" || note.tone === "fault" || (from <= index && index <= end);
+      const isContext = ({index, note, lead}) => lead || note.tone === "violation" || note.tone === "fault" || (from <= index && index <= end);
       events = mine.length ? events.filter(event => event.request === ALL ? isNear(event) && isContext(event) : wanted.has(event.request)) : [];
       lanes = lanes.filter(lane => involved.has(lane));
     }
     const isShown = lane => !hiddenLanes.has(this.lanes[lane].name);
     const isWanted = note => routine || note.tone !== "routine" || (node !== null && ABOUT_A_NODE.includes(note.type));
-    events = events.filter(({node, note}) => isWanted(note) && (!node.lanes.length || node.lanes.some(isShown)));
+    events = events.filter(({node, note, lead}) => (lead || isWanted(note)) && (!node.lanes.length || node.lanes.some(isShown)));
     return {events, lanes: lanes.filter(isShown), requests, node};
   }
 
   /** A node's events that belong to no request, the lanes of the servers that it calls, and the faults of those. */
   around(name) {
     const own = new Set(this.events.find(event => event.node.name === name)?.node.lanes);
+    // A disagreement needs the other ranks too.
+    const leads = this.violations.filter(event => event.node.name === name).flatMap(event => event.leads ?? []);
+    for (const lane of leads.flatMap(({event}) => event.node.lanes)) own.add(lane);
     const called = this.links.filter(link => link.kind === "request" && own.has(link.source)).map(link => link.target);
     const involved = new Set([...own, ...called]);
     const isShown = ({node, note}) => node.name === name || node.lanes.some(lane => (note.tone === "fault" ? involved : own).has(lane));

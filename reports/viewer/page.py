@@ -22,6 +22,7 @@ from typing import Any, Final
 from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
+from kvpoll.reports.viewer.leads import leads_of
 from kvpoll.sim.outcomes.evidence import plain, with_request_names
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec import trace
@@ -33,7 +34,7 @@ from kvpoll.spec.tables import Key
 from kvpoll.spec.trace import Pair
 
 ASSETS: Final = Path(__file__).parent
-SCRIPTS: Final = ("model.js", "lanes.js", "detail.js", "pane.js", "main.js")
+SCRIPTS: Final = ("model.js", "lanes.js", "detail.js", "pane.js", "overview.js", "main.js")
 
 FAULTS: Final = (trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.Healed)
 TROUBLE: Final = (
@@ -125,7 +126,7 @@ def html(
         "byOrder": by_order,
         "invariants": {name: each.sentence for name, each in runs[0].invariants.items()},
         "looks": _looks(runs),
-        "runs": [_run(shown) for shown in runs],
+        "runs": [_run(shown, _common_defects(runs)) for shown in runs],
     }
     packed = gzip.compress(
         json.dumps(data, separators=(",", ":")).encode(), compresslevel=6, mtime=0
@@ -142,6 +143,12 @@ def html(
         script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
         data=base64.b64encode(packed).decode(),
     )
+
+
+def _common_defects(runs: Sequence[Shown]) -> set[str]:
+    """Return the defects that cannot explain a difference between the runs."""
+    names = [{each.name for each in shown.profile.defects} for shown in runs if shown.profile]
+    return set.intersection(*names) if names else set()
 
 
 def _asset(name: str) -> str:
@@ -172,7 +179,7 @@ class _Table(dict[Hashable, int]):
         return self[value]
 
 
-def _run(shown: Shown) -> dict[str, Any]:
+def _run(shown: Shown, common_defects: set[str]) -> dict[str, Any]:
     """One run as model.js reads it. Lanes and requests are referred to by index; -1 is none."""
     timeline = shown.timeline
     events = timeline.events
@@ -188,7 +195,7 @@ def _run(shown: Shown) -> dict[str, Any]:
         "node": [nodes[event.node] for event in events],
         "request": [request[pair] for pair in timeline.pairs],
         "note": [notes[_note(shown, index)] for index in range(len(events))],
-        "detail": [details[_detail(shown, index)] for index in range(len(events))],
+        "detail": [details[_detail(shown, index, common_defects)] for index in range(len(events))],
     }
     first, sentence = shown.headline()
     is_leak = first is not None and getattr(events[first], "invariant", "") == "R1"
@@ -202,6 +209,10 @@ def _run(shown: Shown) -> dict[str, Any]:
         "focus": request.get(timeline.focus, -1),
         "lanes": list(timeline.roles.items()),
         "blamed": {index: request.get(pair, -1) for index, pair in timeline.blamed.items()},
+        "leads": leads_of(timeline),
+        "unreleased": [
+            [lane[node], request[pair]] for node, pair in timeline.unreleased if node in lane
+        ],
         "requests": _requests(timeline, request),
         "nodes": [[node, [lane[name] for name in timeline.lanes_of(str(node))]] for node in nodes],
         "events": columns,
@@ -323,7 +334,7 @@ def _tone(shown: Shown, index: int) -> str:
     return "step" if isinstance(event, trace.Stepped) else "plain"
 
 
-def _detail(shown: Shown, index: int) -> Hashable:
+def _detail(shown: Shown, index: int, common_defects: set[str]) -> Hashable:
     """(facts as heading and value, table rows) of an event."""
     event = shown.timeline.events[index]
     facts, rows = wording.facts(event), shown.rows.get(index)
@@ -335,16 +346,25 @@ def _detail(shown: Shown, index: int) -> Hashable:
             unknown if rows is None else "none: the event is for another attempt or epoch"
         )
     elif isinstance(event, trace.Violated) and shown.profile:
-        suspects = [
-            f"{each.name}: {each.title}"
-            for each in shown.profile.defects
-            if event.invariant in each.breaks
-        ]
-        facts = {"Defects that can break it": "\n".join(suspects)} if suspects else {}
+        facts = _suspects(shown.profile, event.invariant, common_defects)
     effective = [(key, row) for key, row in rows or () if row.end != IGNORED] or rows or ()
     return tuple(facts.items()), tuple(
         _row(shown.profile, event, key, row) for key, row in effective
     )
+
+
+def _suspects(profile: Profile, invariant: str, common_defects: set[str]) -> dict[str, str]:
+    """Return the defects that can break an invariant, first those that the other run lacks."""
+    own: list[str] = []
+    common: list[str] = []
+    for defect in profile.defects:
+        if invariant in defect.breaks:
+            lines = common if defect.name in common_defects else own
+            lines.append(f"{defect.name}: {defect.title}")
+    groups = {"Defects that can break it": common}
+    if own:
+        groups = {"Defects only in this run": own, "Defects in both runs": common}
+    return {heading: "\n".join(lines) for heading, lines in groups.items() if lines}
 
 
 def _row(profile: Profile | None, event: Any, key: Key, row: Row) -> Hashable:

@@ -1,7 +1,8 @@
 // Shows one run and scrolls through it. Only the rows in sight exist in the document, so long runs stay fast.
 
 const ROW_HEIGHT = 20, LABEL_HEIGHT = 14, MARGIN = 16;
-const PAUSE_S = 1; // a rule is drawn where at least this much time passes between two rows
+const PAUSE_S = 1; // a gap is left where at least this much time passes between two rows
+const ROWS_PER_DECADE = 2; // such a gap grows with the logarithm of its duration
 const NAME_LENGTH_MAX = 16; // longer node names are left to the lane's head
 const SHEET_HEIGHT_MAX = 16e6; // browsers cannot lay out much taller elements
 
@@ -35,12 +36,30 @@ class Pane {
     Object.assign(this, this.run.select(filters), {isComparing, byOrder: filters.byOrder});
     const {events} = this, start = events[0]?.t, duration = events.at(-1)?.t - start;
     this.indexes = events.map(event => event.index);
-    this.places = events.map((event, row) => this.byOrder || !duration ? row : (event.t - start) / duration * (events.length - 1));
+    this.pauses = [];
+    if (this.byOrder || !duration) this.placeByOrder();
+    else this.places = events.map(event => (event.t - start) / duration * (events.length - 1));
     const shown = new Set(this.indexes), lanes = new Set(this.lanes);
     this.links = this.run.links.filter(link => shown.has(link.begin) && lanes.has(link.source) && lanes.has(link.target))
       .map(link => ({...link, from: this.placeOf(link.begin), to: this.placeOf(link.end)}));
     this.row = Math.max(0, Math.min(countBelow(this.indexes, index), events.length - 1));
     this.setZoom(this.zoom);
+  }
+
+  /** Gives each event one row, and each pause as many as make it look long. */
+  placeByOrder() {
+    let place = -1;
+    this.places = this.events.map((event, row) => {
+      const seconds = event.t - this.events[row - 1]?.t;
+      if (seconds >= PAUSE_S) {
+        // Idle time after a request has ended must not look like a hang.
+        const isWait = !this.requests.length || this.run.isOpen(this.requests[0], this.events[row - 1].index);
+        const rows = isWait ? 1 + Math.floor(ROWS_PER_DECADE * Math.log10(seconds)) : 1;
+        this.pauses.push({from: place + 0.5, to: place + rows + 0.5, seconds, isWait});
+        place += rows;
+      }
+      return ++place;
+    });
   }
 
   /** The requests whose states are drawn: the filtered one and one related to it, else the selected event's. A node has none. */
@@ -74,7 +93,7 @@ class Pane {
 
   /** Sets the pixels per event, between fitting the whole run and the largest useful size. */
   setZoom(zoom) {
-    const gaps = Math.max(1, this.events.length - 1), fitting = Math.max(1, this.height - 2 * MARGIN) / gaps;
+    const gaps = Math.max(1, this.places.at(-1) ?? 0), fitting = Math.max(1, this.height - 2 * MARGIN) / gaps;
     const most = Math.min(this.byOrder ? 2 * ROW_HEIGHT : Infinity, SHEET_HEIGHT_MAX / gaps);
     this.zoom = Math.min(most, Math.max(zoom, Math.min(fitting, ROW_HEIGHT)));
     this.layOut(true);
@@ -107,7 +126,8 @@ class Pane {
   /** Selects what corresponds to the other pane's selection: its twin, or the place where the two runs part. */
   follow(other) {
     let row = other.row;
-    while (row >= 0 && !other.events[row]?.twin) row--;
+    const isShown = twin => twin && this.indexes[countBelow(this.indexes, twin.index)] === twin.index;
+    while (row >= 0 && !isShown(other.events[row]?.twin)) row--;
     if (row < 0) return this.show(0);
     let own = countBelow(this.indexes, other.events[row].twin.index);
     for (; row < other.row && this.events[own + 1] && !this.events[own + 1].twin; row++) {
@@ -142,6 +162,7 @@ class Pane {
       const parts = name.split(/(?=[/:])/).flatMap(part => [part, element("wbr")]);
       const word = role === "bootstrap" && this.laneWidth < 50 ? "boot" : role;
       const head = element("div", "head lane", element("b", "", ...parts), element("small", "", word), chip(lane, "poll"), chip(lane, "lease"));
+      if (this.run.isUnreleased(request, lane)) head.prepend(element("div", "unreleased", "never released"));
       return sized(Object.assign(head, {title: `${name} (${role})`}), this.laneWidth);
     });
     const [first, second] = shown.map(each => this.run.requests[each]?.name), name = this.run.requests[request]?.name;
@@ -158,6 +179,17 @@ class Pane {
     const height = Math.max(0, Math.min(this.height, this.sheet.offsetHeight - top));
     new LanePainter(this, canvas, top, height).paint();
     this.rows.replaceChildren(...this.labelledRows(top, top + height).map(row => this.rowElement(row)));
+    const isInSight = ({from, to}) => this.placeY(to) > top && this.placeY(from) < top + height;
+    const isLegible = ({from, to}) => (to - from) * this.zoom >= LABEL_HEIGHT;
+    this.rows.append(...this.pauses.filter(isInSight).filter(isLegible).map(pause => this.pauseElement(pause)));
+  }
+
+  pauseElement({from, to, seconds, isWait}) {
+    const made = element("div", isWait ? "pause wait" : "pause", `${formatSeconds(seconds)} later`);
+    made.style.top = `${this.placeY(from)}px`;
+    made.style.height = `${(to - from) * this.zoom}px`;
+    made.style.paddingLeft = `${this.timeWidth + this.lanes.length * this.laneWidth + 14}px`;
+    return made;
   }
 
   /** The rows in sight whose labels do not overlap. The selection comes first, then violations, then faults. */
@@ -177,17 +209,18 @@ class Pane {
   }
 
   rowElement(row) {
-    const {t, note, node, request, twin} = this.events[row];
+    const {t, note, node, request, twin, lead} = this.events[row];
     const height = this.byOrder ? Math.max(LABEL_HEIGHT, Math.min(this.zoom, ROW_HEIGHT)) : LABEL_HEIGHT;
     const time = element("time", "", this.timeWidth ? t.toFixed(t < 1000 ? 4 : 1) : "");
     Object.assign(time.style, {width: `${this.timeWidth}px`, marginRight: `${this.lanes.length * this.laneWidth}px`});
     const tag = request !== ALL && this.requests.length !== 1 ? [element("span", "tag", this.run.requests[request].name)] : [];
     const only = element("span", "only", this.isComparing && !twin ? "+" : "");
     const who = this.timeWidth && node.name.length <= NAME_LENGTH_MAX ? [element("b", "who", node.name)] : [];
-    const isLater = this.byOrder && t - this.events[row - 1]?.t >= PAUSE_S;
+    // Half of the page has no room for a tag beside the states of a step.
+    if (lead && !(this.isComparing && note.tone === "step")) tag.push(element("span", "part", lead));
     // A violation's evidence does not fit in a row. The headline or the detail pane has it.
     const label = note.invariant ? `${note.invariant} violated` : note.label;
-    const made = element("div", `row ${note.tone}${isLater ? " later" : ""}`, time, only, ...who, ...tag, element("span", "label", label));
+    const made = element("div", `row ${note.tone}${lead ? " lead" : ""}`, time, only, ...who, ...tag, element("span", "label", label));
     Object.assign(made, {title: `${node.name}: ${note.label}`, role: "option", ariaSelected: String(row === this.row)});
     Object.assign(made.style, {top: `${this.rowY(row) - height / 2}px`, height: `${height}px`});
     made.dataset.row = row;

@@ -92,6 +92,9 @@ def label(event: Any) -> str:
             )
         case trace.Resulted():
             return "client gets its answer" if event.ok else f"client gets an error: {event.cause}"
+        case trace.Surveyed() if any(entries for _, entries in event.tables):
+            left = (f"{entries} in {name}" for name, entries in event.tables if entries)
+            return f"is idle, but has {', '.join(left)}"
         case trace.HealthReported():
             return "reports healthy" if event.healthy else "reports unhealthy"
     name = type(event).__name__

@@ -175,8 +175,8 @@ def test_filters_zoom_and_spacing(view):
     assert height() <= page.locator(".scroller").bounding_box()["height"]
 
     def gaps():
-        tops = page.locator(".row").evaluate_all("rows => rows.map(row => row.offsetTop)")
-        return {after - before for before, after in pairwise(tops)}
+        tops = page.locator(".row, .pause").evaluate_all("rows => rows.map(row => row.offsetTop)")
+        return {after - before for before, after in pairwise(sorted(tops))}
 
     page.select_option("#spacing", "time")
     assert len(gaps()) > 1
@@ -210,6 +210,32 @@ def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view):
     expect(page.locator(".lane .poll[title]")).to_have_count(0)
     page.click(".headline")
     expect(page.locator("#request option:checked")).to_contain_text("node P0")
+
+    page.locator("#overview button[title^='L1 violated']").first.click()
+    expect(page.locator(SELECTED)).to_have_text("L1 violated")
+
+
+def test_a_disagreement_opens_on_its_ranks_and_its_request(view):
+    page = view("sglang-21299")
+    before, after = panes(page)
+    expect(page.locator("#overview")).to_be_hidden()
+    expect(page.locator("#request option:checked")).to_contain_text("r6 ")
+    expect(before.locator(".lane b")).to_have_text(["R", "B0", *(f"D0/tp{n}" for n in range(4))])
+    expect(before.locator(".lead", has_text="enters collective")).to_have_count(4)
+    expect(before.locator(".detail")).to_contain_text("only in this runqueued-after-lookup")
+    expect(before.locator(".unreleased")).to_have_count(4)
+    expect(after.locator(".unreleased")).to_have_count(0)
+
+    press(page, "End", "PageUp")
+    wait = before.locator(".wait", has_text=re.compile(r"\d{3} s later")).first
+    assert wait.bounding_box()["height"] == 100
+
+
+def test_a_finding_marks_the_release_that_causes_it(view):
+    page = view(Path(__file__).parents[2] / "reports/fuzz/vllm-pull-retry.jsonl")
+    expect(page.locator(".lead .label")).to_have_text(
+        ["releases the request", "posts the write of chunk 0 to D0"]
+    )
 
 
 def test_text_stays_text_and_a_truncated_trace_shows_what_it_has(view, tmp_path):
