@@ -23,7 +23,15 @@ from kvpoll import __version__
 from kvpoll.commands.encoding import escape_unprintable
 from kvpoll.commands.options import Paragraphs, Parser
 from kvpoll.commands.released.flags import rewritten
-from kvpoll.commands.screen import BAD_INPUT, DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen
+from kvpoll.commands.screen import (
+    BAD_INPUT,
+    DEFECT,
+    HOLDS,
+    INCONCLUSIVE,
+    INTERRUPTED,
+    VIOLATED,
+    Screen,
+)
 from kvpoll.spec.blame import blame_of
 from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
@@ -104,6 +112,7 @@ EXIT_STATUSES: Final = {
     VIOLATED: "a check failed",
     BAD_INPUT: "invalid input",
     DEFECT: "internal error",
+    INCONCLUSIVE: "inconclusive",
     INTERRUPTED: "interrupted",
 }
 
