@@ -165,7 +165,9 @@ def explore(
     )
     explored = search(prepared.scenario, prepared.protocol, prepared.profile, limits, tell)
     found = tuple(
-        Counterexample(Violation.of(known, broken.invariant, broken.text), order_of(broken.prefix))
+        Counterexample(
+            Violation.of(known, broken.invariant, broken.evidence), order_of(broken.prefix)
+        )
         for broken in sorted(explored.broken.values(), key=lambda broken: broken.depth)
     )
     words = ["kvpoll", "explore", *prepared.plan.words]

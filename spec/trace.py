@@ -22,6 +22,7 @@ from typing import IO, Any, ClassVar, Final, Literal, NamedTuple, Self, Union
 import msgspec
 
 from kvpoll.spec import file_limits
+from kvpoll.spec.evidence.rendering import Evidence, Remark
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
@@ -544,7 +545,7 @@ class Surveyed(Event, frozen=True):
     overdue: int
 
 
-class Violated(Event, frozen=True):
+class Violated(Event, frozen=True, gc=True, dict=True):
     """An invariant was violated.
 
     invariant: its id.
@@ -555,6 +556,20 @@ class Violated(Event, frozen=True):
     invariant: str
     pair: Pair | None
     text: str
+
+    @functools.cached_property
+    def evidence(self) -> Evidence:
+        """Return what was observed, as data. A trace stores only the text, so this is no field."""
+        return Remark(str(self.text))
+
+    def with_evidence(self, evidence: Evidence) -> Violated:
+        """Return a copy with this evidence, and its text."""
+        copy = self._replace(text=evidence.text)
+        vars(copy)["evidence"] = evidence
+        return copy
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Violated, msgspec.structs.astuple(self), vars(self)
 
 
 EVENTS: Final[dict[str, type[Any]]] = {kind.__name__: kind for kind in Event.__subclasses__()}

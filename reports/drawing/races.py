@@ -24,7 +24,6 @@ from kvpoll.reports.drawing.spacetime import Panel, draw
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.inputs.workload import Arrival
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import Protocol, load
@@ -169,7 +168,7 @@ def _events_of_race(
             subject = (event.invariant, event.pair or event.node)
             if event.invariant in expectation.shows and subject not in reported:
                 reported.add(subject)
-                text = plain(event.invariant, event.text, names)
+                text = event.evidence.plain(names)
                 kept.append(msgspec.structs.replace(event, text=text))
             continue
         message = getattr(event, "route", None) or getattr(event, "message", None)

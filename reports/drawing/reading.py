@@ -18,7 +18,6 @@ from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.drawing.timeline import lane_order as lane_order
 from kvpoll.reports.drawing.timeline import pair_of as pair_of
 from kvpoll.reports.drawing.timeline import pick_focus as pick_focus
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.spec import trace
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair
@@ -415,8 +414,7 @@ def findings(told: Story, most: int = 6) -> list[str]:
         count[key] += 1
     lines = [
         f"{event.invariant} at {clock(event.t, 0.001)} s, {event.node}: "
-        f"{plain(event.invariant, event.text)}"
-        + (f" (and {count[key] - 1} more)" if count[key] > 1 else "")
+        f"{event.evidence.plain()}" + (f" (and {count[key] - 1} more)" if count[key] > 1 else "")
         for key, event in first.items()
     ]
     return lines if len(lines) <= most else [*lines[:most], f"and {len(lines) - most} more"]

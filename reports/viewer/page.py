@@ -23,11 +23,10 @@ from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
 from kvpoll.reports.viewer.leads import leads_of
-from kvpoll.sim.outcomes.evidence import plain, with_request_names
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec import trace
+from kvpoll.spec.evidence.rendering import Remark
 from kvpoll.spec.invariants import INVARIANTS, Invariant
-from kvpoll.spec.invariants.monitor import pairs_in
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import IGNORED, Row
 from kvpoll.spec.tables import Key
@@ -101,7 +100,7 @@ class Shown:
     def evidence(self, event: trace.Violated) -> str:
         """Return what a violation saw, with the request names of the rest of the page."""
         pulls = self.profile is not None and self.profile["transfer"] == "pull"
-        return plain(event.invariant, event.text, self.timeline.names, pulls=pulls)
+        return event.evidence.plain(self.timeline.names, pulls=pulls)
 
 
 def html(
@@ -287,7 +286,7 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
         related[link.pair].append(owner)
     for event in timeline.events:
         if isinstance(event, trace.Violated):
-            named = pairs_in(event.text)
+            named = event.evidence.pairs
             related[event.pair] += [
                 pair for pair in named if pair != event.pair and pair in request
             ]
@@ -311,7 +310,7 @@ def _note(shown: Shown, index: int) -> tuple[str, str, str, str]:
     if isinstance(event, trace.Violated):
         label = f"{event.invariant} violated: {shown.evidence(event)}"
     else:
-        label = with_request_names(wording.label(event), shown.timeline.names)
+        label = Remark(wording.label(event)).plain(shown.timeline.names)
     return type(event).__name__, label, _tone(shown, index), getattr(event, "invariant", "")
 
 

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import format_pair
+from kvpoll.spec.evidence.rendering import format_pair
 
 RANGES_MAX: Final = 8
 

@@ -20,6 +20,9 @@ from kvpoll.sim.explorer.moves import HEAL
 from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
 from kvpoll.sim.explorer.system import Move
 from kvpoll.sim.explorer.tables import Ints, Numbers
+from kvpoll.spec.evidence.liveness import NeverHealed
+from kvpoll.spec.evidence.rendering import Evidence
+from kvpoll.spec.evidence.upkeep import NeverIdle
 
 PROMPT: Final = ("L2", "S6", "L9")
 """The invariants with a bound of seconds. They must hold without any deadline passing, and without
@@ -38,12 +41,12 @@ class Obligation(NamedTuple):
     """Something that must not stay open for ever.
 
     owing: for each state, whether it is open there.
-    text: the message of its violation.
+    evidence: that of its violation.
     """
 
     invariant: str
     owing: npt.NDArray[np.bool_]
-    text: str
+    evidence: Evidence
 
 
 def liveness_violations(search: Search, only: tuple[str, ...] | None = None) -> dict[str, Broken]:
@@ -87,7 +90,7 @@ def _pending(search: Search, rows: Numbers) -> Iterator[Obligation]:
         for key in sorted(keys, key=repr):
             is_pending = np.array([key in value.pending for value in values], np.bool_)
             first = values[int(is_pending.argmax())].pending[key]
-            yield Obligation(judge.invariant, owing=is_pending[rows[:, place]], text=first.text)
+            yield Obligation(judge.invariant, is_pending[rows[:, place]], first.evidence)
 
 
 def _recovery(search: Search, rows: Numbers) -> Iterator[Obligation]:
@@ -98,7 +101,7 @@ def _recovery(search: Search, rows: Numbers) -> Iterator[Obligation]:
     values = search.values[place].values
     healed = [value.violated is not None or value.thaw()["_healed"] for value in values]
     owing = ~np.array(healed, np.bool_)[rows[:, place]]
-    yield Obligation(RECOVER, owing, "the faults have stopped, but the restarts are never done")
+    yield Obligation(RECOVER, owing, NeverHealed())
 
 
 def _holdings(search: Search, rows: Numbers) -> Iterator[Obligation]:
@@ -113,11 +116,7 @@ def _holdings(search: Search, rows: Numbers) -> Iterator[Obligation]:
                 entries for event in search.survey(place, value) for _, entries in event.tables
             )
         if held.any():
-            yield Obligation(
-                "R1",
-                held[rows[:, place]],
-                f"{cell.name} never comes to rest, and holds something for ever",
-            )
+            yield Obligation("R1", held[rows[:, place]], NeverIdle(cell.name))
 
 
 def _is_retry(move: Move) -> bool:
@@ -145,12 +144,12 @@ def _find_lasso(
         return None
     prefix = path_to(lasso.start) + _taken(search, rows, lasso.prefix)
     cycle = _taken(search, rows, lasso.cycle)
-    text = obligation.text
+    evidence = obligation.evidence
     place = search.places.get(obligation.invariant)
     if place is not None:
         pending = search.values[place].values[rows[lasso.knot, place]].pending
-        text = next((violated.text for violated in pending.values()), text)
-    return Broken(obligation.invariant, text, prefix, cycle)
+        evidence = next((violated.evidence for violated in pending.values()), evidence)
+    return Broken(obligation.invariant, evidence, prefix, cycle)
 
 
 def graph_of(search: Search) -> Graph:

@@ -37,6 +37,7 @@ from kvpoll.sim.explorer.tables import (
 )
 from kvpoll.sim.explorer.visited import Visited
 from kvpoll.sim.simulator.collector import collecting_rarely
+from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.trace import Surveyed
 
 BLOCK: Final = 1 << 15
@@ -87,9 +88,14 @@ class Broken:
     """
 
     invariant: str
-    text: str
+    evidence: Evidence
     prefix: list[Taken]
     cycle: list[Taken] = field(default_factory=list)
+
+    @property
+    def text(self) -> str:
+        """The sentence of its evidence."""
+        return self.evidence.text
 
     @property
     def depth(self) -> int:
@@ -491,7 +497,7 @@ class Search:
         events = [*self.system.start, *(event for step in path for event in step.outcome.events)]
         reports = {judge.invariant: judge.hear(events).violated for judge in judges or self.judges}
         return {
-            name: Broken(name, violated.text, path)
+            name: Broken(name, violated.evidence, path)
             for name, violated in reports.items()
             if violated is not None
         }
@@ -535,7 +541,7 @@ class Search:
                     if violated is not None and name not in found:
                         end = Outcome((), f"{event.node} is idle and is looked at", events=(event,))
                         path = [*path_to(state), Taken(SURVEY, end, state)]
-                        found[name] = Broken(name, violated.text, path)
+                        found[name] = Broken(name, violated.evidence, path)
         return found
 
     # -- paths and graph

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -15,12 +16,12 @@ from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.doubts import unfired_in, untested_in_run, untested_in_search
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
 from kvpoll.sim.outcomes.steps import steps_of
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.sim.simulator.run import Outcome
+from kvpoll.spec.evidence.rendering import Evidence, Remark
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.invariants.coverage import Coverage, never_called, unchecked
 from kvpoll.spec.source import BadInput
@@ -53,15 +54,30 @@ class Violation:
 
     @classmethod
     def of(cls, known: Mapping[str, Invariant], invariant: str, *evidence: Any) -> Violation:
-        """The violation of a known invariant; ``evidence`` are the fields from ``text`` on."""
-        return cls(invariant, known[invariant].name, known[invariant].sentence, *evidence)
+        """The violation of a known invariant.
+
+        evidence: the fields from ``text`` on. The first may be an ``Evidence`` instead.
+        """
+        seen, *place = evidence
+        if not isinstance(seen, Evidence):
+            seen = Remark(seen)
+        broken = known[invariant]
+        violation = cls(invariant, broken.name, broken.sentence, seen.text, *place)
+        # This is no field, so that ``dataclasses.asdict`` gives plain JSON values.
+        vars(violation)["evidence"] = seen
+        return violation
+
+    @functools.cached_property
+    def evidence(self) -> Evidence:
+        """What was seen, as a ``kind`` and typed fields. Unlike ``text``, it is never reworded."""
+        return Remark(self.text)
 
     def __str__(self) -> str:
         return self.describe()
 
     def describe(self, names: Mapping[Pair, str] | None = None, *, pulls: bool = False) -> str:
         """Say what was required and seen. names: ids of requests. pulls: the protocol was pull."""
-        seen = plain(self.invariant, self.text, names, pulls=pulls)
+        seen = self.evidence.plain(names, pulls=pulls)
         title = self.invariant if self.name == self.invariant else f"{self.invariant} ({self.name})"
         symptom = f": {SYMPTOMS[self.invariant]}" if self.invariant in SYMPTOMS else ""
         where = "" if self.t is None else f" at {self.t:,.3f} s on {self.node}"
@@ -92,7 +108,7 @@ class RunResult:
         """The first violation of each invariant, in order of time."""
         known, counts = self.prepared.protocol.invariants, self.outcome.counts
         return tuple(
-            Violation.of(known, name, found.text, found.t, found.node, counts.get(name, 1))
+            Violation.of(known, name, found.evidence, found.t, found.node, counts.get(name, 1))
             for name, found in by_first_violation(self.outcome.violations)
         )
 
@@ -272,7 +288,7 @@ class ShrinkResult:
         """The violation in the minimized run."""
         seen = self.judge.seen
         return Violation.of(
-            self.prepared.protocol.invariants, seen.invariant, seen.text, seen.t, seen.node
+            self.prepared.protocol.invariants, seen.invariant, seen.evidence, seen.t, seen.node
         )
 
     @property

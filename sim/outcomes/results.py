@@ -123,6 +123,7 @@ def violation_objects(
             "t": found.t,
             "node": found.node,
             "text": found.text,
+            "evidence": found.evidence.as_json(),
             "times": counts.get(name, 1),
         }
         for name, found in by_first_violation(first)

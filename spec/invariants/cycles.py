@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import TimedMonitor, format_pair
+from kvpoll.spec.evidence import liveness
+from kvpoll.spec.invariants.monitor import TimedMonitor
 from kvpoll.spec.trace import Pair
 
 
@@ -45,9 +46,12 @@ class NoCycle(TimedMonitor):
             stuck = left
         if expected in stuck:
             other = next(wait for wait in stuck if wait.pair == expected.holders[0])
-            text = (
-                f"{format_pair(expected.pair)} waits for {expected.resource}, which depends on "
-                f"{format_pair(other.pair)}; that waits on {other.node} for {other.resource}, "
-                f"and none of {len(pairs)} requests can go on"
+            evidence = liveness.Deadlock(
+                request=expected.pair,
+                resource=expected.resource,
+                holder=other.pair,
+                holder_node=other.node,
+                holder_needs=other.resource,
+                count=len(pairs),
             )
-            self.violate(deadline, expected.node, expected.pair, text)
+            self.violate(deadline, expected.node, expected.pair, evidence)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness
 from kvpoll.spec.invariants.monitor import LIVE_POLLS, Cut, Kind, Recent, with_servers
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
@@ -93,8 +94,8 @@ class ClientLeaves(PatientMonitor):
         request = self._admitted.get(pair)
         if request is not None and not request.may_compute:
             del self._admitted[pair]
-            text = f"the prompt is still computed {self.bounds.stall_s:g} s after its client left"
-            self.violate(event.t, event.node, pair, text)
+            evidence = liveness.ComputedForNobody(self.bounds.stall_s)
+            self.violate(event.t, event.node, pair, evidence)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         for request in self._admitted.values():
@@ -127,8 +128,8 @@ class ClientLeaves(PatientMonitor):
             if node in prefill and request.has_lost_decode:
                 self._tally.relax("end_not_reported", pair)
             else:
-                text = f"the request is still open {self.bounds.stall_s:g} s after its client left"
-                self.violate(deadline, node, pair, text)
+                evidence = liveness.OpenForNobody(self.bounds.stall_s)
+                self.violate(deadline, node, pair, evidence)
 
         request.cuts.clear()
         request.due = None

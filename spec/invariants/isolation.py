@@ -6,6 +6,7 @@ import math
 from collections import deque
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness
 from kvpoll.spec.invariants.healthy import HealthyRequests
 from kvpoll.spec.invariants.monitor import (
     Kind,
@@ -88,18 +89,15 @@ class Served(HealthyRequests):
         if admitted is None:
             return
         for node, cause in failures.items():
-            text = (
-                f"request {admitted.rid} failed on a rank that sends no KV ({cause}), "
-                "and nothing had been done to it"
-            )
-            self.violate(t, node, pair, text)
+            evidence = liveness.NeedlessDummyFailure(admitted.rid, cause)
+            self.violate(t, node, pair, evidence)
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
         if _is_refused_retry(event):
             self._tally.exempt("retry", event.pair)
             return
-        text = f"request {event.rid} failed ({event.cause}), and nothing had been done to it"
-        self.violate(event.t, event.node, event.pair, text)
+        evidence = liveness.NeedlessFailure(event.rid, event.cause)
+        self.violate(event.t, event.node, event.pair, evidence)
 
 
 class Isolated(HealthyRequests, TimedMonitor):
@@ -128,11 +126,8 @@ class Isolated(HealthyRequests, TimedMonitor):
         if _is_refused_retry(event):
             self._tally.exempt("retry", event.pair)
         elif self._was_disturbed:
-            text = (
-                f"request {event.rid} failed ({event.cause}), "
-                "although its own ranks and links were healthy"
-            )
-            self.violate(event.t, event.node, event.pair, text)
+            evidence = liveness.BystanderFailed(event.rid, event.cause)
+            self.violate(event.t, event.node, event.pair, evidence)
 
     def on_admitted(self, event: trace.Admitted) -> None:
         super().on_admitted(event)
@@ -184,11 +179,8 @@ class Isolated(HealthyRequests, TimedMonitor):
             later = since_t + bound_s if self._was_disturbed else math.inf
             self.expect_sooner(min(later, deadline + self.bounds.stall_s), expected)
             return
-        text = (
-            f"request {expected.rid} has not moved for {bound_s:g} s, "
-            "although its own ranks and links are healthy"
-        )
-        self.violate(deadline, expected.node, expected.pair, text)
+        evidence = liveness.BystanderStalled(expected.rid, bound_s)
+        self.violate(deadline, expected.node, expected.pair, evidence)
 
     def _last_progress(self, admitted: trace.Admitted, t: float) -> tuple[float, float]:
         """Return when a request or its queue last moved, and how long the next move may take."""

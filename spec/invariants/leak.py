@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import upkeep
 from kvpoll.spec.invariants.monitor import (
     GONE,
     OPENING,
@@ -244,17 +245,12 @@ class QuiesceZero(PatientMonitor):
             return
         del self._holdings[pair]
         for node in late:
-            self.violate(
-                deadline,
-                node,
-                pair,
-                f"its pages are still held {bound_s:g} s after the client got its answer",
-            )
+            self.violate(deadline, node, pair, upkeep.PagesHeld(bound_s))
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
-        left = [f"{entries} in {name}" for name, entries in event.tables if entries]
+        left = [upkeep.Entries(name, entries) for name, entries in event.tables if entries]
         if left:
-            self.violate(event.t, event.node, None, f"left on an idle node: {', '.join(left)}")
+            self.violate(event.t, event.node, None, upkeep.Leftovers(tuple(left)))
 
 
 class BoundedMaps(TimedMonitor):
@@ -304,9 +300,7 @@ class BoundedMaps(TimedMonitor):
         rooms[pair[0]] = (pair, event.t)
         self.expect(event.t + self.bounds.ownerless_s, (event.node, pair, event.t))
         if len(rooms) == most + 1:
-            self.violate(
-                event.t, event.node, pair, f"{len(rooms)} rooms that nobody opened (at most {most})"
-            )
+            self.violate(event.t, event.node, pair, upkeep.TooManyOwnerless(len(rooms), most))
 
     def lapse(self, deadline: float, expected: tuple[str, Pair, float]) -> None:
         node, pair, since = expected
@@ -318,11 +312,8 @@ class BoundedMaps(TimedMonitor):
             self._tally.relax("renewed", pair)
             self.expect(deadline + self.bounds.ownerless_s, expected)
         else:
-            text = (
-                f"nobody opened the room within {self.bounds.ownerless_s:g} s, "
-                "and it is still there"
-            )
-            self.violate(deadline, node, pair, text)
+            evidence = upkeep.OwnerlessTooLong(self.bounds.ownerless_s)
+            self.violate(deadline, node, pair, evidence)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         self._ownerless.pop(event.node, None)
@@ -349,8 +340,7 @@ class RetryBudget(Monitor):
         times = self._times[event.node, event.server]
         times.append(event.t)
         if len(times) == times.maxlen and event.t - times[0] < WINDOW_S:
-            text = (
-                f"{len(times)} repeated requests within one second "
-                f"(at most {self.bounds.repeats_per_s:g}), the last {event.route} to {event.server}"
+            evidence = upkeep.TooManyRetries(
+                len(times), self.bounds.repeats_per_s, event.route, event.server
             )
-            self.violate(event.t, event.node, None, text)
+            self.violate(event.t, event.node, None, evidence)

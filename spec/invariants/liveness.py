@@ -9,6 +9,8 @@ from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness
+from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.invariants.monitor import (
     LIVE_POLLS,
     RENEWALS,
@@ -204,17 +206,17 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
             self.expect(deadline + self.bounds.end_s, expected)
             return
         del self._endings[pair]
-        age = f"{round(deadline - ending.admitted_t, 6):g} s after admission"
+        age_s = round(deadline - ending.admitted_t, 6)
         for node, opened in ending.pending.items():
             if not opened and self.excuse(node, ending.admitted_t):
                 self._tally.relax("rank_stopped", pair)
             elif not opened and ending.resulted:
                 self._tally.relax("never_arrived", pair)
             else:
-                state = "has not ended" if opened else "was never opened"
-                self.violate(deadline, node, pair, f"the room {state} {age}")
+                evidence = liveness.StillOpen(age_s) if opened else liveness.NeverOpened(age_s)
+                self.violate(deadline, node, pair, evidence)
         if not ending.resulted:
-            self.violate(deadline, ending.router, pair, f"the client has no answer {age}")
+            self.violate(deadline, ending.router, pair, liveness.Unanswered(age_s))
 
 
 class Recover(RequestMonitor, TimedMonitor):
@@ -288,8 +290,8 @@ class Recover(RequestMonitor, TimedMonitor):
         if is_queued and reached_time_limit:
             self._tally.exempt("overload", event.pair)
         else:
-            text = f"request {event.rid}, admitted after the faults, failed: {event.cause}"
-            self.violate(event.t, event.node, event.pair, text)
+            evidence = liveness.ProbeFailed(event.rid, event.cause)
+            self.violate(event.t, event.node, event.pair, evidence)
 
     def _is_behind(self, admitted: trace.Admitted) -> bool:
         """Return whether one of its decode ranks generates tokens for an earlier request."""
@@ -319,11 +321,8 @@ class Recover(RequestMonitor, TimedMonitor):
 
     def _report_unanswered(self, t: float, admitted: trace.Admitted) -> None:
         del self._pending[admitted.pair]
-        text = (
-            f"request {admitted.rid}, admitted after the faults, "
-            f"has no answer after {self.bounds.recover_s:g} s"
-        )
-        self.violate(t, admitted.node, admitted.pair, text)
+        evidence = liveness.ProbeUnanswered(admitted.rid, self.bounds.recover_s)
+        self.violate(t, admitted.node, admitted.pair, evidence)
 
 
 class ReaperFree(Monitor):
@@ -334,9 +333,7 @@ class ReaperFree(Monitor):
     def on_surveyed(self, event: trace.Surveyed) -> None:
         self._tally.count(event.node)
         if event.overdue:
-            self.violate(
-                event.t, event.node, None, f"{event.overdue} expired entries were not removed"
-            )
+            self.violate(event.t, event.node, None, liveness.NotReaped(event.overdue))
 
 
 class NonBlocking(Monitor):
@@ -347,11 +344,8 @@ class NonBlocking(Monitor):
     def on_stalled(self, event: trace.Stalled) -> None:
         self._tally.count(event.node)
         if event.blocked_s > self.bounds.step_s:
-            text = (
-                f"one step waited {event.blocked_s:g} s for {event.on} (at most "
-                f"{self.bounds.step_s:g} s)"
-            )
-            self.violate(event.t, event.node, None, text)
+            evidence = liveness.StepBlocked(event.blocked_s, event.on, self.bounds.step_s)
+            self.violate(event.t, event.node, None, evidence)
 
 
 class HonestTimer(RequestMonitor, OutageMonitor):
@@ -424,11 +418,11 @@ class HonestTimer(RequestMonitor, OutageMonitor):
         self._tally.count(pair)
         if event.role == "receiver":
             if event.detail == "waiting" and (event.node, pair) not in self._addressed:
-                text = "gave up waiting for a peer that had not been told where to write"
-                self.violate(event.t, event.node, pair, text)
+                evidence: Evidence = liveness.BlamedUnaskedPeer()
+                self.violate(event.t, event.node, pair, evidence)
             elif event.cause == "admission_timeout" and (event.node, pair) in self._addressed:
-                text = "blamed its own memory for a timeout, although it had published its pages"
-                self.violate(event.t, event.node, pair, text)
+                evidence = liveness.BlamedOwnMemory()
+                self.violate(event.t, event.node, pair, evidence)
         elif event.detail == "bootstrap" and pair in self._holding:
             cut_t = self.cut_off_until(self._ranks.get(pair, ()))
             waiting = [node for node, t in self._holding[pair].items() if event.t - t >= NOTICE_S]
@@ -438,11 +432,8 @@ class HonestTimer(RequestMonitor, OutageMonitor):
                 node for node, t in since_t.items() if t > cut_t and not self.was_paused(node, t)
             }
             if held:
-                text = (
-                    f"gave up on {', '.join(sorted(held))}, "
-                    "which was only waiting for its own memory"
-                )
-                self.violate(event.t, event.node, pair, text)
+                evidence = liveness.BlamedWaitingPeer(tuple(sorted(held)))
+                self.violate(event.t, event.node, pair, evidence)
             else:
                 self._tally.exempt("paused_or_cut_off" if waiting else "just_found", pair)
 

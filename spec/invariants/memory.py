@@ -6,15 +6,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import safety
+from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.invariants.monitor import (
     STALE_RESUME,
     Monitor,
     Recent,
     RequestMonitor,
-    format_pair,
 )
 from kvpoll.spec.trace import Contents, Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
@@ -24,6 +25,8 @@ Place = tuple[str, str]
 
 Owners = dict[Pair, tuple[int, ...]]
 """Lists the pages of a pool by owner, in order of allocation."""
+
+LostPage = safety.FreePage | safety.TakenPage
 
 
 def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:
@@ -58,16 +61,8 @@ def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
     return ()
 
 
-class _LostPage(NamedTuple):
-    """A page that its request no longer has. holder: who has it now, or None if it is free."""
-
-    page: int
-    holder: Pair | None
-
-    def __str__(self) -> str:
-        if self.holder is None:
-            return f"page {self.page}, which is free"
-        return f"page {self.page}, now of {format_pair(self.holder)}"
+def _describe_write(write: trace.WritePosted) -> safety.UnsettledWrite:
+    return safety.UnsettledWrite(write.write, write.node, write.incarnation.pair)
 
 
 class PageLifetime(Monitor):
@@ -123,11 +118,8 @@ class PageLifetime(Monitor):
         page = next(page for page in event.pages if page in busy_pages)
         oldest = min(number for number, pages in touched.items() if page in pages)
         write = self._writes[oldest]
-        text = (
-            f"{event.pool} page {page} went to {format_pair(pair)} while write {write.write} of "
-            f"{write.node} for {format_pair(write.incarnation.pair)} was not settled"
-        )
-        self.violate(event.t, event.node, pair, text)
+        evidence = safety.ReusedUnderWrite(event.pool, page, pair, _describe_write(write))
+        self.violate(event.t, event.node, pair, evidence)
 
     def _writes_touching(self, place: Place, pages: set[int]) -> dict[int, tuple[int, ...]]:
         """Return the unsettled writes that touch one of these pages, each with its pages here."""
@@ -144,7 +136,8 @@ class PageLifetime(Monitor):
             self._check_release(event, place)
         if self._stale_reads:
             self._stale_reads.pop((event.node, event.incarnation), None)
-        _take_back(self._owners[place], event.incarnation.pair, event.pages)
+        # A release alone must not make it seem that the trace shows this pool's owners.
+        _take_back(self._owners.get(place, {}), event.incarnation.pair, event.pages)
 
     def _check_release(self, event: trace.Released, place: Place) -> None:
         pair = event.incarnation.pair
@@ -155,11 +148,8 @@ class PageLifetime(Monitor):
             if self.bounds.pulls and event.node != write.target:
                 self._note_stale_read(write, page)
                 continue
-            text = (
-                f"{event.pool} page {page} was freed while write {number} of {write.node} "
-                f"for {format_pair(write.incarnation.pair)} was not settled"
-            )
-            self.violate(event.t, event.node, pair, text)
+            evidence = safety.FreedUnderWrite(event.pool, page, _describe_write(write))
+            self.violate(event.t, event.node, pair, evidence)
             return
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
@@ -176,7 +166,7 @@ class PageLifetime(Monitor):
         """Return whether a fence, or the end of its process, keeps writes from these pages."""
         return (node, incarnation) in self._fenced or incarnation.epoch <= self._ended.get(node, -1)
 
-    def _lost_page(self, node: str, pair: Pair, pages: Iterable[int]) -> _LostPage | None:
+    def _lost_page(self, node: str, pair: Pair, pages: Iterable[int]) -> LostPage | None:
         """Return one of these KV pages that the request does not own, preferably another's."""
         owners = self._owners.get((node, "kv"))
         if owners is None:
@@ -189,15 +179,15 @@ class PageLifetime(Monitor):
             if holder == pair:
                 left.difference_update(theirs)
             elif not left.isdisjoint(theirs):
-                return _LostPage(min(left.intersection(theirs)), holder)
-        return _LostPage(min(left), None) if left else None
+                return safety.TakenPage(min(left.intersection(theirs)), holder)
+        return safety.FreePage(min(left)) if left else None
 
     def _check_target(self, event: trace.WritePosted) -> None:
         pair = event.incarnation.pair
         lost = self._lost_page(event.target, pair, event.target_pages)
         if lost is not None:
-            text = f"write {event.write} of {format_pair(pair)} was posted to {lost}"
-            self.violate(event.t, event.target, pair, text)
+            evidence = safety.PostedToLostPage(event.write, pair, lost)
+            self.violate(event.t, event.target, pair, evidence)
 
     def _check_source(self, event: trace.WritePosted) -> None:
         pair = event.incarnation.pair
@@ -206,12 +196,12 @@ class PageLifetime(Monitor):
         lost = self._lost_page(event.node, pair, set(event.source_pages).difference(own))
         if lost is None:
             return
-        if lost.holder is None and self.bounds.pulls:
+        if isinstance(lost, safety.FreePage) and self.bounds.pulls:
             self._note_stale_read(event, lost.page)
         # Only the rooms are compared, because the two sides may count attempts differently.
-        elif lost.holder is None or lost.holder[0] != event.incarnation.room:
-            text = f"write {event.write} for {format_pair(pair)} reads {lost}"
-            self.violate(event.t, event.node, pair, text)
+        elif isinstance(lost, safety.FreePage) or lost.holder[0] != event.incarnation.room:
+            evidence = safety.PostedFromLostPage(event.write, pair, lost)
+            self.violate(event.t, event.node, pair, evidence)
 
     def _note_stale_read(self, read: trace.WritePosted, page: int) -> None:
         self._tally.relax("lease_ended", read.incarnation.pair)
@@ -221,8 +211,8 @@ class PageLifetime(Monitor):
         page = self._stale_reads.pop((event.node, event.incarnation), None)
         if page is not None:
             pair = event.incarnation.pair
-            text = f"{format_pair(pair)} uses what it read from page {page} after prefill freed it"
-            self.violate(event.t, event.node, pair, text)
+            evidence = safety.StaleReadUsed(pair, page)
+            self.violate(event.t, event.node, pair, evidence)
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
         pair = event.incarnation.pair
@@ -230,16 +220,18 @@ class PageLifetime(Monitor):
         if lost is None:
             return
         may_precede_fence = self.bounds.is_real and self._is_fenced(event.node, event.incarnation)
-        if lost.holder is None and may_precede_fence:
+        if isinstance(lost, safety.FreePage) and may_precede_fence:
             self._tally.relax("landing_traced_late", pair)
             return
-        text = f"write {event.write} of {format_pair(pair)} landed on {lost}"
-        self.violate(event.t, event.node, pair, text)
+        evidence = safety.LandedOnLostPage(event.write, pair, lost)
+        self.violate(event.t, event.node, pair, evidence)
 
     def on_overwritten(self, event: trace.Overwritten) -> None:
-        lost = _LostPage(event.page, event.holder)
-        text = f"a write from {event.posted_by} landed on {event.pool} {lost}"
-        self.violate(event.t, event.node, event.pair, text)
+        lost: LostPage = safety.FreePage(event.page)
+        if event.holder is not None:
+            lost = safety.TakenPage(event.page, event.holder)
+        evidence = safety.PageOverwritten(event.posted_by, event.pool, lost)
+        self.violate(event.t, event.node, event.pair, evidence)
 
     def on_fenced(self, event: trace.Fenced) -> None:
         self._fenced.remember((event.node, event.incarnation), None)
@@ -301,12 +293,8 @@ class CompleteSuccess(RequestMonitor):
         self._admitted.pop(event.pair, None)
 
     def on_misread(self, event: trace.Misread) -> None:
-        self.violate(
-            event.t,
-            event.node,
-            event.pair,
-            f"wrong {event.what} in {format_pair(event.pair)}: {event.found}",
-        )
+        evidence = safety.WrongData(event.what, event.pair, event.found)
+        self.violate(event.t, event.node, event.pair, evidence)
 
     def on_committed(self, event: trace.Committed) -> None:
         pair = event.incarnation.pair
@@ -323,39 +311,29 @@ class CompleteSuccess(RequestMonitor):
         if wrong is not None:
             self.violate(event.t, event.node, pair, wrong)
         elif event.row_pair != pair:
-            found = "nobody" if event.row_pair is None else _writer(event.row_pair)
-            self.violate(
-                event.t, event.node, pair, f"aux row: expected {format_pair(pair)}, found {found}"
-            )
+            found = None if event.row_pair is None else _writer(event.row_pair)
+            self.violate(event.t, event.node, pair, safety.WrongRow(pair, found))
         elif admitted is not None and event.row_source != components[0]:
-            text = (
-                f"aux row: {components[0]} has the first token, "
-                f"{event.row_source or 'nobody'} filled it"
-            )
-            self.violate(event.t, event.node, pair, text)
+            evidence = safety.WrongRowWriter(components[0], event.row_source or "nobody")
+            self.violate(event.t, event.node, pair, evidence)
 
 
-def _writer(pair: Pair) -> str:
+def _writer(pair: Pair) -> Pair | safety.OtherRequest:
     """Name the request whose data was found. A negative attempt stands for an unknown other one."""
     room, attempt = pair
-    return f"another request in room {room}" if attempt < 0 else format_pair(pair)
+    return safety.OtherRequest(room) if attempt < 0 else pair
 
 
-def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> str | None:
+def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> Evidence | None:
     """Describe the first page with wrong contents, or None."""
     for component in components:
         part = 0
         for tag in contents.get(component, (None,)):
-            if tag is None or tag.part != part or tag.pair != pair or tag.source != component:
-                found = (
-                    "nothing"
-                    if tag is None
-                    else f"page {tag.part} of {_writer(tag.pair)} from {tag.source}"
-                )
-                return (
-                    f"page {part}, component {component}: expected {format_pair(pair)}, "
-                    f"found {found}"
-                )
+            if tag is None:
+                return safety.WrongPage(part, component, pair, safety.NoData())
+            if tag.part != part or tag.pair != pair or tag.source != component:
+                found = safety.OtherData(tag.part, _writer(tag.pair), tag.source)
+                return safety.WrongPage(part, component, pair, found)
             part += tag.length
     return None
 
@@ -390,16 +368,14 @@ class Conservation(Monitor):
         owners[pair] = owners.get(pair, ()) + pages
 
     def _check_allocation(self, event: trace.Reserved, pair: Pair, owners: Owners) -> None:
-        page = next(
-            (page for page in event.pages if _describe_owner(owners, page) != "nobody"), None
-        )
+        page = next((page for page in event.pages if _owner_of(owners, page) is not None), None)
         if page is None:
-            text = f"a {event.pool} page was handed out twice in one go"
+            evidence: Evidence = safety.ReservedTwiceAtOnce(event.pool)
         else:
-            owner = _describe_owner(owners, page)
-            text = f"{event.pool} page {page} went to {format_pair(pair)} while {owner} owned it"
+            owner = _owner_of(owners, page)
+            evidence = safety.ReservedWhileOwned(event.pool, page, pair, owner)
             _take_back(owners, pair, event.pages)
-        self.violate(event.t, event.node, pair, text)
+        self.violate(event.t, event.node, pair, evidence)
 
     def on_released(self, event: trace.Released) -> None:
         place = (event.node, event.pool)
@@ -408,34 +384,34 @@ class Conservation(Monitor):
         owned = self._owned[place]
         owners = self._owners[place]
         own = owners.get(pair)
+        evidence: Evidence
         if own is not pages and own != pages:
             foreign = next((page for page in pages if page not in (own or ())), None)
             if foreign is not None:
-                text = (
-                    f"{format_pair(pair)} released {event.pool} page {foreign}, "
-                    f"owned by {_describe_owner(owners, foreign)}"
+                evidence = safety.ReleasedForeignPage(
+                    event.pool, foreign, pair, _owner_of(owners, foreign)
                 )
-                self.violate(event.t, event.node, pair, text)
+                self.violate(event.t, event.node, pair, evidence)
             elif own is None:
-                text = f"{format_pair(pair)} released its {event.pool} pages, and holds none"
-                self.violate(event.t, event.node, pair, text)
+                evidence = safety.ReleasedNothing(event.pool, pair)
+                self.violate(event.t, event.node, pair, evidence)
         _take_back(owners, pair, pages)
         owned.difference_update(pages)
         total = event.free + len(owned)
         known = self._totals.setdefault(place, total)
         if known != total:
             self._totals[place] = total
-            text = f"{event.pool}: {event.free} free + {len(owned)} owned, but {known} pages in all"
-            self.violate(event.t, event.node, pair, text)
+            evidence = safety.PagesMiscounted(event.pool, event.free, len(owned), known)
+            self.violate(event.t, event.node, pair, evidence)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         for pools in (self._owned, self._owners, self._totals):
             _forget(pools, event.node)
 
 
-def _describe_owner(owners: Owners, page: int) -> str:
-    """Name the owner of a page. This is slow, and only used to describe a violation."""
-    return next((format_pair(pair) for pair, pages in owners.items() if page in pages), "nobody")
+def _owner_of(owners: Owners, page: int) -> Pair | None:
+    """Find the owner of a page. This is slow, and only used to describe a violation."""
+    return next((pair for pair, pages in owners.items() if page in pages), None)
 
 
 class ProducerReady(Monitor):
@@ -459,10 +435,8 @@ class ProducerReady(Monitor):
     def on_write_posted(self, event: trace.WritePosted) -> None:
         self._tally.count(event.incarnation.pair)
         if not self._computed[event.node].issuperset(event.source_pages):
-            text = (
-                f"write {event.write} reads pages of chunk {event.chunk} before they are computed"
-            )
-            self.violate(event.t, event.node, event.incarnation.pair, text)
+            evidence = safety.SentBeforeComputed(event.write, event.chunk)
+            self.violate(event.t, event.node, event.incarnation.pair, evidence)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         self._computed.pop(event.node, None)

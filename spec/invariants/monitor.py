@@ -12,6 +12,7 @@ from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
+from kvpoll.spec.evidence.rendering import Evidence, Remark
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.coverage import Tally
 from kvpoll.spec.node_name import NodeName
@@ -280,9 +281,10 @@ class Monitor:
             return False
         return type(event) is not Stepped or cls.heeds(Kind(*kind_of(event)))
 
-    def violate(self, t: float, node: str, pair: Pair | None, text: str) -> None:
-        """Report that the invariant does not hold at ``t`` on ``node``."""
-        self._report(Violated(t, node, self.invariant, pair, text))
+    def violate(self, t: float, node: str, pair: Pair | None, text: Evidence | str) -> None:
+        """Report that the invariant does not hold at ``t`` on ``node``. text: what was observed."""
+        evidence = text if isinstance(text, Evidence) else Remark(str(text))
+        self._report(Violated(t, node, self.invariant, pair, "").with_evidence(evidence))
 
     def advance(self, t: float) -> None:
         """Check the deadlines before ``t``. All earlier events have been delivered."""
@@ -460,17 +462,3 @@ def ends(step: Stepped | Kind) -> bool:
     if after == "Absent":
         return step.poll_before in POLL_NUMBERS
     return after not in LIVE_POLLS and after != "Announced"
-
-
-SAID: Final = re.compile(r"room (\d+) \(attempt (\d+)\)")
-"""Matches what ``format_pair`` returns."""
-
-
-def pairs_in(text: str) -> list[Pair]:
-    """Return the pairs that the text of a violation names."""
-    return [(int(room), int(attempt)) for room, attempt in SAID.findall(text)]
-
-
-def format_pair(pair: Pair) -> str:
-    """Format a pair for the text of a violation."""
-    return f"room {pair[0]} (attempt {pair[1]})"

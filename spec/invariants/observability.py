@@ -7,12 +7,14 @@ from collections import defaultdict
 from typing import Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import upkeep
+from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.invariants.monitor import Monitor, OutageMonitor, TimedMonitor
 from kvpoll.spec.invariants.ranks import Meetings
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
 
-UNREGISTERED: Final = "not all of its ranks are registered"
+UNREGISTERED: Final = upkeep.Unregistered()
 
 
 def _prefill_numbered_as(node: str) -> str:
@@ -40,17 +42,20 @@ class MetricTruth(Monitor):
     def on_surveyed(self, event: trace.Surveyed) -> None:
         queues = self._queues[event.node]
         self._tally.count(event.node)
-        wrong = []
+        wrong: list[upkeep.NonzeroGauge | upkeep.MissingGauge] = []
         for name, value in event.gauges:
-            if value or queues.get(name):
-                counted = f", counted {queues[name]}" if name in queues else ""
-                wrong.append(f"{name} says {value:g}{counted}")
+            if name in queues and value != queues[name]:
+                wrong.append(upkeep.WrongGauge(name, value, queues[name]))
+            elif value and name in queues:
+                wrong.append(upkeep.NonemptyQueue(name, value, queues[name]))
+            elif value:
+                wrong.append(upkeep.NonzeroGauge(name, value))
         reported = {name for name, _ in event.gauges}
         for name, length in queues.items():
             if length and name not in reported:
-                wrong.append(f"{name} not reported, counted {length}")
+                wrong.append(upkeep.MissingGauge(name, length))
         if wrong:
-            self.violate(event.t, event.node, None, f"on an idle node: {'; '.join(wrong)}")
+            self.violate(event.t, event.node, None, upkeep.WrongMetrics(tuple(wrong)))
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         self._queues.pop(event.node, None)
@@ -72,14 +77,14 @@ class HealthTruth(OutageMonitor, TimedMonitor):
     def begin(self) -> None:
         self._reports: dict[str, dict[str, bool]] = {}
         # Since when no request can finish on each engine, and the evidence for that.
-        self._broken: dict[str, tuple[float, str]] = {}
+        self._broken: dict[str, tuple[float, Evidence]] = {}
         self._meetings = Meetings()
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
         engine = engine_of(event.node)
         self._tally.count(engine)
         self._reports.setdefault(engine, {})[event.node] = event.healthy
-        since, _ = self._broken.get(engine, (math.inf, ""))
+        since, _ = self._broken.get(engine, (math.inf, None))
         if event.t > since + self.bounds.propagate_s and self._is_healthy(engine):
             self._report_false_health(event.t, engine)
 
@@ -92,11 +97,11 @@ class HealthTruth(OutageMonitor, TimedMonitor):
         return bool(reports) and all(reports.values())
 
     def _report_false_health(self, t: float, engine: str) -> None:
-        _, evidence = self._broken[engine]
-        text = f"says it is healthy, but no request can finish on it: {evidence}"
-        self.violate(t, engine, None, text)
+        _, reason = self._broken[engine]
+        evidence = upkeep.FalselyHealthy(reason)
+        self.violate(t, engine, None, evidence)
 
-    def _record_evidence(self, t: float, engine: str, why: str) -> None:
+    def _record_evidence(self, t: float, engine: str, why: Evidence) -> None:
         known = self._broken.get(engine)
         # A registration undoes only the evidence that a rank is missing, so any other replaces it.
         if known is None or (known[1] == UNREGISTERED and why != UNREGISTERED):
@@ -109,21 +114,19 @@ class HealthTruth(OutageMonitor, TimedMonitor):
             self._tally.relax("paused", engine)
             self.expect(deadline + self.bounds.propagate_s, expected)
             return
-        broken_since, _ = self._broken.get(engine, (math.inf, ""))
+        broken_since, _ = self._broken.get(engine, (math.inf, None))
         if broken_since == since and self._is_healthy(engine):
             self._report_false_health(deadline, engine)
 
     def on_loop_stopped(self, event: trace.LoopStopped) -> None:
         self._record_evidence(
-            event.t, engine_of(event.node), f"the {event.loop} loop of {event.node} has stopped"
+            event.t, engine_of(event.node), upkeep.DeadLoop(event.loop, event.node)
         )
 
     def on_collective_entered(self, event: trace.CollectiveEntered) -> None:
         mismatch = self._meetings.enter(event)
         if mismatch is not None:
-            self._record_evidence(
-                event.t, engine_of(event.node), f"the ranks of {event.group} hang in a collective"
-            )
+            self._record_evidence(event.t, engine_of(event.node), upkeep.HungGroup(event.group))
 
     def on_answered(self, event: trace.Answered) -> None:
         """Take a bootstrap server's response as evidence about the prefill engine with the same
@@ -135,11 +138,8 @@ class HealthTruth(OutageMonitor, TimedMonitor):
         elif event.route == "GET /route" and event.status == 503:
             self._record_evidence(event.t, engine, UNREGISTERED)
         elif event.route == "GET /route" and event.status == 404:
-            text = (
-                "answers as if all ranks were registered, "
-                f"and does not know one that {event.node} needs"
-            )
-            self.violate(event.t, event.server, None, text)
+            evidence = upkeep.FalselyReady(event.node)
+            self.violate(event.t, event.server, None, evidence)
 
     def _forget_unregistered(self, engine: str) -> None:
         if engine in self._broken and self._broken[engine][1] == UNREGISTERED:

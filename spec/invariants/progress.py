@@ -8,6 +8,8 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness
+from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.monitor import (
     HELD_BACK,
@@ -250,7 +252,7 @@ class NoStall(PatientMonitor):
             self._tally.relax("hindered", pair)
             return
         node, reason = stall
-        self.violate(deadline, node, pair, f"no progress for {self.bounds.stall_s:g} s: {reason}")
+        self.violate(deadline, node, pair, liveness.NoProgress(self.bounds.stall_s, reason))
 
     def _check_survivors(self, t: float, pair: Pair, moving: _Moving) -> None:
         """Report a rank that has not noticed the death of its peer in time."""
@@ -268,29 +270,27 @@ class NoStall(PatientMonitor):
             self._tally.relax("peer_stopped", pair)
             moving.due = self.allow(t, pair)
             return
-        self.violate(
-            t, waiting[0], pair, f"still live {bound_s:g} s after {moving.lost[0]} stopped"
-        )
+        self.violate(t, waiting[0], pair, liveness.DeathUnnoticed(bound_s, moving.lost[0]))
 
 
-def _stall_of(moving: _Moving) -> tuple[str, str] | None:
+def _stall_of(moving: _Moving) -> tuple[str, Evidence] | None:
     """Return the rank that waits only for a message, and what it lacks; None if no rank does."""
     states = moving.states
     if any(node not in states for node in (*moving.prefill, *moving.decode)):
         return None
     for node in moving.decode:
         if states[node] == "Bootstrapping":
-            return node, "it has not found the prefill ranks that hold the request"
+            return node, liveness.LacksRoutes()
     if any(states[node] == "WaitingForInput" for node in moving.decode):
         return None
     for node in moving.prefill:
         if states[node] == "Bootstrapping":
-            return node, "it has not received the pages that decode has published"
+            return node, liveness.LacksMetadata()
     for node in moving.prefill:
         if states[node] == "WaitingForInput" and node in moving.computed:
-            return node, "it has not started to write what it has computed"
+            return node, liveness.LacksWrite()
     if all(states[node] == "Success" for node in moving.prefill):
         for node in moving.decode:
             if states[node] != "Success":
-                return node, "it has not heard that prefill succeeded"
+                return node, liveness.LacksStatus()
     return None

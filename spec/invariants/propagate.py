@@ -6,6 +6,7 @@ import math
 from typing import Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness
 from kvpoll.spec.invariants.monitor import (
     LIVE_POLLS,
     OPENING,
@@ -222,9 +223,9 @@ class Propagate(RequestMonitor, TimedMonitor):
                 self.expect_sooner(self._due_t[expected], expected)
                 return
         del self._due_t[expected]
-        failed = ", ".join(sorted(set().union(*self._failed.get(pair, {}).values())))
-        text = f"still live {self.bounds.propagate_s:g} s after it could know that {failed} failed"
-        self.violate(deadline, node, pair, text)
+        failed = tuple(sorted(set().union(*self._failed.get(pair, {}).values())))
+        evidence = liveness.NotNotified(self.bounds.propagate_s, failed)
+        self.violate(deadline, node, pair, evidence)
 
     def _ranks(self, pair: Pair) -> set[str]:
         ranks = {*self._admitted.get(pair, ()), *self._holders.get(pair, ())}

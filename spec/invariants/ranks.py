@@ -8,6 +8,7 @@ from collections import defaultdict, deque
 from typing import Any, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import safety
 from kvpoll.spec.invariants.monitor import (
     Kind,
     Monitor,
@@ -24,6 +25,8 @@ AGREEMENT_WINDOW: Final = 4_096
 
 TAKEN: Final[frozenset[str]] = frozenset({"Announced", "Bootstrapping", "WaitingForInput"})
 """In these states, a sender takes one of several needed destinations without a visible change."""
+
+Mistake = safety.WrongRank | safety.WrongEpoch
 
 
 class _Waiting:
@@ -108,14 +111,14 @@ class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
             if self._requests and event.node not in waiting.wrong_peers:
                 self._tally.relax("room_shared", pair)
                 return
-            mistake = f"{event.node} took the pages"
+            mistake: Mistake = safety.WrongRank(event.node)
         elif meant != epoch:
-            mistake = f"{event.node} in epoch {epoch} took pages meant for its epoch {meant}"
+            mistake = safety.WrongEpoch(event.node, epoch, meant)
         else:
             return
         self.expect(event.t + self.bounds.propagate_s, (event.node, pair, waiting, mistake))
 
-    def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
+    def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, Mistake]) -> None:
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.since_t))
         reachable_t = self.cut_off_until((*waiting.prefill, *left))
@@ -126,9 +129,8 @@ class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
             self._tally.relax("cut_off", pair)
             self.expect_sooner(later, expected)
         elif left:
-            right = ", ".join(waiting.prefill)
-            text = f"{mistake}, the request runs on {right}, and {left[0]} has not ended"
-            self.violate(deadline, node, pair, text)
+            evidence = safety.WaitsForWrongPeer(mistake, waiting.prefill, left[0])
+            self.violate(deadline, node, pair, evidence)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         super().on_node_started(event)
@@ -215,11 +217,14 @@ class RankAgreement(Monitor):
         first = self._meetings.enter(event)
         if first is not None:
             first_kind, first_shape, first_node = first
-            text = (
-                f"collective {event.sequence} of {event.group}: {event.kind} {event.shape} here, "
-                f"{first_kind} {first_shape} on {first_node}"
+            evidence = safety.CollectivesDiffer(
+                sequence=event.sequence,
+                group=event.group,
+                own=safety.Collective(event.kind, event.shape),
+                other=safety.Collective(first_kind, first_shape),
+                other_node=first_node,
             )
-            self.violate(event.t, event.node, None, text)
+            self.violate(event.t, event.node, None, evidence)
 
     def on_decided(self, event: trace.Decided) -> None:
         self._tally.count(event.rid)
@@ -238,11 +243,10 @@ class RankAgreement(Monitor):
             self._tally.relax("far_behind", event.rid)
         elif history.decisions[place] != (event.rid, event.outcome):
             history.position[event.node] = None
-            rid, outcome = history.decisions[place]
-            text = f"decision {position} of {event.group}: {event.outcome} {event.rid} here, "
-            self.violate(
-                event.t, event.node, None, f"{text}{outcome} {rid} on the rank that came first"
-            )
+            own = safety.Decision(event.rid, event.outcome)
+            other = safety.Decision(*history.decisions[place])
+            evidence = safety.DecisionsDiffer(position, event.group, own, other)
+            self.violate(event.t, event.node, None, evidence)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Suspend the check for the node's engine: a group with a dead rank cannot agree on

@@ -6,6 +6,8 @@ import math
 from typing import Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import safety
+from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.invariants.monitor import (
     OPENING,
     REJECTION,
@@ -268,17 +270,17 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             # The router passes a cause such as a crash on to the other side, which keeps it.
             self._remember_for_room(event.t, event.pair[0], _cause_name(event.cause))
 
-    def _false_success(self, running: _Running) -> str | None:
+    def _false_success(self, running: _Running) -> Evidence | None:
         admitted = running.admitted
         for node in (*admitted.prefill, *admitted.decode):
             if node in running.failed and node in dummy_ranks(admitted):
                 self._tally.relax("dummy_rank", admitted.pair)
                 continue
             if node in running.failed:
-                return f"the client was told success, but {node} failed ({running.failed[node]})"
+                return safety.SuccessDespiteFailure(node, running.failed[node])
             if node in admitted.decode and node not in running.committed:
                 if not self.excuse(node, admitted.t) or not running.was_sent_all(node):
-                    return f"the client was told success, but {node} never committed"
+                    return safety.SuccessWithoutCommit(node)
                 self._tally.relax("rank_stopped", admitted.pair)
         return None
 
@@ -300,7 +302,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         reachable_t = self.cut_off_until((*running.admitted.prefill, *running.admitted.decode))
         return min(running.heard_t, max(first_t, reachable_t) + self.bounds.propagate_s)
 
-    def _false_cause(self, running: _Running, told: str | None) -> str | None:
+    def _false_cause(self, running: _Running, told: str | None) -> Evidence | None:
         admitted = running.admitted
         causes = running.causes
         for node in (*admitted.prefill, *admitted.decode):
@@ -309,7 +311,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
                 causes += [(stopped_at, cause) for cause in UNREACHABLE]
                 running.met_t = math.inf  # Decode may have met only the rank's successor.
         if not causes:
-            return f"the client was told {told!r}, but nothing had failed by itself"
+            return safety.FailureWithoutCause(told)
         first_t, first = running.first_cause()
         is_untimed = self.bounds.pulls or not running.is_relayed
         heard_at = self._report_due_t(running)
@@ -321,7 +323,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             if min(times) > first_t + self.bounds.propagate_s:
                 self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)
             return None
-        return f"the client was told {told!r}, but the first cause was {first}"
+        return safety.LaterCauseReported(told, first)
 
 
 def _cause_name(cause: str | None) -> str:
@@ -341,8 +343,8 @@ class Containment(Monitor):
         self._tally.count(event.fact_incarnation.pair)
 
     def on_illegal_fact_raised(self, event: trace.IllegalFactRaised) -> None:
-        text = f"{event.fact} is illegal for a {event.role} in state {event.state}"
-        self.violate(event.t, event.node, event.incarnation.pair, text)
+        evidence = safety.IllegalFact(event.fact, event.role, event.state)
+        self.violate(event.t, event.node, event.incarnation.pair, evidence)
 
     def on_loop_stopped(self, event: trace.LoopStopped) -> None:
-        self.violate(event.t, event.node, None, f"the {event.loop} loop stopped: {event.cause}")
+        self.violate(event.t, event.node, None, safety.LoopEnded(event.loop, event.cause))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness
 from kvpoll.spec.invariants.healthy import HealthyRequests
 from kvpoll.spec.invariants.monitor import LIVE_POLLS, OPENING, Kind, Recent, with_servers
 from kvpoll.spec.vocabulary import DRAINING, POLL_NUMBERS
@@ -196,8 +197,5 @@ class RoomRecovers(HealthyRequests):
                 history.holders = _without(history.holders, event.node)
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
-        text = (
-            f"retry {event.rid} failed ({event.cause}), "
-            "although all earlier attempts in its room had ended"
-        )
-        self.violate(event.t, event.node, event.pair, text)
+        evidence = liveness.RetryFailed(event.rid, event.cause)
+        self.violate(event.t, event.node, event.pair, evidence)

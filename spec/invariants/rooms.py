@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from kvpoll.spec.evidence import safety
 from kvpoll.spec.invariants.monitor import (
     GONE,
     LIVE_POLLS,
@@ -15,7 +16,6 @@ from kvpoll.spec.invariants.monitor import (
     Kind,
     Monitor,
     Recent,
-    format_pair,
 )
 from kvpoll.spec.trace import Assigned, Healed, NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
@@ -49,12 +49,16 @@ class Generation(Monitor):
         has_moved = event.poll_before != event.poll_after or event.lease_before != event.lease_after
         if not has_moved and ON_OWN_ROOM.isdisjoint(event.actions):
             return
-        text = (
-            f"{event.fact} meant for {tuple(event.fact_incarnation)} moved "
-            f"{tuple(event.incarnation)} from {event.poll_before}/{event.lease_before} to "
-            f"{event.poll_after}/{event.lease_after}"
+        evidence = safety.ForeignFact(
+            fact=event.fact,
+            meant=tuple(event.fact_incarnation),
+            own=tuple(event.incarnation),
+            poll_before=event.poll_before,
+            lease_before=event.lease_before,
+            poll_after=event.poll_after,
+            lease_after=event.lease_after,
         )
-        self.violate(event.t, event.node, event.incarnation.pair, text)
+        self.violate(event.t, event.node, event.incarnation.pair, evidence)
 
 
 class StickyTerminal(Monitor):
@@ -98,8 +102,8 @@ class StickyTerminal(Monitor):
             self._report_step(event)
 
     def _report_step(self, event: Stepped) -> None:
-        text = f"{event.fact} moved the room from {event.poll_before} back to {event.poll_after}"
-        self.violate(event.t, event.node, event.incarnation.pair, text)
+        evidence = safety.MovedBack(event.fact, event.poll_before, event.poll_after)
+        self.violate(event.t, event.node, event.incarnation.pair, evidence)
 
 
 class NoResurrection(Monitor):
@@ -133,8 +137,8 @@ class NoResurrection(Monitor):
         pair = event.incarnation.pair
         after = event.poll_after
         if pair in self._cleared.get(event.node, ()):
-            text = f"{event.fact} brought a cleared room back as {after}"
-            self.violate(event.t, event.node, pair, text)
+            evidence = safety.Resurrected(event.fact, after)
+            self.violate(event.t, event.node, pair, evidence)
 
     def on_healed(self, event: Healed) -> None:
         """Allow attempt numbers to be reused from now on.
@@ -206,8 +210,8 @@ class RoomUnique(Monitor):
             self._report_two(event, second=opened, first=previous)
 
     def _report_two(self, event: Stepped, second: Pair, first: Pair) -> None:
-        text = f"{format_pair(second)} was opened while attempt {first[1]} of the room was live"
-        self.violate(event.t, event.node, second, text)
+        evidence = safety.RoomShared(second, first_attempt=first[1])
+        self.violate(event.t, event.node, second, evidence)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
         self._live.pop(event.node, None)

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import CALLS, Coverage, RunTally
-from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, Recent, TimedMonitor, pairs_in
+from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, Recent, TimedMonitor
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import Admitted, Assigned, Pair, Stepped, Stream, Violated
 
@@ -166,7 +166,7 @@ class Watch:
         self.counts[invariant] = self.counts.get(invariant, 0) + 1
         if invariant not in self.first:
             self.first[invariant] = violated
-            for pair in (violated.pair, *pairs_in(str(violated.text))):
+            for pair in (violated.pair, *violated.evidence.pairs):
                 if pair is not None and pair in self._request_ids:
                     self.names[pair] = self._request_ids[pair]
         known = self._recorded.setdefault(invariant, set())

@@ -32,7 +32,7 @@ def overwrites_failed(finding):
     return any(
         each.invariant == "S3"
         and each.node.startswith("D")
-        and "from Failed back to WaitingForInput" in each.text
+        and (each.evidence.before, each.evidence.after) == ("Failed", "WaitingForInput")
         for each in finding.violations
     )
 
@@ -64,7 +64,9 @@ def decode_ranks_diverge(finding):
 
 def later_stage_keeps_a_request(finding):
     return any(
-        each.invariant == "R1" and "/pp1" in each.node and "prefill_bootstrap_queue" in each.text
+        each.evidence.kind == "Leftovers"
+        and "/pp1" in each.node
+        and any("prefill_bootstrap_queue" in entries.table for entries in each.evidence.tables)
         for each in finding.violations
     )
 

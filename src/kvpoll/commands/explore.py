@@ -31,7 +31,6 @@ from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Explored, Limits
 from kvpoll.sim.explorer.search import Broken, Progress
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput, nearest
@@ -175,6 +174,7 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
     found = {
         name: {
             "text": broken.text,
+            "evidence": broken.evidence.as_json(),
             "steps": broken.depth,
             "scenario": str(written[name]) if name in written else None,
         }
@@ -280,7 +280,7 @@ def _show_broken(
             else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
         )
         screen.wrap(f"- {symptom(name, known)}", 0, 2)
-        seen = broken.text if verbose else plain(name, broken.text, pulls=result.prepared.pulls)
+        seen = broken.text if verbose else broken.evidence.plain(pulls=result.prepared.pulls)
         screen.say(f"    after {plural(broken.depth, 'step')}: {seen}{doubt}")
 
 

@@ -17,8 +17,8 @@ from kvpoll.sim.campaigns.ray_campaign import played_on_ray
 from kvpoll.sim.campaigns.seed_file import open_store
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.outcomes.doubts import unfired_in_seeds, untested_in_seeds
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
+from kvpoll.spec.evidence.rendering import from_json
 from kvpoll.spec.invariants.coverage import total_of
 
 
@@ -147,9 +147,7 @@ def _tell(record: Record, prepared: Prepared, screen: Screen, *, verbose: bool) 
     for first in record["violations"][:1]:
         screen.say(f"  first: {symptom(first['invariant'], prepared.protocol.invariants)}")
         seen = (
-            first["text"]
-            if verbose
-            else plain(first["invariant"], first["text"], pulls=prepared.pulls)
+            first["text"] if verbose else from_json(first["evidence"]).plain(pulls=prepared.pulls)
         )
         screen.say(f"    at {seconds(first['t'])}, {first['node']}: {seen}")
         if prepared.plan.fault_mode == SWARM:

@@ -21,7 +21,6 @@ from kvpoll.sim.campaigns.replay import recorded_line
 from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.findings import SIZE_NAMES
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.protocol import REFERENCE
@@ -97,7 +96,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         what = symptom(violated.invariant, prepared.protocol.invariants)
         seen = violated.text
         if not arguments.verbose:
-            seen = plain(violated.invariant, seen, result.names, pulls=prepared.pulls)
+            seen = violated.evidence.plain(result.names, pulls=prepared.pulls)
         screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {seen}")
         screen.say(result.changes if arguments.verbose else _sizes(result))
         if found.crashed:

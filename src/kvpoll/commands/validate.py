@@ -19,7 +19,6 @@ from kvpoll.commands.screen import INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import report_untested, show_checked, show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
@@ -157,11 +156,7 @@ def show(
     ):
         times = verdict.counts[invariant]
         more = "" if times == 1 else f" ({times:,} in all)"
-        seen = (
-            violated.text
-            if verbose
-            else plain(invariant, violated.text, verdict.names, pulls=pulls)
-        )
+        seen = violated.text if verbose else violated.evidence.plain(verdict.names, pulls=pulls)
         screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {seen}{more}", "red")
         screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
     for note in verdict.notes:

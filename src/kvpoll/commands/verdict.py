@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, plural, seconds
 from kvpoll.moved import forward
-from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
 from kvpoll.sim.outcomes.symptoms import in_words, symptom
 from kvpoll.sim.simulator.run import Outcome
@@ -43,7 +42,7 @@ def show_reason(
 ) -> None:
     """Print what went wrong when an invariant first broke, in the user's terms."""
     found = outcome.violations[invariant]
-    seen = plain(invariant, found.text, outcome.names, pulls=pulls)
+    seen = found.evidence.plain(outcome.names, pulls=pulls)
     name = outcome.names.get(found.pair) if found.pair else None
     request = f", request {name}" if name and name not in seen.replace(",", " ").split() else ""
     screen.wrap(f"- {symptom(invariant, known)}", indent, indent + 2)

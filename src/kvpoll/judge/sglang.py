@@ -43,6 +43,7 @@ from kvpoll.judge.sglang_rooms import (
     sender_ways,
 )
 from kvpoll.judge.sglang_trace import Called, Heard, Message, Put, SglangEvent
+from kvpoll.spec.evidence.safety import SuccessWithoutPages
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Stepped, Violated
 from kvpoll.spec.vocabulary import TERMINAL_POLLS, Action, Fact, Incarnation, Poll
@@ -580,8 +581,8 @@ class SglangJudge:
             and after.poll == "Success" != before.poll
             and before.lease != "Exposed"
         ):
-            text = "decode reached Success although it had not published its pages"
-            self._emit(Violated(self._t, node.name, "S5", own.pair, text))
+            violated = Violated(self._t, node.name, "S5", own.pair, "")
+            self._emit(violated.with_evidence(SuccessWithoutPages()))
 
     def _adopt(self, node: Node, entry: Entry, put: Put) -> None:
         """Accept an unexplained put as it is and emit it to the invariants, so that later events

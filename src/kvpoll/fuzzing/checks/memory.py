@@ -150,7 +150,7 @@ class Memory:
         if is_wrong.any():
             wrong = int(found[is_wrong][0])
             right = int(np.broadcast_to(expected, found.shape)[is_wrong][0])
-            place = f"{what} of token {tags.position_of(right)}"
+            place = f"{what}{tags.OF_TOKEN}{tags.position_of(right)}"
             self._misread(job, place, tags.difference(wrong, right, self._pairs))
 
     def check_output(self, job: Job, token_ids: Iterable[int]) -> None:

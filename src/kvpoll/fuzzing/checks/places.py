@@ -7,15 +7,12 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Final
 
 from msgspec.structs import replace
 
 from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness, safety
 from kvpoll.spec.trace import Event, Violated
-
-AFTER_HANDSHAKE: Final = " after the handshake"
-WAITS_IN: Final = "; it waits in "
 
 
 def placed(violations: Sequence[Violated], events: Sequence[Event]) -> list[Violated]:
@@ -28,12 +25,18 @@ def placed(violations: Sequence[Violated], events: Sequence[Event]) -> list[Viol
         if invariant == "L1":
             found += _in_queues(alike[0], events) or alike
         elif invariant == "L2" and _had_handshake(pair, events):
-            found += [replace(violated, text=violated.text + AFTER_HANDSHAKE) for violated in alike]
+            found += map(_after_handshake, alike)
         elif is_crash and not has_shared_room:
             found += _shared_rooms(alike[0], events) + alike
         else:
             found += alike
     return sorted(found, key=attrgetter("t"))
+
+
+def _after_handshake(violated: Violated) -> Violated:
+    seen = violated.evidence
+    assert isinstance(seen, liveness.NotNotified)
+    return violated.with_evidence(liveness.NotNotifiedAfterHandshake(seen.bound_s, seen.failed))
 
 
 def _had_handshake(pair: trace.Pair | None, events: Sequence[Event]) -> bool:
@@ -65,10 +68,9 @@ def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
     held = sorted(
         pair for pair, poll in polls.items() if poll not in ("Absent", "Announced", "Failed")
     )
-    text = "room {} (attempt {}) was opened while attempt {} of the room was live"
     return [
-        replace(
-            crash, invariant="S12", pair=(room, attempt), text=text.format(room, attempt, earlier)
+        replace(crash, invariant="S12", pair=(room, attempt)).with_evidence(
+            safety.RoomShared((room, attempt), first_attempt=earlier)
         )
         for (earlier_room, earlier), (room, attempt) in itertools.pairwise(held)
         if earlier_room == room
@@ -92,12 +94,12 @@ def _in_queues(hang: Violated, events: Sequence[Event]) -> list[Violated]:
         if isinstance(event, trace.Queued) and event.rid == admitted.rid:
             queues[event.node] = event.entered
         elif isinstance(event, trace.Stepped) and event.incarnation.pair == hang.pair:
-            polls[event.node] = f" with the status {event.poll_after}"
+            polls[event.node] = event.poll_after
         elif isinstance(event, trace.NodeStopped):
             queues.pop(event.node, None)
-    text = f"the room has not ended {round(hang.t - admitted.t, 6):g} s after admission{WAITS_IN}"
+    age_s = round(hang.t - admitted.t, 6)
     return [
-        replace(hang, node=node, text=f"{text}the {queue} queue{polls.get(node, '')}")
+        replace(hang, node=node).with_evidence(liveness.StillQueued(age_s, queue, polls.get(node)))
         for node, queue in sorted(queues.items())
         if queue
     ]

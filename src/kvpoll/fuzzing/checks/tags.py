@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from kvpoll.fuzzing.case import ANSWER_MAX, PROMPT_MAX
 from kvpoll.fuzzing.playing.cluster import Job
-from kvpoll.spec.invariants.monitor import format_pair
+from kvpoll.spec.evidence.rendering import format_pair
 from kvpoll.spec.trace import Pair
 
 Words = NDArray[np.int64]
@@ -47,6 +47,9 @@ POSITION_MASK: Final = 0x7FFF
 LANE_MASK: Final = 0xFFFF
 
 FREED: Final = -1
+OF_TOKEN: Final = " of token "
+"""Separates the data from its position in ``Misread.what``."""
+
 FROM_FREED: Final = "it was sent from a page that had been freed"
 """What a transfer reads from a free page, and how a violation describes that."""
 

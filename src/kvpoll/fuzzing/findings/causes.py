@@ -22,13 +22,18 @@ from kvpoll.fuzzing.case import (
     ingredients,
 )
 from kvpoll.fuzzing.checks.calls import STORE
-from kvpoll.fuzzing.checks.places import AFTER_HANDSHAKE, WAITS_IN
 from kvpoll.fuzzing.checks.sources import without_line
-from kvpoll.fuzzing.checks.tags import FROM_FREED
+from kvpoll.fuzzing.findings.symptoms import (
+    SENT_FROM_FREED,
+    Symptom,
+    broken_rule,
+    queue_key,
+    symptoms,
+)
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.moved import forward
 from kvpoll.spec import trace
-from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.evidence import liveness, safety
 from kvpoll.spec.trace import Violated
 
 
@@ -76,16 +81,11 @@ write has hit, and what became of a request whose pages went to the wrong rank.
 
 SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
 
-_SIDE_LABELS: Final = {"prefill": "P", "decode": "D", "bootstrap": "B", "router": "R", None: ""}
-"""How a symptom names the role of its node. Files of known findings store these."""
-
-Symptom = tuple[str, str]
-
 
 class Cause(Data, frozen=True):
     """What the violations with one cause have in common.
 
-    symptom: the violation's text without what varies. needs: the ``ingredients`` and
+    symptom: its key, as ``symptoms`` makes it. needs: the ``ingredients`` and
     ``circumstances`` of the case.
     logs: the functions of the tested code that logged a warning. note: for the reader of a file.
     code: the connector's function that is responsible, or the queue in which a request hangs, if
@@ -228,7 +228,7 @@ class Cause(Data, frozen=True):
             is_table
             or is_raised
             or self.invariant in ("S3", "S4", "S6", "S12", "L6")
-            or FROM_FREED in self.symptom
+            or SENT_FROM_FREED in self.symptom
         )
 
 
@@ -245,46 +245,6 @@ def _families(needs: tuple[str, ...]) -> frozenset[str]:
     return frozenset(
         next((name for name, form in FAMILIES.items() if re.search(form, each)), each)
         for each in needs
-    )
-
-
-def symptoms(violated: Violated) -> list[Symptom]:
-    """A leak has one symptom for each table, so that a known leak hides no other. Other violations
-    have one.
-    """
-    invariant = violated.invariant
-    role = NodeName.parse(violated.node).role
-    side = _SIDE_LABELS[role]
-    text = without_line(violated.text)
-    if invariant == "R1" and (tables := re.findall(r"\d+ in ([^,]+)", text)):
-        return [(invariant, f"{side}: {table}") for table in tables]
-    if rule := broken_rule(violated):
-        return [(invariant, f"{side}: {rule}")]
-    if invariant == "S10":
-        return [
-            (invariant, re.sub(r"(\): [^\d\[{]{0,60}).*", r"\1", text.partition(": ")[2]).strip())
-        ]
-    if invariant in ("L1", "L4", "L8", "L10", "S7"):  # the text depends on which rank is first
-        return [(invariant, "" if role == "router" else side)]
-    if text.endswith(FROM_FREED):
-        return [(invariant, f"{side}: {FROM_FREED}")]
-    text = re.sub(r"\b([PD])\d(/\w+)*(, \1\d(/\w+)*)*", r"\1", text)
-    text = (
-        re.split(r" of token | in room | page \d+, ", text)[0]
-        if invariant in ("S1", "S5")
-        else text
-    )
-    return [(invariant, f"{side}: " + re.sub(r"\d+(\.\d+)?", "N", text)[:120])]
-
-
-def broken_rule(violated: Violated) -> str:
-    """The rule of the engine's contract that a violation is about. Empty if it is about something
-    else.
-    """
-    return (
-        violated.text.partition(" is illegal for ")[0]
-        if violated.invariant == "S10" and violated.pair
-        else ""
     )
 
 
@@ -308,7 +268,7 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
     stuck = [
         each for name in ("L1", "L4", "L8", "L10") for each in violations if each.invariant == name
     ]
-    hanging = [each for each in stuck if "has not ended" in each.text] or stuck[:1]
+    hanging = [each for each in stuck if isinstance(each.evidence, liveness.StillOpen)] or stuck[:1]
     overwritten = {each.node for each in violations if each.invariant == "S1"}
     misled = {trace.engine_of(each.node) for each in violations if broken_rule(each)}
     effects = [each for each in stuck if each not in hanging]
@@ -346,14 +306,15 @@ def code_of(violated: Violated, run: Run) -> str:
     Before the handshake a side has nobody to notify, so which function has failed the request is
     only the trigger.
     """
-    if violated.invariant == "L1":
-        return violated.text.partition(WAITS_IN)[2]
-    if violated.invariant == "L2" and not violated.text.endswith(AFTER_HANDSHAKE):
+    seen = violated.evidence
+    if isinstance(seen, liveness.StillQueued):
+        return queue_key(seen)
+    if violated.invariant == "L2" and not isinstance(seen, liveness.NotNotifiedAfterHandshake):
         return ""
     if rule := broken_rule(violated):
         return run.evidence.blamed.get((violated.node, rule), "")
-    if violated.invariant == "S10":
-        return next((each.code for each in run.evidence.raised if violated.text.endswith(each)), "")
+    if isinstance(seen, safety.LoopEnded):
+        return next((each.code for each in run.evidence.raised if seen.cause.endswith(each)), "")
     if violated.invariant not in ("S3", "S4", "L2") or not violated.pair:
         return ""
     stores = [each for each in run.events if isinstance(each, trace.Called) and each.call == STORE]

@@ -14,8 +14,9 @@ import msgspec
 
 from kvpoll.fuzzing.case import ARMED_FAULTS, Case, Fault, describe, ingredients
 from kvpoll.fuzzing.checks.evidence import Evidence
-from kvpoll.fuzzing.findings.causes import Cause, Symptom, causes_of, symptoms
+from kvpoll.fuzzing.findings.causes import Cause, causes_of
 from kvpoll.fuzzing.findings.outcomes import Outcome, outcomes_in
+from kvpoll.fuzzing.findings.symptoms import Symptom, symptoms
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.player import Run, bounds_of
 from kvpoll.spec import file_limits

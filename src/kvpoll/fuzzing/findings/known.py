@@ -16,7 +16,8 @@ from typing import Final
 import msgspec
 
 from kvpoll.fuzzing.case import Case, Data
-from kvpoll.fuzzing.findings.causes import Cause, symptoms
+from kvpoll.fuzzing.findings.causes import Cause
+from kvpoll.fuzzing.findings.symptoms import symptoms
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.spec import RELEASE, file_limits
 from kvpoll.spec.invariants import INVARIANTS

@@ -19,11 +19,13 @@ from kvpoll.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe, ingredients
 from kvpoll.fuzzing.checks.calls import STORE
 from kvpoll.fuzzing.checks.sources import without_line
 from kvpoll.fuzzing.findings import http_steps
-from kvpoll.fuzzing.findings.causes import any_of, broken_rule, symptoms
+from kvpoll.fuzzing.findings.causes import any_of
 from kvpoll.fuzzing.findings.finding import FORMATS, Finding
+from kvpoll.fuzzing.findings.symptoms import broken_rule, symptoms
 from kvpoll.fuzzing.playing.player import PROBE_ROOMS
 from kvpoll.reports.viewer import wording
 from kvpoll.spec import RELEASE, trace
+from kvpoll.spec.evidence import liveness, safety, upkeep
 from kvpoll.spec.node_name import NodeName
 
 LINES_MAX: Final = 100
@@ -212,16 +214,15 @@ def _headline(finding: Finding) -> str:
     first, case = finding.violations[0], finding.case
     what = broken_rule(first) or _title(first)
     code = next((each.code for each in finding.causes if each.key in symptoms(first)), None)
-    if first.invariant == "S10" and (
-        raised := re.search(r"(\w+) in (\S+ \(\S+\)):", without_line(first.text))
-    ):
-        what, code = raised[1], code or raised[2]
-    elif first.invariant == "R1":
-        code = " and ".join(text.partition(": ")[2] for _, text in symptoms(first)[:2])
-    elif first.invariant in ("S1", "L6") and (
-        at := re.search(r"(?:from|for) (\S+ \(\S+\))", without_line(first.text))
-    ):
-        code = at[1]
+    match first.evidence:
+        case safety.LoopEnded(cause=cause):
+            if raised := re.search(r"(\w+) in (\S+ \(\S+\)):", without_line(cause)):
+                what = raised[1]
+                code = code or raised[2]
+        case upkeep.Leftovers(tables=tables):
+            code = " and ".join(entries.table for entries in tables[:2])
+        case safety.PageOverwritten(posted_by=place) | liveness.StepBlocked(on=place):
+            code = without_line(place)
     side = (
         ""
         if case.topology.alone

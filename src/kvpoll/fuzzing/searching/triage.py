@@ -13,9 +13,10 @@ from dataclasses import dataclass
 
 from kvpoll.fuzzing.case import Case
 from kvpoll.fuzzing.checks import gaps
-from kvpoll.fuzzing.findings.causes import Cause, Symptom, causes_of
+from kvpoll.fuzzing.findings.causes import Cause, causes_of
 from kvpoll.fuzzing.findings.finding import Finding, finding_of
 from kvpoll.fuzzing.findings.known import Known, describe_entry, digest
+from kvpoll.fuzzing.findings.symptoms import Symptom
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.player import Run

@@ -10,7 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvpoll.fuzzing.case import Case, late_starts
-from kvpoll.fuzzing.findings.causes import causes_of, symptoms
+from kvpoll.fuzzing.findings.causes import causes_of
+from kvpoll.fuzzing.findings.symptoms import symptoms
 from kvpoll.fuzzing.generation.deployments import plain
 from kvpoll.fuzzing.generation.disturbances import REQUEST, Healthy, healthy_request
 from kvpoll.fuzzing.generation.interleavings import Batch
