@@ -370,17 +370,17 @@ def _show_sweep(report: Report, screen: Screen) -> None:
 
 
 def _describe_stage(stage: SweptStage) -> str:
-    if stage.is_complete:
+    if stage.covered == stage.cases:
         extent = "complete"
     elif stage.played or stage.refused:
         extent = "in part"
     else:
         extent = "not reached"
-    counts = f"{stage.played:,} of {stage.cases:,}"
+    counts = f"{stage.covered:,} of {stage.cases:,}"
     if stage.refused:
         counts += f"; {stage.refused:,} refused"
     if stage.unfired:
-        counts += f"; in {stage.unfired:,} the fault met no call"
+        counts += f"; in {stage.unfired:,} more, the fault never fired"
     return f"{extent:<12} {stage.title} ({counts})"
 
 

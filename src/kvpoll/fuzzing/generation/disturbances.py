@@ -109,9 +109,8 @@ class Disturbances:
         for side in self._sides:
             yield self._during_request(Abort(side))
         yield from self._misrouted()
-        for fault in self._library_faults(BRIEF_S):
-            if fault.has("errs_cleanly") and not fault.for_s:
-                yield fault, self._request
+        for fault in self._immediate_errors():
+            yield fault, self._request
 
     def prefill_restart(self) -> Iterator[Script]:
         """Yield the restart of an idle prefill. The probe then meets what decode remembers."""
@@ -206,7 +205,39 @@ class Disturbances:
         earlier = replace(self._request, room=9)
         return earlier, STORED, *eviction(self._driver, self._base), *script
 
+    def while_loading_from_storage(self, script: Script) -> Script:
+        """Return the same script for a prompt that only a tier has which survives a reset."""
+        wanted = replace(self._request, room=9)
+        # A failed read leaves its buffer as it was, so another text has to take that buffer first.
+        decoy = replace(wanted, room=8, text=1)
+        storing = (decoy, STORED, wanted, STORED, Wait(for_s=BRIEF_S))
+        resetting = (*map(Reset, self._sides), Wait(turns=2))
+        return *storing, *resetting, *script
+
+    def misrouted_during_fault(self) -> Iterator[Script]:
+        """Yield each routing error with each library fault. Cleaning up needs the library too."""
+        for misrouted, fault in itertools.product(self._misrouted(), self._library_faults(LONG_S)):
+            # A lasting fault holds an earlier request up, and the cleanup may wait behind that.
+            ahead = [replace(self._request, room=2)] if fault.for_s else []
+            yield fault, *ahead, *misrouted
+
+    def failed_calls_of_decode(self) -> Iterator[Script]:
+        """Yield each immediate error on decode, which meets the calls of every prefill rank."""
+        for fault in self._immediate_errors():
+            yield replace(fault, target="decode"), self._request
+
+    def aborted_with_heir(self) -> Iterator[Script]:
+        """Yield an abort during a transfer, while the next request waits for the same pages."""
+        requests = [Request(room=room, tokens=PROMPT_MAX) for room in (1, 2)]
+        for side in self._sides:
+            yield *requests, self._in_transfer, Abort(side, back=1)
+
     # -- the kinds
+
+    def _immediate_errors(self) -> Iterator[Fault]:
+        for fault in self._library_faults(BRIEF_S):
+            if fault.has("errs_cleanly") and not fault.for_s:
+                yield fault
 
     def _lasting(self, for_s: float) -> Iterator[Script]:
         for side in () if self._driver.is_cache else self._sides:

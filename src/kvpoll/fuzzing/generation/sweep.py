@@ -7,12 +7,13 @@ search that is cut short can say what it has covered.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from kvpoll.fuzzing.case import Case, Request, Step
+from kvpoll.fuzzing.case import Case, Fault, Request, Step
 from kvpoll.fuzzing.generation import traffic
 from kvpoll.fuzzing.generation.deployments import Deployments
 from kvpoll.fuzzing.generation.disturbances import REQUEST, Disturbances, Healthy
@@ -25,6 +26,9 @@ from kvpoll.fuzzing.playing.refusals import step_obstacle
 
 RESERVED_TOKENS: Final = 8
 """An engine may refuse a request that comes closer than this to its context length."""
+
+ROOMY_PAGES: Final = 2 * POOL_PAGES + 4
+"""A pool of this size holds both requests of ``traffic.full_pool`` with pages to spare."""
 
 
 class Stage(NamedTuple):
@@ -99,6 +103,15 @@ class Sweep:
             "each option with the common disturbances": self._disturbed(
                 options, kinds.common, kinds.prefill_restart
             ),
+            "each routing error with each library fault": self._disturbed(
+                plain, kinds.misrouted_during_fault
+            ),
+            "each option on two prefill ranks with each failed call": self._disturbed(
+                self._options_on_two_ranks(), kinds.failed_calls_of_decode
+            ),
+            "each abort whose pages the next request needs": self._disturbed(
+                self._with_small_pools(small), kinds.aborted_with_heir
+            ),
             "each disturbance at each scheduler step": self._disturbed(plain, kinds.at_each_step),
         }
 
@@ -116,6 +129,13 @@ class Sweep:
             ),
         }
 
+    def _options_on_two_ranks(self) -> Iterator[Case]:
+        """Yield each option on the first small topology that has two prefill TP ranks."""
+        wide = [base for base in self._deployments.small if base.topology.prefill.tp == 2]
+        for base, chosen in itertools.product(wide[:1], self._options):
+            if built := self._deployments.build(base, chosen.setup.options):
+                yield built
+
     def _served(self, bases: Iterable[Case]) -> Iterator[Case]:
         """Return a case of ordinary requests for each deployment."""
         script = traffic.shared_prefix() if self._is_engine else (REQUEST,)
@@ -128,6 +148,10 @@ class Sweep:
             yield _case(base, traffic.conversation(self._driver, base))
             for script in traffic.full_pool():
                 yield _case(base, script)
+            if not base.topology.alone:
+                # A prefill whose pool is as small as decode's lets one prompt through at a time.
+                roomy = replace(base.setup, prefill_pages=ROOMY_PAGES)
+                yield _case(replace(base, setup=roomy), next(traffic.full_pool()))
             if self._driver.fields:
                 yield _case(base, traffic.fields(self._driver))
 
@@ -142,6 +166,8 @@ class Sweep:
                 yield _case(waiting, script)
                 if self._driver.cache_faults:
                     yield _case(waiting, disturbances.while_loading(script))
+                if any(isinstance(step, Fault) and step.part == "cache" for step in script):
+                    yield _case(waiting, disturbances.while_loading_from_storage(script))
 
     def _with_both_routers(self, cases: Iterable[Case]) -> Iterator[Case]:
         for case in cases:

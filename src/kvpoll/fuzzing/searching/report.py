@@ -30,6 +30,11 @@ class SweptStage:
         """Whether every case has run."""
         return self.played == self.cases
 
+    @property
+    def covered(self) -> int:
+        """The cases that have run with all of their faults."""
+        return self.played - self.unfired
+
 
 @dataclass
 class Report:

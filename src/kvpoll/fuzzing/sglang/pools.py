@@ -97,7 +97,7 @@ class Pools:
         main = self._process.main
         moment = (
             self._process.kernel.clock.now,
-            main.runs,
+            main.total_runs,
             self._memory.posts * (running.task is main),
         )
         if pool not in self._known or self._known[pool][0] != moment:

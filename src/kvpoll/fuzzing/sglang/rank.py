@@ -98,7 +98,8 @@ class Rank:
         self._model.lags = (
             "device_lag" in cluster.case.setup.options
             and "--disable-overlap-schedule" not in command
-            and engine.pp == 1
+            # ``lag_decode`` follows only the event loop of a single stage.
+            and (node.side == "prefill" or engine.pp == 1)
         )
         hicache.Kernels.lag = self._model.lags
         if self._model.lags and node.side == "decode":

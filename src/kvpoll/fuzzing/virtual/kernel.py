@@ -95,6 +95,8 @@ class Task:
         )
         self.due, self.is_ready, self.is_done, self.ended = math.inf, False, False, Signal()
         self.polls = self.runs = self.rests = 0
+        # Unlike ``runs``, this is never reset, so it shows whether the thread has run since.
+        self.total_runs = 0
         self.is_resting = False
         self.event_loop: Any = None
         self.greenlet = greenlet(self._run, process.kernel.player)
@@ -304,6 +306,7 @@ class Kernel(dict[str, Process]):
                 continue
             self.enter(process)
             running.task = task
+            task.total_runs += 1
             if task.event_loop is not None:
                 events._set_running_loop(task.event_loop)
             task.greenlet.switch()

@@ -44,6 +44,8 @@ class Contract:
         # The length of each prompt whose logprobs are wanted, as its client has sent it.
         self._scored_tokens: dict[str, int] = {}
         self._output_tokens = Counter[str]()
+        self._stop_tokens: dict[str, list[int]] = {}
+        self._stopped: set[str] = set()
         self._counts_ranks = not scheduler.connector.get_finished_count()
         around(scheduler, "add_request", self._add)
         around(scheduler.connector, "update_connector_output", self._update)
@@ -69,6 +71,11 @@ class Contract:
         has_reached_limit = str(output.finish_reason) == "length"
         if has_reached_limit and self._output_tokens[rid] != self._jobs[rid].request.answer:
             self._breach(self._calls.now(), rid, "losing or repeating an output token", "")
+        for token in output.new_token_ids:
+            if rid in self._stopped:
+                self._breach(self._calls.now(), rid, "generating after a stop token", "")
+            if token in self._stop_tokens.get(rid, ()):
+                self._stopped.add(rid)
 
     def _add(self, add: Callable[[Any], None], request: Any) -> None:
         fields = {
@@ -79,6 +86,8 @@ class Contract:
         self._calls.add(self._calls.now(), self._jobs.get(request.request_id), call, "", "")
         if request.sampling_params.prompt_logprobs is not None:
             self._scored_tokens[request.request_id] = request.num_prompt_tokens
+        if not request.sampling_params.min_tokens:
+            self._stop_tokens[request.request_id] = request.sampling_params.stop_token_ids or []
         add(request)
 
     def _note(self, name: str, code: str, method: Callable[[], object]) -> object:

@@ -30,7 +30,9 @@ def architecture(case: Case) -> Architecture:
     """The layers of one pipeline stage."""
     found, special = chosen(case), list[Kind]((SLIDING, LINEAR))
     others = [kind for kind in special if OPTIONS[kind] in case.setup.options] or [FULL]
-    return replace(found, layer_types=found.layer_types or (FULL, *others))
+    # A wrong stride between the layers of a cache group shows only if the group has two.
+    repeats = 1 if others == [FULL] else 2
+    return replace(found, layer_types=found.layer_types or (FULL, *others) * repeats)
 
 
 def groups_max(case: Case) -> int:
