@@ -231,6 +231,9 @@ def engine_kinds() -> dict[str, Kind]:
 
 # ---------------------------------------------------------------------------------- drawn by a seed
 
+LATEST_START: Final = 0.95
+"""A drawn fault begins within this share of the time for faults."""
+
 AFTER_RESTART: Final = {"bootstrap_slow": "bootstrap_amnesia", "bootstrap_error": "bootstrap_crash"}
 """Among one fault of every kind, each of these begins when the other has restarted the server."""
 
@@ -242,7 +245,7 @@ def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[
     for name, restart_name in AFTER_RESTART.items():
         restart = faults[restart_name]
         back_s = round(restart.at_s + restart.for_s, 4)
-        if back_s < until_s:
+        if back_s <= until_s * LATEST_START:
             faults[name] = replace(faults[name], target=restart.target, at_s=back_s)
     return list(faults.values())
 
@@ -278,7 +281,7 @@ def draw_fault(
     parameters = {name: values.get(name, default) for name, default in kind.parameters.items()}
     if "peer" in parameters and parameters["peer"] == "required":
         target, parameters["peer"] = _link(rng, topology)
-    at_s = values.get("at_s", round(rng.uniform(1.0, until_s * 0.95), 3))
+    at_s = values.get("at_s", round(rng.uniform(1.0, until_s * LATEST_START), 3))
     return Fault(kind.name, kind, target, at_s, values["for_s"], parameters)
 
 

@@ -171,7 +171,8 @@ class PageLifetime(Monitor):
         owners = self._owners.get((node, "kv"))
         if owners is None:
             return None  # The trace does not show this node's allocations.
-        left = set(pages)
+        # A negative number stands for a page that the transfer skips.
+        left = {page for page in pages if page >= 0}
         # A page that was handed out twice counts as the later owner's.
         for holder, theirs in reversed(owners.items()):
             if not left:

@@ -111,7 +111,9 @@ def test_replay_repeats_a_trace_or_shows_where_it_differs(case: Json) -> None:
     before = Path(name).read_text(encoding="utf-8")
     status, printed = run_json("replay", name)
     assert status == (0 if printed["identical"] else 1)
-    assert printed["identical"] != is_from_another_protocol(name)
+    # Up to 0.7.0, a partition was marked as fired before it had stopped anything.
+    must_differ = is_from_another_protocol(name) or name == "simulator-link.jsonl"
+    assert printed["identical"] != must_differ
     if not printed["identical"]:
         difference = printed["difference"]
         assert (

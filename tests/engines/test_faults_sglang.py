@@ -15,7 +15,7 @@ from kvpoll.staging.incident import SERVED, Result
 HIDDEN = ("bootstrap_", "message_duplicate", "message_reorder", "room_reuse")
 """Clients need not notice these: routes are cached, and the protocol absorbs the rest."""
 
-STRENGTHS = {"slow_link": {"factor": 1500}, "slow_rank": {"factor": 50}}
+STRENGTHS = {"slow_link": {"factor": 6000}, "slow_rank": {"factor": 50}}
 
 
 def scenario_with(name):
@@ -71,4 +71,5 @@ def test_in_the_fuzzer():
         for fault, finding in zip(faults, findings, strict=True)
         if not finding.unfired and behaviour(finding) != behaviour(healthy)
     }
-    assert effective == set(kinds_of("fuzz"))
+    # Here SGLang's notifications ride on its transfers. ``test_vllm_fuzz.py`` has that fault.
+    assert effective == set(kinds_of("fuzz")) - {"notify_fail"}

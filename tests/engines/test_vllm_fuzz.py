@@ -171,3 +171,10 @@ def test_a_wrong_configuration_is_refused_with_a_remedy(
 ) -> None:
     with pytest.raises(BadInput, match=remedy):
         fuzz(config, cases=1)
+
+
+def test_a_failed_notification_has_its_effect() -> None:
+    """With MLA, decode reads from one prefill rank and only notifies the other."""
+    steps = (Fault("notify_fail", "decode", 0.0), Request())
+    found = replay(RECIPE, Case(Topology(Engine(tp=2)), steps, setup=Setup(options=("mla",))))
+    assert found.unfired == []

@@ -51,6 +51,7 @@ LEFT_OUT = {
     "cover/runtime/test_old_c_library.py": "tests imports",
     "cover/sim/campaigns/test_shrink.py": "compares minimized scenarios",
     "quality/test_explore_proof.py": "compares state counts",
+    "quality/test_page_lifetime.py": "applies mutants of its own",
     "quality/test_*_guards.py": "applies mutants of its own",
 }
 """The other files in cover/ and quality/ that name the package, and why they are not used."""

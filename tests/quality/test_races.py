@@ -116,7 +116,8 @@ def test_every_race_that_is_drawn_is_one_that_its_file_speaks_of() -> None:
 def test_every_race_breaks_somewhere_and_the_reference_holds_everywhere() -> None:
     """Otherwise the test above could pass because every file expects nothing."""
     broken = {name for name, said in SAID if said.violates}
-    assert broken == {name for name in SCENARIOS if SCENARIOS[name].race is not None}
+    races = {name for name in SCENARIOS if SCENARIOS[name].race is not None}
+    assert broken == races | {"bootstrap-crash", "late-start", "pp-abort"}
     assert {said.violates for name, said in SAID if said.profile.name.startswith("reference")} == {
         ()
     }

@@ -260,17 +260,18 @@ def test_pages_that_are_let_go_under_a_running_write_are_seen_live(lines: Any) -
         stage.one_range()
         target.abort("client left")
         assert target.wait_pages_free(LIMIT_S), "so says the rule"
-        assert stage.decode.violations == [], "nobody has the pages yet"
+        [at_release] = stage.decode.violations
+        assert (at_release.evidence.kind, at_release.pair) == ("FreedUnderWrite", target.pair)
         _, heir = stage.admit()
         assert heir.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         heir.publish([4])
-        until(lambda: stage.decode.violations, "the violation")
-        violated = stage.decode.violations[0]
+        until(lambda: stage.decode.violations[1:], "the second violation")
+        violated = stage.decode.violations[1]
         assert (violated.invariant, violated.pair) == ("S1", heir.pair)
         assert "kv page 4 went to" in violated.text and "was not settled" in violated.text
         assert (
             said(lines(), "violated")[0].items()
-            >= {"invariant": "S1", "level": "error", "room": heir.pair[0]}.items()
+            >= {"invariant": "S1", "level": "error", "room": target.pair[0]}.items()
         )
         assert numbers(stage.decode.metrics.text())["kvpoll_violations"] == 1
         assert stage.prefill.violations == []
