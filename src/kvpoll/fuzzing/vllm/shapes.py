@@ -29,10 +29,9 @@ def kv_heads(options: Collection[str]) -> int:
 def architecture(case: Case) -> Architecture:
     """The layers of one pipeline stage."""
     found, special = chosen(case), list[Kind]((SLIDING, LINEAR))
-    others = [kind for kind in special if OPTIONS[kind] in case.setup.options] or [FULL]
+    others = [kind for kind in special if OPTIONS[kind] in case.setup.options]
     # A wrong stride between the layers of a cache group shows only if the group has two.
-    repeats = 1 if others == [FULL] else 2
-    return replace(found, layer_types=found.layer_types or (FULL, *others) * repeats)
+    return replace(found, layer_types=found.layer_types or (*others, FULL) * 2)
 
 
 def groups_max(case: Case) -> int:
