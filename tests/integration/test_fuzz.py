@@ -226,7 +226,7 @@ def test_shrinking_keeps_only_what_the_failure_needs():
     [
         ("", "does not start with a JSON object"),
         ('{"kvpoll_trace": 1}', 'needs "kvpoll_fuzz" and "case"'),
-        ('{"kvpoll_fuzz": 6, "case": {}}', "has format 6, and this kvpoll reads only 1 to 5"),
+        ('{"kvpoll_fuzz": 7, "case": {}}', "has format 7, and this kvpoll reads only 1 to 6"),
         (
             '{"kvpoll_fuzz": 1, "case": {"steps": [{"step": "wait", "for_s": -1}]}}',
             "case.steps[0].for_s",

@@ -475,3 +475,20 @@ def test_the_model_with_three_pools_survives_a_load_from_hicache(played):
     # The probe shares the evicted prompt, and computes only its last chunk.
     *_, probe = (event for event in found.events if isinstance(event, Computed))
     assert (found.broken, probe.chunk) == ([], 2)
+
+
+def test_a_held_thread_meets_a_room_that_was_cleared_meanwhile(played, tmp_path):
+    hold = Fault("thread_hold", "prefill", 0.3, call="run > bootstrap_thread reads transfer_infos")
+    held = (hold, Request(), Wait(until="hold"))
+    served, raced = played("mooncake", [Case(steps=held), Case(steps=(*held, Abort("prefill")))])
+    assert served.unfired + served.broken == []
+    assert "KeyError in bootstrap_thread" in repr(raced)
+    raced.save(tmp_path / "race.jsonl")
+    assert read_case(tmp_path / "race.jsonl") == raced.case
+
+
+def test_a_pipeline_lags_behind_its_scheduler_too(played):
+    setup = Setup(options=("async_scheduling", "chunks", "device_lag"))
+    case = Case(Topology(Engine(pp=2)), (Request(tokens=70),), setup=setup)
+    assert played("mooncake", [case])[0].broken == ["S5"]
+    assert played("kvpoll", [case])[0].broken == []

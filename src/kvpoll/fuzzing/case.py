@@ -73,7 +73,10 @@ library.
 CALL_FAULTS: Final = faults_with("in_call")
 """The faults that wait for any call that their rank makes into a library."""
 
-ARMED_FAULTS: Final = (*LIBRARY_FAULTS, *START_FAULTS, *CALL_FAULTS)
+THREAD_HOLD: Final = "thread_hold"
+"""The fault that waits for a background thread's access to a table. Only the sweep generates it."""
+
+ARMED_FAULTS: Final = (*LIBRARY_FAULTS, *START_FAULTS, *CALL_FAULTS, THREAD_HOLD)
 """All faults that wait for a call, and so may never fire."""
 
 ROUTES: Final = {
@@ -241,12 +244,12 @@ class Wait(Data, frozen=True, tag="wait", tag_field="step"):
     other steps.
 
     until: before that, they run for up to a second, until the latest request has reached decode, a
-    transfer has been posted, or the latest request has its answer.
+    transfer has been posted, the latest request has its answer, or a thread is held.
     """
 
     turns: Annotated[int, Meta(ge=0, le=1000)] = 0
     for_s: Seconds = 0.0
-    until: Literal["decode", "transfer", "answer"] | None = None
+    until: Literal["decode", "transfer", "answer", "hold"] | None = None
 
 
 class Fault(Data, frozen=True, tag="fault", tag_field="step"):
@@ -267,7 +270,8 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     cache.
     call: the library call that one of ``CALL_FAULTS`` or ``START_FAULTS`` waits for. It is a name,
     or the position among the different calls that the rank makes from now on. A position lets the
-    generator aim at every call of a connector without knowing them.
+    generator aim at every call of a connector without knowing them. For ``THREAD_HOLD``, it is the
+    name of an access to a table, as a finding shows it.
     """
 
     kind: FaultKind
@@ -285,7 +289,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
                 f"the fuzzer has no fault {self.kind!r}{nearest(self.kind, {*ALIASES, *FAULTS})}"
             )
 
-        if self.call is not None and self.kind not in (*CALL_FAULTS, *START_FAULTS):
+        if self.call is not None and self.kind not in (*CALL_FAULTS, *START_FAULTS, THREAD_HOLD):
             raise ValueError(f"{self.kind} takes no `call`; use {' or '.join(CALL_FAULTS)}")
 
     def has(self, trait: str) -> bool:
@@ -461,6 +465,7 @@ def _describe_step(step: Step, topology: Topology) -> str:
             "decode": "until decode has it",
             "transfer": "until a transfer is posted",
             "answer": "for its answer",
+            "hold": "until the thread is held",
         }
         parts = [until[step.until]] if step.until else []
         parts += [f"{step.turns} scheduler step{'s' * (step.turns > 1)}"] * bool(step.turns)

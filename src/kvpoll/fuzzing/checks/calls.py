@@ -18,6 +18,9 @@ from kvpoll.fuzzing.virtual.kernel import current
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
 
+AFTER_STOP: Final = "generating after a stop token"
+"""A rule of both engines' contracts."""
+
 STORE: Final = "request_status[room]"
 """How a write to the table of statuses of an SGLang backend is recorded."""
 

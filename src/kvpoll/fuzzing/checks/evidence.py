@@ -51,6 +51,7 @@ class Evidence:
     * missed: the requests with which a cache has broken its promise.
     * hit_calls: the name of the library call that each fault has hit.
     * made_calls: the library calls of the started ranks, as (rank, name).
+    * accesses: those of background threads to shared tables, as (rank, name), if they were watched.
     * logged_errors: the exceptions that the tested code has caught and logged, one for each place.
     """
 
@@ -64,4 +65,5 @@ class Evidence:
     missed: Missed | None = None
     hit_calls: dict[Fault, str] = field(default_factory=dict)
     made_calls: set[tuple[str, str]] = field(default_factory=set)
+    accesses: list[tuple[str, str]] = field(default_factory=list)
     logged_errors: list[Raised] = field(default_factory=list)

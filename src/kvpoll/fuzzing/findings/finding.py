@@ -24,11 +24,11 @@ from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_CALLS, FaultBegan, Violated, encode
 
-FORMATS: Final = (1, 2, 3, 4, 5)
+FORMATS: Final = (1, 2, 3, 4, 5, 6)
 """The second adds the set-up, the second engine, lengths, routes, retries and the faults of the
 transfer library. The third adds the connector's calls, tracebacks, the engines' flags, request
 fields, and the cases of cache connectors. The fourth adds faults at startup, HiCache and further
-models. The fifth adds faults of any library call, and further options.
+models. The fifth adds faults of any library call, and further options. The sixth adds held threads.
 """
 
 LOGS_SHOWN: Final = 4

@@ -64,11 +64,13 @@ class Healthy(NamedTuple):
     * turns: the scheduler steps until its answer.
     * messages: how many the busiest process of each target sends until then.
     * calls: each side's calls of the transfer library, as (side, name).
+    * holds: the scripts that hold a thread before each access to a shared table.
     """
 
     turns: int = 6
     messages: Mapping[str, int] = {"bootstrap": 3, "prefill": 2, "decode": 2}
     calls: Sequence[tuple[str, str]] = ()
+    holds: Sequence[Script] = ()
 
 
 def healthy_request(case: Case, run: Run) -> Healthy:
@@ -156,6 +158,10 @@ class Disturbances:
             for caller, name in self._healthy.calls:
                 if caller == side:
                     yield Fault(kind, side, for_s, call=name), self._request
+
+    def at_each_access(self) -> Iterator[Script]:
+        """Yield the hold of a background thread before each of its accesses to a shared table."""
+        yield from self._healthy.holds
 
     def at_each_step(self) -> Iterator[Script]:
         """Yield each disturbance that acts at once, after each scheduler step of a request."""

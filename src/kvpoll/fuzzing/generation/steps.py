@@ -21,6 +21,7 @@ from kvpoll.fuzzing.case import (
     PAGE_TOKENS,
     PROMPT_MAX,
     START_FAULTS,
+    THREAD_HOLD,
     Abort,
     Case,
     Fault,
@@ -83,7 +84,11 @@ class RandomSteps:
     def _weighted_kinds(self) -> list[Kind]:
         driver = self._driver
         # The others come with a crash, on the bootstrap server, or in ``_queued``.
-        names = [name for name in driver.faults if name not in (*START_FAULTS, "slow", "busy")]
+        names = [
+            name
+            for name in driver.faults
+            if name not in (*START_FAULTS, THREAD_HOLD, "slow", "busy")
+        ]
         names += ["abort", "late"]
         if driver.routes:
             names.append("route")

@@ -112,6 +112,9 @@ class Sweep:
             "each abort whose pages the next request needs": self._disturbed(
                 self._with_small_pools(small), kinds.aborted_with_heir
             ),
+            "a thread held before each access to a shared table": self._disturbed(
+                plain, kinds.at_each_access
+            ),
             "each disturbance at each scheduler step": self._disturbed(plain, kinds.at_each_step),
         }
 

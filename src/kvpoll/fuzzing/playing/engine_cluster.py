@@ -34,6 +34,7 @@ from kvpoll.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.fuzzing.libraries.fabric import Fabric
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.fuzzing.virtual.kernel import Kernel, Signal, current, rest
+from kvpoll.fuzzing.virtual.shared_tables import SharedTables
 
 RANK_GAP_S: Final = 0.0005
 """The time between the steps of two ranks in one turn, so that their timeouts do not expire
@@ -96,6 +97,7 @@ class EngineCluster(Cluster):
         self.evidence.made_calls = self.fabric.made_calls
         self.folder = tempfile.mkdtemp()
         self.calls = Calls(self)
+        self.tables = SharedTables()
         self.unread = Unread(self, self.calls)
         # The ranks that the fault "busy" slows down, and when each may step again.
         self.busy: dict[str, float] = {}

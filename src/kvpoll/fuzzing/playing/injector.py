@@ -13,13 +13,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvpoll.fuzzing.case import ARMED_FAULTS, COMMANDS, SIDES, Fault, Node, Target, node_of
+from kvpoll.fuzzing.case import (
+    ARMED_FAULTS,
+    COMMANDS,
+    SIDES,
+    THREAD_HOLD,
+    Fault,
+    Node,
+    Target,
+    node_of,
+)
 from kvpoll.fuzzing.libraries.fabric import Armed
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.router import Later, Router
 from kvpoll.fuzzing.system import messages
 from kvpoll.fuzzing.virtual.patches import ProcessExit
+from kvpoll.fuzzing.virtual.shared_tables import Hold
 from kvpoll.spec import trace
 
 SLOW_S: Final = 2.0
@@ -67,6 +77,10 @@ class Injector:
         if fault.has("in_setup"):
             self._restart(fault.target)
             self._starting.append(self._arm(fault, node, partial(self._hit_start, fault, node)))
+        elif fault.kind == THREAD_HOLD:
+            access = None if fault.call is None else str(fault.call)
+            begin = partial(self._record, fault, node, self._engine_of(fault))
+            self._engines.tables.arm(Hold(node.name, access, fault.spared, fault.for_s, begin))
         elif fault.kind in ARMED_FAULTS:
             # A blocked call may hold the thread through which a failure would reach the peer.
             severed = self._engine_of(fault) if fault.has("in_call") and fault.for_s else []

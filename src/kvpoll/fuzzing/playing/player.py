@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from kvpoll.fuzzing.case import (
     PAGE_TOKENS,
     PROMPT_MAX,
+    THREAD_HOLD,
     Abort,
     Case,
     Fault,
@@ -178,6 +179,9 @@ class Player:
         self._await_the_end(bounds.end_s)
         self._begin_step(None)
 
+        if self._engines:
+            self._cluster.evidence.accesses = list(self._engines.tables.accesses)
+
         # Probes would only queue behind a request that hangs.
         if not self._hangs(bounds):
             self._check_recovery()
@@ -227,6 +231,8 @@ class Player:
                 if step.until == "decode" and "decode" in latest.reached:
                     return True
                 if step.until == "transfer" and memory.posts > earlier_posts:
+                    return True
+                if step.until == "hold" and THREAD_HOLD in self._cluster.fired:
                     return True
                 return not latest.legs
 

@@ -14,6 +14,7 @@ from kvpoll.fuzzing.case import (
     ARMED_FAULTS,
     COMMANDS,
     SIDES,
+    THREAD_HOLD,
     Case,
     Fault,
     Request,
@@ -96,6 +97,7 @@ def step_obstacle(driver: type[Cluster], case: Case) -> str | None:
             return f'the step "{describe(case)[number]}"'
         if (
             isinstance(step, Fault)
+            and step.kind != THREAD_HOLD
             and isinstance(step.call, str)
             and step.call not in calls_for(step)
         ):

@@ -9,11 +9,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvpoll.fuzzing.case import Case, late_starts
+from kvpoll.fuzzing.case import THREAD_HOLD, Case, late_starts
 from kvpoll.fuzzing.findings.causes import causes_of
 from kvpoll.fuzzing.findings.symptoms import symptoms
 from kvpoll.fuzzing.generation.deployments import plain
 from kvpoll.fuzzing.generation.disturbances import REQUEST, Healthy, healthy_request
+from kvpoll.fuzzing.generation.holds import scripts_with_holds
 from kvpoll.fuzzing.generation.interleavings import Batch
 from kvpoll.fuzzing.generation.shrinker import as_it_ran, shrink
 from kvpoll.fuzzing.playing.cluster import Cluster
@@ -77,10 +78,11 @@ class Worker:
         """Serve one healthy request. Raises BadInput if the tested code cannot."""
         # Without schedulers, the probe that follows every case is as good as any request.
         case = replace(plain(self._driver), steps=(REQUEST,) if self._is_engine else ())
-        self._runs += 1
-        run = self._runner.play(case)
+        run = self._trace(case)
         self._check_set_up(run)
         healthy = healthy_request(case, run) if self._is_engine else Healthy()
+        if THREAD_HOLD in self._driver.faults and not self._driver.is_cache:
+            healthy = healthy._replace(holds=list(scripts_with_holds(case, self._trace)))
         return Started(warm_ups=[*self._runner.warmed, (case, run)], healthy=healthy)
 
     def perform(self, task: Task) -> Iterator[Result]:
@@ -92,6 +94,11 @@ class Worker:
                 yield self._shrink(task)
             case Confirm() if self._is_regression(task.suspect):
                 yield Confirmed(task.suspect)
+
+    def _trace(self, case: Case) -> Run:
+        """Play a case, and keep its events and evidence even if nothing breaks."""
+        self._runs += 1
+        return self._runner.play(case)
 
     def _play(self, case: Case, end_t: float = math.inf) -> Run:
         self._runs += 1

@@ -12,7 +12,17 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.fuzzing import architecture, limits
 from kvpoll.fuzzing.adapter_options import TRANSPORTS, kvpoll_paths
-from kvpoll.fuzzing.case import SIDES, Case, Engine, Node, Part, Request, Setup, Topology
+from kvpoll.fuzzing.case import (
+    SIDES,
+    THREAD_HOLD,
+    Case,
+    Engine,
+    Node,
+    Part,
+    Request,
+    Setup,
+    Topology,
+)
 from kvpoll.fuzzing.checks.hits import Promise
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.guidance.scope import Scope, scope_of
@@ -69,6 +79,7 @@ class SchedulerCluster(EngineCluster):
     """
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
+    faults = (*EngineCluster.faults, THREAD_HOLD)
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
     pipelines = True
     has_limits = True

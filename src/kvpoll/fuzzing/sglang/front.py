@@ -19,6 +19,7 @@ import zmq
 
 from kvpoll.fuzzing.case import Node
 from kvpoll.fuzzing.checks import tags
+from kvpoll.fuzzing.checks.calls import AFTER_STOP
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.sglang import fields, host, launch, options
 from kvpoll.spec import trace
@@ -136,7 +137,16 @@ class Front:
                     io_struct, "row_output_ids", lambda output, row: output.output_ids[row]
                 )
                 for row, rid in enumerate(output.rids):
+                    self._check_stop(rid, output.completion_tokens[row])
                     self._answer(rid, output.finished_reasons[row], tokens(output, row))
+
+    def _check_stop(self, rid: str, generated: int) -> None:
+        """The model always answers with one token, so a request that stops at it gets only one."""
+        if generated > 1 and rid in self._clients:
+            job = self._cluster.job_of(rid)
+            if "stop_token" in job.request.fields:
+                calls = self._cluster.calls
+                calls.breach(calls.now(), job, AFTER_STOP, state="running", code="")
 
     def _answer(self, rid: str, reason: dict[str, Any] | None, tokens: Any) -> None:
         if rid in self._clients:

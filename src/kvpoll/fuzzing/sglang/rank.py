@@ -83,6 +83,7 @@ class Rank:
         self._polls = polls.Polls(cluster, node.name, cluster.jobs)
         self._contract = contract.Contract(cluster.calls)
         polls.watch_statuses(self._manager, self._stored)
+        cluster.tables.owners.append(self._manager)
         heartbeats.watch(self._manager, cluster.calls)
         self._jobs: dict[Any, Job] = {}  # by SGLang's request
         self._places: dict[Any, str] = {}  # the queue of each that the scheduler still has

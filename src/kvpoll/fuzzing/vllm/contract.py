@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.fuzzing.checks.calls import Calls, Position, brief, signature
+from kvpoll.fuzzing.checks.calls import AFTER_STOP, Calls, Position, brief, signature
 from kvpoll.fuzzing.checks.sources import definition
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.system.rebinding import around
@@ -73,7 +73,7 @@ class Contract:
             self._breach(self._calls.now(), rid, "losing or repeating an output token", "")
         for token in output.new_token_ids:
             if rid in self._stopped:
-                self._breach(self._calls.now(), rid, "generating after a stop token", "")
+                self._breach(self._calls.now(), rid, AFTER_STOP, "")
             if token in self._stop_tokens.get(rid, ()):
                 self._stopped.add(rid)
 

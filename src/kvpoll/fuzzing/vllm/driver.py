@@ -11,7 +11,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from msgspec.structs import replace
 
 from kvpoll.fuzzing import architecture
-from kvpoll.fuzzing.case import CALL_FAULTS, SIDES, Case, Node, Request, Setup, Topology
+from kvpoll.fuzzing.case import (
+    CALL_FAULTS,
+    SIDES,
+    THREAD_HOLD,
+    Case,
+    Node,
+    Request,
+    Setup,
+    Topology,
+)
 from kvpoll.fuzzing.checks.hits import Promise
 from kvpoll.fuzzing.generation.deployments import plain
 from kvpoll.fuzzing.given import Given, merged, paths_in
@@ -86,7 +95,7 @@ class VllmCluster(EngineCluster):
     invariants = (*EngineCluster.invariants, "L2", "L6")
     targets = SIDES
     # no engine starts with a peer
-    faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")
+    faults = tuple(kind for kind in (*EngineCluster.faults, THREAD_HOLD) if kind != "late_start")
     has_rooms, has_limits, implied = False, True, IMPLIED
     combinable = COMBINABLE
     lookup_s = 20.0

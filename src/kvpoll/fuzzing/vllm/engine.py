@@ -22,7 +22,7 @@ from kvpoll.fuzzing.given import merged
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.virtual.kernel import Signal, wait
-from kvpoll.fuzzing.vllm import configs, fields
+from kvpoll.fuzzing.vllm import configs, fields, leaks
 from kvpoll.fuzzing.vllm.contract import Contract
 from kvpoll.fuzzing.vllm.declaration import Config, Site
 from kvpoll.fuzzing.vllm.executor import VirtualExecutor, Workers
@@ -93,6 +93,8 @@ class Engine:
             config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False
         )
         self.core.process_input_queue_block = False
+        for holder in (self.core.scheduler, *self.workers.all):
+            self._cluster.tables.owners += leaks.parts(holder.connector)
         self._contract = Contract(
             self._cluster.calls,
             self.core.scheduler,

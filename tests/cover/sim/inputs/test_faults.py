@@ -100,7 +100,7 @@ def test_the_table_says_what_each_tool_implements() -> None:
     assert listed["explore"] == {*moves.FAULTS, *moves.ALWAYS_TRIED}
     steps = [
         case.Fault(kind, target, 0)
-        for kind in EngineCluster.faults
+        for kind in (*EngineCluster.faults, case.THREAD_HOLD)
         for target in EngineCluster.targets
     ]
     assert listed["fuzz"] == {step.name for step in steps}
