@@ -159,7 +159,8 @@ test-deployments-sglang-newest: $(SGLANG)/.deployments $(NEWEST_SGLANG_UNPACKED)
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
 	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm.py \
-	    tests/engines/test_caches_vllm.py tests/engines/test_patched_names.py tests/engines/test_vllm_first_token.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
+	    tests/engines/test_caches_vllm.py tests/engines/test_patched_names.py tests/engines/test_vllm_first_token.py \
+	    tests/engines/test_vllm_token_settings.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
 	    tests/engines/test_sglang_workers.py tests/engines/test_patched_names.py $(ARGS) || exit 1; done
@@ -171,7 +172,8 @@ check-newest: $(NEWEST_OF:%=check-newest-%)
 check-newest-vllm: $(VLLM)/.installed
 	@release=$$($(VLLM)/bin/python tests/engines/wheels.py newest vllm) && echo "+ vLLM $$release" && \
 	    $(MAKE) --no-print-directory $(VLLM)/releases/$$release/.unpacked && \
-	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py -k 'no_feature_is_off or attention' $(ARGS)
+	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm_token_settings.py \
+	    -k 'no_feature_is_off or attention or token_settings' $(ARGS)
 
 check-newest-sglang: $(SGLANG)/.installed
 	@release=$$($(SGLANG)/bin/python tests/engines/wheels.py newest sglang) && echo "+ SGLang $$release" && \

@@ -28,7 +28,6 @@ TO_PREFILL = {
     "stream": False,
     "max_tokens": 1,
     "max_completion_tokens": 1,
-    "min_tokens": 1,
     "kv_transfer_params": {
         "do_remote_decode": True,
         "do_remote_prefill": False,
@@ -36,18 +35,29 @@ TO_PREFILL = {
     },
 }
 
+NOT_TO_PREFILL = ("stream_options", "min_tokens")
+
 
 @contextmanager
-def sidecar(prefill: str, decode: str, numbers: str) -> Iterator[str]:
-    """Serve in front of the servers with these URLs. Yields the proxy's URL."""
+def sidecar(
+    prefill: str, decode: str, numbers: str, sets_min_tokens: bool = False
+) -> Iterator[str]:
+    """Serve in front of the servers with these URLs. Yields the proxy's URL.
+
+    sets_min_tokens: give prefill ``min_tokens=1``, as before llm-d-router#2593.
+    """
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             options = {"headers": {"x-request-id": str(uuid.uuid1())}, "timeout": 120}
             first = {
-                key: value for key, value in (body | TO_PREFILL).items() if key != "stream_options"
+                key: value
+                for key, value in (body | TO_PREFILL).items()
+                if key not in NOT_TO_PREFILL
             }
+            if sets_min_tokens:
+                first["min_tokens"] = 1
             answer = requests.post(prefill + self.path, json=first, **options)
             if answer.ok:
                 params = answer.json(parse_int=NUMBERS[numbers]).get("kv_transfer_params")

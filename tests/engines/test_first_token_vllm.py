@@ -12,6 +12,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import gpu_startup
 import pytest
 import requests
 import torch
@@ -33,6 +34,8 @@ HAS_V1 = release_of(releases.version()) < (0, 33)
 SEEDED = "seed" if HAS_V1 else "ok"
 ENDS = {"logit_bias": {EOS: 100}}
 THREE_WORDS = {"logit_bias": {7: 100, 10: 100, 9: 100}, "max_tokens": 6}
+QWEN3 = {"temperature": 0.6, "top_p": 0.95, "top_k": 20}
+"""The sampling defaults of a popular model."""
 
 CASES = {
     "greedy": ({}, ["ok"]),
@@ -46,6 +49,9 @@ CASES = {
     "ignored EOS": (ENDS | {"ignore_eos": True}, ["ok"]),
     "min_tokens": (ENDS | {"min_tokens": 2}, ["ok"]),
     "min_tokens and seed": (ENDS | {"min_tokens": 1, "temperature": 1, "seed": 3}, [SEEDED]),
+    "top-p and EOS": (QWEN3 | ENDS, ["ok"]),
+    "top-p and min_tokens": (QWEN3 | {"logit_bias": {EOS: 100, 7: 50}, "min_tokens": 2}, ["ok"]),
+    "top-p and seed": (QWEN3 | {"temperature": 2, "seed": 4}, [SEEDED]),
     "stop token": ({"logit_bias": {7: 100}, "stop_token_ids": [7]}, ["ok"]),
     "stop string": ({"logit_bias": {7: 100}, "stop": ["w7"]}, ["ok"]),
     "stop string of two": ({"logit_bias": {7: 100}, "stop": ["w7 w7"]}, ["ok"]),
@@ -56,7 +62,7 @@ CASES = {
 }
 """What each request adds to a plain one, and the reasons that decode counts for it."""
 
-FEW = ["greedy", "whole blocks", "penalties", "EOS", "min_tokens"]
+FEW = ["greedy", "whole blocks", "penalties", "EOS", "min_tokens", "top-p and EOS"]
 
 
 @pytest.fixture(scope="module")
@@ -69,12 +75,12 @@ def small(tmp_path_factory):
 
 @contextmanager
 def deployed(model, folder, prefill, decode, **options):
-    """Yield a pair with these flags. Its ``url`` is that of a proxy like llm-d's sidecar."""
+    """Yield a pair with these flags. Its ``url`` is that of a proxy that sets ``min_tokens``."""
     flags = {"prefill": prefill, "decode": decode}
     connector = "gated_connector:GatedConnector"
     with (
         running(VLLMPair(model, folder, connector, options, arguments=flags)) as pair,
-        sidecar(pair.prefill.url, pair.decode.url, "go") as pair.url,
+        sidecar(pair.prefill.url, pair.decode.url, "go", sets_min_tokens=True) as pair.url,
     ):
         yield pair
 
@@ -116,8 +122,8 @@ def assert_exact(pair, url, names, reason=None, **more):
 
 @pytest.mark.ci
 def test_the_shared_pair_hands_over(pair):
-    with sidecar(pair.prefill.url, pair.decode.url, "go") as url:
-        assert_exact(pair, url, ["EOS", "min_tokens"])
+    with sidecar(pair.prefill.url, pair.decode.url, "go", sets_min_tokens=True) as url:
+        assert_exact(pair, url, ["EOS", "min_tokens", "top-p and EOS"])
 
 
 class TestPlainModel:
@@ -144,7 +150,53 @@ class TestPlainModel:
         of_decode = {choices[1]["token_ids"][0] for choices in responses}
         assert len(of_prefill & of_decode) < 4, (of_prefill, of_decode)
 
-    def test_behind_the_sidecar(self, pair):
+    def test_behind_todays_sidecar_which_strips_min_tokens(self, pair):
+        with sidecar(pair.prefill.url, pair.decode.url, "go") as url:
+            assert_exact(pair, url, ["EOS", "top-p and EOS", "top-p and seed"])
+            assert_exact(pair, url, ["min_tokens"], "min_tokens")
+
+    def test_each_leg_has_the_cut_of_its_own_min_tokens(self, pair):
+        """The two best tokens are 7 and EOS without the mask, and 7 and 9 with it."""
+        count = 60
+        asked = prompt(5)
+        with torch.no_grad():
+            logits = exact(pair.model)(torch.tensor([asked])).logits[0, -1]
+        wanted = {7: 50.02, EOS: 50.01, 9: 50.0}
+        bias = {token: logit - float(logits[token]) for token, logit in wanted.items()}
+        body = {"temperature": 1, "top_k": 2, "logit_bias": bias, "ignore_eos": False}
+
+        async def both_legs():
+            there = {"do_remote_decode": True}
+            first = await pair.prefill.complete(asked, 1, there, min_tokens=1, **body)
+            second = await pair.decode.complete(asked, 1, first["kv_transfer_params"], **body)
+            return pair.tokens(first) + pair.tokens(second)
+
+        with counting(pair.decode, {"ok": count}, read=first_tokens), ThreadPoolExecutor(4) as pool:
+            drawn = list(pool.map(lambda _: asyncio.run(both_legs()), range(count)))
+        for leg, other in enumerate((9, EOS)):
+            counts = Counter(each[leg] for each in drawn)
+            assert counts.keys() == {7, other}
+            assert abs(counts[7] - count / 2) < 3.5 * math.sqrt(count) / 2
+
+    def test_in_a_mixed_batch_each_request_gets_its_own_token(self, pair):
+        def forced(token):
+            sampling = QWEN3 if token % 3 else {}
+            asked = {"prompt": prompt(token), "logit_bias": {token: 100}, "max_tokens": 1}
+            return tokens(pair.url, **asked, **sampling)[0]
+
+        wanted = [31, 12, 25, 10, 18, 14]
+        beside = {"temperature": 2, "seed": 1, "max_tokens": 6, "ignore_eos": True}
+        before = pair.prefill.slowed_passes()
+        with counting(pair.decode, {"ok": 6}, read=first_tokens), ThreadPoolExecutor(7) as pool:
+            pair.prefill.slow_down(0.5)
+            other = pool.submit(tokens, pair.prefill.url, **beside)
+            until(lambda: pair.prefill.slowed_passes() > before)
+            got = list(pool.map(forced, wanted))
+            pair.prefill.slow_down(0)
+        assert got == wanted
+        assert other.result() == tokens(pair.prefill.url, **beside)
+
+    def test_behind_an_older_sidecar(self, pair):
         assert_exact(pair, pair.url, CASES)
         metrics = requests.get(f"{pair.decode.url}/metrics", timeout=30).text
         times_s = re.findall(r"^vllm:request_\w+_time_seconds_sum.* (\S+)", metrics, re.MULTILINE)
@@ -156,7 +208,10 @@ class TestPlainModel:
             router = start_router(group, "vllm", tmp_path, prefills, [pair.decode.url])
             assert_exact(pair, router.url, [*FEW, "streamed", "stop string", "seed"])
             # The router sets prefill's min_tokens, whose mask would move the cut of min_p.
-            assert_exact(pair, router.url, ["EOS"], "min_tokens", temperature=1, min_p=0.1)
+            assert_exact(pair, router.url, ["EOS"], temperature=1, min_p=0.1)
+            assert_exact(pair, router.url, ["top-p and min_tokens", "top-p and seed"])
+            with counting(pair.decode, {"ok": 1}, read=first_tokens):
+                chat(router.url, **QWEN3)
             with counting(pair.decode, {"ok": 1}, read=first_tokens):
                 assert chat(router.url)["choices"] == chat(pair.prefill.url)["choices"]
 
@@ -222,6 +277,43 @@ def chat(url, content="w7 w8 w9", **more):
     return requests.post(f"{url}/v1/chat/completions", json=body, timeout=300).json()
 
 
+SEED_FLAGS = ["--seed", "42", "--max-num-batched-tokens", "32"]
+NOISY = {"temperature": 2, "top_k": 500, "max_tokens": 2, "ignore_eos": True}
+
+
+def seeded_run(model, folder, launch):
+    """Check the samples of two equal servers. Returns an answer of both, and one of prefill."""
+    folder.mkdir()
+    transfer = {
+        "kv_connector": "KvpollConnector",
+        "kv_connector_module_path": "kvpoll.engines.vllm",
+        "kv_role": "kv_both",
+    }
+    with (
+        running(VLLM("prefill", model, folder, transfer, SEED_FLAGS, launch)) as prefill,
+        running(VLLM("decode", model, folder, transfer, SEED_FLAGS, launch)) as decode,
+        sidecar(prefill.url, decode.url, "go", sets_min_tokens=True) as url,
+        counting(decode, {"ok": 7, "not_loaded": 6}, read=first_tokens),
+    ):
+        split = tokens(url, **NOISY)
+        alone = tokens(prefill.url, **NOISY)
+        tokens(decode.url, **NOISY)  # Both servers have now served equally many requests.
+        samples = [answer(url, **NOISY, n=2)[0] for _ in range(6)]
+    starts = [choice["token_ids"][0] for choices in samples for choice in choices.values()]
+    assert len(set(starts)) > 9, starts
+    return split, alone
+
+
+def test_a_seed_repeats_a_run_on_other_ports_and_in_either_order_of_startup(small, tmp_path):
+    is_late = release_of(releases.version()) >= (0, 36)
+    second_launch = Launch(main=gpu_startup.serve) if is_late else Launch()
+    split, alone = seeded_run(small, tmp_path / "first", Launch())
+    assert seeded_run(small, tmp_path / "second", second_launch) == (split, alone)
+    with running(VLLM("single", small, tmp_path, {}, SEED_FLAGS)) as without_kvpoll:
+        tokens(without_kvpoll.url, **NOISY | {"max_tokens": 1})
+        assert tokens(without_kvpoll.url, **NOISY) == alone
+
+
 def test_with_ignore_min_tokens_a_truncated_sample_is_handed_over(small, tmp_path):
     with deployed(small, tmp_path, [], [], ignore_min_tokens=True) as pair:
         router = start_router(pair, "vllm", tmp_path, {pair.prefill.url: None}, [pair.decode.url])
@@ -234,6 +326,8 @@ def test_speculation(model, tmp_path, sides):
     flags = eagle(tmp_path / "draft")
     with deployed(model, tmp_path, flags if sides == "both" else [], flags) as pair:
         assert_exact(pair, pair.url, ["greedy", "whole blocks", "one token"], presence_penalty=1)
+        with counting(pair.decode, {"ok": 1}, read=first_tokens):
+            answer(pair.url, **QWEN3, max_tokens=1)
         [first] = tokens(pair.prefill.url, max_tokens=1)
         assert_exact(pair, pair.url, ["greedy"], stop_token_ids=[first])
         with counting(pair.decode, {"seed": 1}, read=first_tokens):
@@ -257,13 +351,15 @@ def test_a_parallel_prefill_that_computes_in_chunks(small, tmp_path, kind):
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
-def test_a_peer_of_0_6_0(pair, tmp_path, monkeypatch, side):
-    launch = Launch(source=str(unpacked("8c2897ef", tmp_path) / "src"))
+@pytest.mark.parametrize("commit", ["8c2897ef", "de251cf4"], ids=["0.6.0", "0.7.0"])
+def test_an_older_peer(pair, tmp_path, monkeypatch, commit, side):
+    launch = Launch(source=str(unpacked(commit, tmp_path) / "src"))
     own = {"bootstrap": "127.0.0.1:0"} if side == "prefill" else {}
     transfer = pair.transfer_config(side) | {EXTRA: own}
     with running(VLLM(side, pair.model, tmp_path, transfer, [], launch)) as older:
         monkeypatch.setattr(pair, side, older)
-        reasons = {"not_offered": len(FEW)} if side == "prefill" else {}
+        has_metric = side == "prefill" or commit != "8c2897ef"
+        reasons = {"not_offered": len(FEW)} if has_metric else {}
         with (
             sidecar(pair.prefill.url, pair.decode.url, "go") as url,
             counting(pair.decode, {"ok": len(FEW)}),

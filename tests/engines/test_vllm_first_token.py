@@ -6,7 +6,7 @@
 import itertools
 import sys
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from unittest import mock
 
@@ -18,7 +18,8 @@ from vllm.v1.core.sched.interface import PauseState
 from vllm_sampling import SamplingEngine
 from vllm_without_model import Pair
 
-from kvpoll.engines.vllm import snapshots, token_decode
+from kvpoll.engines.uses import release_of
+from kvpoll.engines.vllm import releases, snapshots, token_decode
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.server import prompt
@@ -123,6 +124,7 @@ def test_decode_continues_behind_the_token_without_another_step_of_prefill(engin
         ({"on_prefill": {"temperature": 0.5}}, "parameters"),
         ({"on_prefill": {"extra_args": {"custom": 1}}}, "parameters"),
         ({"sampling": {"min_tokens": 2}, "on_prefill": {"min_tokens": 0}}, "min_tokens"),
+        # This runner has no sampler that could draw twice.
         ({"sampling": {"top_p": 0.9}, "on_prefill": {"min_tokens": 1}}, "min_tokens"),
         ({"appended": [P]}, "longer_prompt"),
     ],
@@ -274,6 +276,13 @@ def test_an_exception_loses_no_token_in_silence(engines):
         ({"caches": vllm_by_token.some_windows}, "model"),
         ({"logits_processors": ["my_package:Processor"]}, "sampler"),
         ({"worker_cls": "my_package.Worker"}, "engine"),
+        pytest.param(
+            {"masked_token_ids": [P]},
+            "parameters",
+            marks=pytest.mark.skipif(
+                release_of(releases.version()) < (0, 35), reason="new in 0.35"
+            ),
+        ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -281,6 +290,34 @@ def test_a_deployment_in_which_decode_samples(start, deployment, reason):
     engines = start(**deployment)
     assert engines.answer(engines.ask()) == [D, D, D]
     assert engines.reasons() == {reason: 1}
+
+
+def test_two_prefills_with_equal_flags_do_not_give_one_prompt_the_same_noise(start):
+    engines = start()
+    prefills = [engines.prefill, start().prefill]
+
+    def first_token(prefill, tokens):
+        with mock.patch.object(engines, "prefill", prefill):
+            rid, told = engines.prefilled(tokens)
+            engines.decode.add(rid, tokens, told)
+            return engines.answer(rid)[0]
+
+    assert [first_token(each, prompt(70)) for each in prefills] == [P, D]
+    assert [first_token(each, prompt(70, next(NUMBERS))) for each in prefills] == [P, P]
+    assert first_token(prefills[0], prompt(70)) == P
+    assert engines.reasons() == {"ok": 4, "repeated_noise": 1}
+
+
+@pytest.mark.long
+def test_prefill_admits_its_longest_prompt_or_does_not_start(engines, model):
+    """So unlike SGLang's, its queue cannot be blocked by a prompt that never fits."""
+    given = (model, vllm_by_token.attention, "kv_producer", {}, [P])
+    make = partial(SamplingEngine, *given, block_size=BLOCK, max_model_len=8 * BLOCK)
+    with pytest.raises(ValueError, match="KV cache"):
+        make(num_gpu_blocks_override=8)
+    smallest = make(num_gpu_blocks_override=9)
+    with closing(smallest), mock.patch.object(engines, "prefill", smallest):
+        assert len(engines.answer(engines.ask(length=8 * BLOCK - 1))) == 1
 
 
 def test_a_switch_must_be_true_or_false(start):

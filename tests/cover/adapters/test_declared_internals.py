@@ -40,7 +40,8 @@ LIBRARY_TYPES = (
 OF_OTHER_LIBRARIES = {
     "_make", "cache_clear", "co_names", "co_varnames", "f_locals", "fileno", "from_address", "handlers", "is_integer",
     "tobytes", "to_dict", "load_file", "JSONResponse", "add_middleware", "add_route", "NixlConnectorProtocol",
-    "maybe_run_restore_standby_mode", "pack", "unpack",
+    "maybe_run_restore_standby_mode", "pack", "unpack", "arguments", "bit_length", "default", "default_factory",
+    "getrandbits",
 }  # fmt: skip
 """Further attributes of Python, NumPy, transformers, safetensors, FastAPI and Dynamo."""
 

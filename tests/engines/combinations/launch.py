@@ -61,7 +61,6 @@ def vllm(arguments):
         host_caches.install_vllm()
     if os.environ.get("TRITON_INTERPRET") == "1":
         allow_integer_masks()
-        sample_with_torch()
     if "--enforce-eager" not in arguments:
         allow_eager_pipeline()
         arguments.append("--enforce-eager")
@@ -80,13 +79,6 @@ def allow_integer_masks():
         return store(builder, pointers, values, as_bools, *rest)
 
     InterpreterBuilder.create_masked_store = store_with_bools
-
-
-def sample_with_torch():
-    """Replace the top-k operator of vLLM 0.36, which the compiled operators of 0.32 lack."""
-    from vllm.v1.sample.ops import topk_topp_sampler
-
-    topk_topp_sampler.apply_top_k_top_p_cpu = topk_topp_sampler.apply_top_k_top_p_pytorch
 
 
 def allow_eager_pipeline():

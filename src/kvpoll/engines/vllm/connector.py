@@ -192,7 +192,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         config = self._vllm_config
         shared = ((config, self._kv_cache_config), self.next_step, self.scheduler, RoomChoice())
         ignores_min_tokens = self.extra.get("ignore_min_tokens", dynamo.is_worker())
-        prefill_tokens = PrefillTokens(self._token_rules, self.scheduler, ignores_min_tokens)
+        prefill_tokens = PrefillTokens(
+            self._token_rules, self.scheduler, config, ignores_min_tokens
+        )
         decode_tokens = DecodeTokens(self._token_rules, self.scheduler, config, self.groups)
         sends = Sends(*shared, prefill_tokens, self.extra.get("tokenize_once", False))
         loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"], decode_tokens)
@@ -423,7 +425,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(on_first_stage)
         options.check_node(self.extra, machine)
         if self._worker is not None and not self._token_rules.server_obstacle:
-            self._runner_tokens.attach(self._worker, config, self.bootstrap)
+            self._runner_tokens.attach(self._worker, config, self.kv_role != "kv_consumer")
 
         def reopen(place: options.Place) -> None:
             self._open_workers(caches, updates, f"decode@{machine}:{pid}", place)

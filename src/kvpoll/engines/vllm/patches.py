@@ -95,10 +95,13 @@ PATCHES: Final = Patches(
         upstream="The sampled tokens in a hook of the connector's worker side",
     ),
     Patch(
-        ("Worker.compile_or_warm_up_model",),
+        ("SamplingStates.add_request", "Sampler.sample", "Sampler.forward"),
         when="first_token, on prefill",
-        why="Reseeds torch and NumPy, or both servers would sample a response with the same noise.",
-        upstream="A default seed that differs between servers",
+        why=(
+            "Both servers would sample a response with the same noise. With top-p or top-k, "
+            "a proxy's min_tokens=1 would leave no token that decode can use."
+        ),
+        upstream="A default seed that differs between servers; proxies that leave min_tokens alone",
     ),
     Patch(
         ("Request.sampling_params", "InputBatch.add_request"),

@@ -209,13 +209,12 @@ FIRST_TOKEN: Final = Feature(
         **_members("v1.metrics.stats:PrefillStats", "finalize"),
         **_members("v1.outputs:ModelRunnerOutput", "req_ids sampled_token_ids"),
         **_members("v1.outputs:AsyncModelRunnerOutput", "get_output"),
-        **_members("v1.worker.worker_base:WorkerBase", "compile_or_warm_up_model"),
         **_members("config:VllmConfig", "watermark_config aux_output_config"),
         **_members("config:AuxOutputConfig", "enabled"),
         **_members("config:ParallelConfig", "worker_cls"),
         **_members(
             "config:ModelConfig",
-            "get_vocab_size head_dtype use_fp64_gumbel is_diffusion runner_type logits_processors "
+            "get_vocab_size head_dtype is_diffusion runner_type logits_processors "
             "return_sampling_mask",
         ),
     },

@@ -153,7 +153,7 @@ class Sends:
             releases.truncate(request, tokens, self._config, self._kv_cache_config)
             request.max_tokens = 1  # A further step would move the window or the state on.
         if is_first_sample:
-            send.token_plan = self._first_tokens.plan(request)
+            send.token_plan = self._first_tokens.plan(request, digest)
         self.sends[request.request_id] = send
         put_newest(self.samples_by_call, api_call, samples, KNOWN_MAX)
 

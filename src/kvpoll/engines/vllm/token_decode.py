@@ -15,6 +15,7 @@ from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.vllm.scheduler import Outputs, Scheduler, add_output
 from kvpoll.engines.vllm.token_rules import Offer, TokenRules
 from kvpoll.engines.vllm.token_runner import EMITTED_TOKEN
+from kvpoll.spec.bounded import put_newest
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,6 +29,9 @@ METRIC: Final = "kvpoll_first_tokens"
 METRIC_HELP: Final = "First tokens of decode's requests, by the server that sampled them, and why."
 
 HANDED_OVER: Final = "ok"
+
+SEEDS_MAX: Final = 4096
+"""How many of prefill's latest seeds decode remembers."""
 
 
 class DecodeTokens:
@@ -51,6 +55,7 @@ class DecodeTokens:
         self._has_v1_runner = releases.has_v1_runner(config)
         self._block_sizes = {group.block_size for group in groups}
         self._offers: dict[str, Offer] = {}
+        self._used_seeds: dict[int, None] = {}
 
     def loaded(self, rid: str, offer: Offer | str) -> None:
         """Note a load that has succeeded on all ranks, with its offer or the workers' obstacle."""
@@ -87,22 +92,27 @@ class DecodeTokens:
         if token is None:
             self.counts["min_tokens"] += 1
             return
-        obstacle = self._prepare(request, offer.digest)
+        obstacle = self._prepare(request, offer)
         self.counts[obstacle or HANDED_OVER] += 1
         if not obstacle:
             self._emit(request, token, outputs)
 
     @contained(lambda *given: "internal_error")
-    def _prepare(self, request: Request, prefill_digest: bytes) -> str:
+    def _prepare(self, request: Request, offer: Offer) -> str:
         """Make a request ready to continue behind prefill's token, or return its obstacle."""
         if request.request_id in self._scheduler.wrapped.failed_recving_kv_req_ids:
             return "not_loaded"
         if request.num_computed_tokens != request.num_tokens:
             return "longer_prompt"
-        if self._rules.digest(request.sampling_params) != prefill_digest:
+        if self._rules.digest(request.sampling_params) != offer.digest:
             return "parameters"
         if self._scheduler.is_paused:
             return "paused"
+        # Two prefills with equal flags draw alike, if a prompt is the n-th request of both.
+        if offer.seed in self._used_seeds:
+            return "repeated_noise"
+        if offer.seed is not None:
+            put_newest(self._used_seeds, offer.seed, None, SEEDS_MAX)
         return "" if self._allocate_next_slot(request) else "block_boundary"
 
     def _allocate_next_slot(self, request: Request) -> bool:

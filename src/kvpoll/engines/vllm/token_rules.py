@@ -4,8 +4,8 @@ In vLLM, a proxy discards prefill's token, and decode computes the last position
 another. kvpoll hands the token over instead:
 
 1. Prefill's scheduler describes how the token will be sampled (``token_prefill``).
-2. Its workers read the token from the model runner (``token_runner``), and put both into the aux
-   row as an ``Offer``.
+2. Its workers draw the token (``token_samplers``), read it from the model runner
+   (``token_runner``), and put both into the aux row as an ``Offer``.
 3. After the load, decode's scheduler emits the token if it would sample in the same way
    (``token_decode``). To the model runner, the request then looks like a preempted one.
 
@@ -18,17 +18,14 @@ are labels of a metric, and ``docs/vllm-first-token.md`` lists them.
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import struct
-from importlib import import_module
-from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from kvpoll.engines import identity
-from kvpoll.engines.vllm import prompts, releases
+from kvpoll.engines.vllm import prompts, releases, token_settings
 
 if TYPE_CHECKING:
     from vllm import SamplingParams
@@ -64,9 +61,14 @@ WORKERS: Final = ("vllm.v1.worker.gpu_worker.Worker", "vllm.v1.worker.cpu_worker
 
 DIGEST_BYTES: Final = 16
 
-_PAYLOAD: Final = struct.Struct(f"<2s{DIGEST_BYTES}sq")
-_FORMAT: Final = b"T1"
-_NO_TOKEN: Final = -1
+SEED_BITS: Final = 63
+
+SEED_ARGUMENT: Final = "kvpoll_seed"
+"""The key of ``extra_args`` with ``Plan.seed``. The V2 runner needs it before the plan arrives."""
+
+_PAYLOAD: Final = struct.Struct(f"<2s{DIGEST_BYTES}sqq")
+_FORMAT: Final = b"T2"
+_NONE: Final = -1
 
 
 class Offer(NamedTuple):
@@ -75,16 +77,19 @@ class Offer(NamedTuple):
     * digest: the ``TokenRules.digest`` of prefill's request.
     * token: a sample without ``min_tokens``. It travels as the aux row's ``first_token``.
     * masked_token: a sample with ``min_tokens``, which masks EOS and the other stop tokens.
+    * seed: the ``Plan.seed`` of both.
     """
 
     digest: bytes
     token: int | None
     masked_token: int | None
+    seed: int | None
 
     def payload(self) -> bytes:
         """Return what follows the prompt's digest in the aux row."""
-        masked_token = _NO_TOKEN if self.masked_token is None else self.masked_token
-        return _PAYLOAD.pack(_FORMAT, self.digest, masked_token)
+        masked_token = _NONE if self.masked_token is None else self.masked_token
+        seed = _NONE if self.seed is None else self.seed
+        return _PAYLOAD.pack(_FORMAT, self.digest, masked_token, seed)
 
     @classmethod
     def of_row(cls, row: AuxRow) -> Offer | None:
@@ -92,27 +97,40 @@ class Offer(NamedTuple):
         payload = row.payload[identity.DIGEST_BYTES :]
         if len(payload) != _PAYLOAD.size or not payload.startswith(_FORMAT):
             return None
-        _, digest, masked_token = _PAYLOAD.unpack(payload)
+        _, digest, masked_token, seed = _PAYLOAD.unpack(payload)
         return cls(
             digest=digest,
             token=row.first_token,
-            masked_token=None if masked_token == _NO_TOKEN else masked_token,
+            masked_token=None if masked_token == _NONE else masked_token,
+            seed=None if seed == _NONE else seed,
         )
 
 
 class Plan(NamedTuple):
-    """Tells prefill's workers which tokens of an ``Offer`` a request will yield."""
+    """Tells prefill's workers which tokens of an ``Offer`` a request will yield.
+
+    * seed: the source of their noise. None if the request is greedy or has a seed of its own.
+    * has_token: vLLM's first draw is without the mask.
+    * has_masked_token: its last draw is a sample with the mask.
+    """
 
     digest: bytes
+    seed: int | None
     has_token: bool
     has_masked_token: bool
 
-    def offer(self, draws: list[int]) -> Offer:
-        """Make the offer from each token that was sampled for the request, in order."""
+    @property
+    def draws_twice(self) -> bool:
+        """Whether the token without the mask takes an extra run of the sampler."""
+        return not self.has_token
+
+    def offer(self, draws: list[int], extra_draw: int | None) -> Offer:
+        """Make the offer from each token that vLLM has sampled, in order, and the extra one."""
         return Offer(
             digest=self.digest,
-            token=draws[0] if self.has_token else None,
+            token=draws[0] if self.has_token else extra_draw,
             masked_token=draws[-1] if self.has_masked_token else None,
+            seed=self.seed,
         )
 
 
@@ -128,11 +146,7 @@ class TokenRules:
         # speculation, one server would draw the second token by rejection sampling.
         self._keeps_seeds = config.speculative_config is None and not releases.has_v1_runner(config)
         self._takes_media = prompts.takes_media(config)
-        self._sampler_settings = b""
-        if not self.server_obstacle:
-            model = config.model_config
-            settings = (model.get_vocab_size(), model.head_dtype, model.use_fp64_gumbel)
-            self._sampler_settings = repr(settings).encode()
+        self._sampler_settings = b"" if self.server_obstacle else token_settings.describe(config)
 
     def obstacle(self, request: Request) -> str:
         """Return why a request's first token cannot be handed over, whatever the peer does."""
@@ -169,17 +183,4 @@ def _server_obstacle(config: VllmConfig, held_back: int) -> str:
     model = config.model_config
     if held_back or model.is_diffusion or model.runner_type != "generate":
         return "model"
-    changes_logits = (
-        model.logits_processors or _has_logits_plugins() or config.watermark_config is not None
-    )
-    reports_on_each_token = (
-        model.return_sampling_mask
-        or config.aux_output_config.enabled
-        or getattr(import_module("vllm.envs"), "VLLM_COMPUTE_NANS_IN_LOGITS", False)
-    )
-    return "sampler" if changes_logits or reports_on_each_token else ""
-
-
-@functools.cache  # The search reads the metadata of every installed package.
-def _has_logits_plugins() -> bool:
-    return bool(entry_points(group="vllm.logits_processors"))
+    return "sampler" if token_settings.has_own_sampling(config) else ""

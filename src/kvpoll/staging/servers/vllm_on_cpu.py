@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import json
 import mmap
+import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -35,6 +36,8 @@ def install(arguments: Sequence[str]) -> None:
         and json.loads(config.read_text(encoding="utf-8"))["model_type"] == "qwen3_5_text"
     ):
         _register_qwen3_5()
+    if os.environ.get("TRITON_INTERPRET") == "1":
+        _cut_logits_with_torch()
     if "--async-scheduling" in arguments:
         _keep_async_scheduling()
     if "--enable-sleep-mode" in arguments:
@@ -66,6 +69,13 @@ def _inspect_models_in_this_process() -> None:
     """
     registry: Any = import_module("vllm.model_executor.models.registry")
     registry._run_in_subprocess = lambda inspect: inspect()
+
+
+def _cut_logits_with_torch() -> None:
+    """Replace the top-k operator of vLLM 0.36, which the compiled operators of 0.32 lack."""
+    from vllm.v1.sample.ops import topk_topp_sampler
+
+    topk_topp_sampler.apply_top_k_top_p_cpu = topk_topp_sampler.apply_top_k_top_p_pytorch
 
 
 def _register_qwen3_5() -> None:
