@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -21,13 +22,14 @@ if find_spec("sglang") is None:
 import psutil
 from asking import alone, answered, is_free
 from sglang_legs import leg, slow_down
+from sglang_models import gpt_oss
 from support.waiting import until
 
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.staging.servers.server import Rejected, prompt, running
+from kvpoll.staging.servers.sglang import PAGE_TOKENS, SGLangPair
 
 COUNT = 8
 PREFIX = "SGLANG_DISAGGREGATION_"
@@ -160,6 +162,33 @@ def test_prefill_fails_at_once_a_request_that_decode_has_already_aborted(pair: S
         assert "aborted" in on_decode.result()
     assert is_free(pair.decode, 5)
     assert "aborted" in leg(pair, pair.prefill, asked, COUNT, **more)
+
+
+@pytest.mark.parametrize("flag", ["", "--disable-radix-cache", "--pp-size 2"])
+def test_a_prompt_beyond_prefills_budget_fails_on_arrival(model, tmp_path, flag):
+    flags = {"prefill": ["--max-total-tokens", "256", *flag.split()]}
+    is_rounded = flag == "--disable-radix-cache" or version("sglang").startswith("1.")
+    longest = 256 - PAGE_TOKENS - (PAGE_TOKENS if is_rounded else 2)
+    with running(SGLangPair(model, tmp_path, arguments=flags, has_single=False)) as small:
+        with pytest.raises(Rejected, match=str(longest)):
+            asyncio.run(small.answer(prompt(longest + 1), 2))
+        assert len(answered(small, prompt(longest), 2)) == 2
+        assert is_free(small.decode)
+
+
+def test_only_a_prompt_that_an_idle_window_pool_refuses_fails(tmp_path):
+    gpt_oss(tmp_path / "model")
+    shared = ["--attention-backend", "intel_amx", "--mem-fraction-static", "0.5"]
+    small_window_pool = ["--swa-full-tokens-ratio", "0.1", "--chunked-prefill-size", "-1"]
+    flags = {"prefill": shared + small_window_pool, "decode": shared}
+    started = SGLangPair(tmp_path / "model", tmp_path, arguments=flags, has_single=False)
+    with running(started) as small, ThreadPoolExecutor(2) as pool:
+        assert "does not fit into an idle prefill" in answered(small, prompt(600), 2)
+        # One of these waits for the other's pages, for longer than the grace period.
+        small.prefill.slow_down(6)
+        answers = list(pool.map(lambda name: answered(small, prompt(300, name), 2), "ab"))
+        assert [len(answer) for answer in answers] == [2, 2], answers
+        assert small.prefill.slowed_passes() == 2
 
 
 def numbers_with(

@@ -1,4 +1,4 @@
-"""Ends a request that SGLang's decode has accepted but will never give pages to.
+"""Ends a request that SGLang has accepted but will never give pages to.
 
 SGLang checks a prompt against the size of its pools, and admits it against a smaller budget. One
 that lies between the two stays at the head of the queue and blocks all others. Keep-alives would
@@ -9,32 +9,85 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from kvpoll.engines.sglang.transfers import Receiver
+from kvpoll.engines.containment import logged
+from kvpoll.engines.sglang.transfers import Receiver, Sender
 from kvpoll.runtime import KVPoll
+from kvpoll.spec.vocabulary import BAD_REQUEST
 
 if TYPE_CHECKING:
+    from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
     from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.schedule_policy import PrefillAdder
 
     from kvpoll.engines.sglang.quarantine import PageUser
 
 
 CHECK_INTERVAL_S: Final = 1.0
 
+PREFILL_GRACE_S: Final = 3.0
+"""How long an idle prefill may lack the memory for a request. HiCache locks pages briefly."""
+
+
+def length_problem(req: Req, queue: PrefillBootstrapQueue) -> str | None:
+    """Return a cause of failure if a prompt exceeds the budget of prefill's empty pool.
+
+    SGLang checks this itself from 1.0 on. The bounds are those of ``PrefillAdder`` in 0.5.
+    """
+    scheduler = queue.scheduler
+    allocator = scheduler.token_to_kv_pool_allocator
+    page_tokens = allocator.page_size
+    # Each request reserves one further page.
+    budget = max(queue.max_total_num_tokens, allocator.size_full) - page_tokens
+    if req.sampling_params.ignore_eos and scheduler.tree_cache.disable:
+        spare_tokens = 0 if scheduler.is_hybrid_swa else 3
+        longest = (budget - spare_tokens) // page_tokens * page_tokens
+    else:
+        longest = budget - 2  # With its new token, it must stay below the budget.
+    if len(req.origin_input_ids) <= longest:
+        return None
+    return (
+        f"{BAD_REQUEST}: the prompt has {len(req.origin_input_ids)} tokens, and prefill can admit "
+        f"only {longest}; shorten it, or enlarge prefill's KV pool"
+    )
+
 
 class Admission:
     """Times the oldest request that waits for pages while no other request holds any.
 
+    On prefill, this covers the budgets that depend on the prefix cache, such as a window pool's.
+
     watched: returns SGLang's requests in their order of arrival, each with its transfer.
+    timeout_s: for decode, which does not show why a request waits.
     """
 
-    def __init__(self, watched: Callable[[], list[tuple[Req, PageUser]]], timeout_s: float) -> None:
+    def __init__(
+        self, watched: Callable[[], list[tuple[Req, PageUser]]], side: str, timeout_s: float
+    ) -> None:
         self._watched = watched
-        self._timeout_s = timeout_s
-        self._stuck: Receiver | None = None
+        self._side = side
+        self._timeout_s = PREFILL_GRACE_S if side == "prefill" else timeout_s
+        self._refused_rid: str | None = None
+        self._stuck: Sender | Receiver | None = None
         self._stuck_since_t = 0.0
         self._next_check_t = 0.0
+
+    def note_refusal(
+        self,
+        add: Callable[..., Enum],
+        adder: PrefillAdder,
+        req: Req,
+        *args: object,
+        **kwargs: object,
+    ) -> Enum:
+        """Wrap ``add_one_req``, to learn that prefill lacks the memory for a batch of one."""
+        result = add(adder, req, *args, **kwargs)
+        with logged("watching prefill's admission"):
+            is_refused = result.name == "NO_TOKEN" and not adder.can_run_list
+            self._refused_rid = req.rid if is_refused else None
+        return result
 
     def step(self, is_paused: bool) -> None:
         """Fail the request that has been stuck for the whole timeout. A pause restarts the time."""
@@ -42,23 +95,26 @@ class Admission:
         if now < self._next_check_t:
             return
         stuck = None if is_paused else self._oldest_stuck()
+        self._refused_rid = None
         self._next_check_t = now + CHECK_INTERVAL_S
         if stuck is not self._stuck:
             self._stuck = stuck
             self._stuck_since_t = now
         elif stuck is not None and now > self._stuck_since_t + self._timeout_s:
             stuck.give_up(
-                "admission_timeout: it does not fit into an idle decode; shorten it, "
+                f"admission_timeout: it does not fit into an idle {self._side}; shorten it, "
                 "or enlarge the KV pools"
             )
 
-    def _oldest_stuck(self) -> Receiver | None:
+    def _oldest_stuck(self) -> Sender | Receiver | None:
         # A request that holds pages will return them, which may make room.
         if any(req.kv.holds_kv for req, _ in self._watched()):
             return None
-        for _, receiver in self._watched():
-            if not isinstance(receiver, Receiver) or receiver.was_given_pages or receiver.cause:
+        for req, transfer in self._watched():
+            if isinstance(transfer, Sender) and req.rid == self._refused_rid and not transfer.cause:
+                return transfer
+            if not isinstance(transfer, Receiver) or transfer.was_given_pages or transfer.cause:
                 continue
-            if receiver.admitted.poll() == KVPoll.WaitingForInput:
-                return receiver
+            if transfer.admitted.poll() == KVPoll.WaitingForInput:
+                return transfer
         return None

@@ -56,7 +56,7 @@ from kvpoll.engines.sglang import (
     support,
     timeouts,
 )
-from kvpoll.engines.sglang.admission import Admission
+from kvpoll.engines.sglang.admission import Admission, length_problem
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import has_state
@@ -198,7 +198,9 @@ class Manager(BaseKVManager):
             self._settings = options.settings(given, pool, name=first.decode_name, place=place)
         self._open_endpoint()
         timeout_s = self.endpoint.profile.number("admission_timeout_s")
-        self._admission = Admission(self.quarantine.watched, timeout_s)
+        self._admission = Admission(self.quarantine.watched, side, timeout_s)
+        if self._is_prefill and releases.has("admission"):
+            hooks.install({releases.add_request_target(): self._admission.note_refusal})
         self._reporting = Reporting(self.endpoint, given, place, first.board)
 
     def _open_endpoint(self) -> None:
@@ -284,7 +286,12 @@ class Manager(BaseKVManager):
         """Connect a request to its new sender. A request that prefill refuses gets none."""
         self.prefill_dp = req.disagg_prefill_dp_rank
         created = create(queue, req, *args, **kwargs)
-        self._attach(queue, req, req.disagg_kv_sender)
+        sender = req.disagg_kv_sender
+        self._attach(queue, req, sender)
+        if isinstance(sender, Sender):
+            with logged("checking a prompt's length"):
+                if problem := length_problem(req, queue):
+                    sender.give_up(problem)
         return created
 
     def _create_receiver(

@@ -63,6 +63,8 @@ MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
 MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
 RETRACT: Final = "managers.schedule_batch.retract_decode"
 RETRACT_0_5: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
+ADD_REQUEST: Final = f"{_COMPONENTS}.prefill_admission.PrefillAdder.add_one_req"
+ADD_REQUEST_0_5: Final = "managers.schedule_policy.PrefillAdder.add_one_req"
 RESTORE_KV: Final = "mem_cache.common.restore_kv_cache"
 RESET_STATE: Final = (
     "mem_cache.deepseek_v4_memory_pool.DeepSeekV4TokenToKVPool.clear_request_scoped_state"
@@ -132,6 +134,12 @@ PATCHES: Final = Patches(
         when="kvpoll",
         why="A value that does not fit the metadata row would end the server.",
         upstream="Validation of the request",
+    ),
+    Patch(
+        (ADD_REQUEST, ADD_REQUEST_0_5),
+        when="prefill",
+        why="A prompt that does not fit into the empty pools would block all others.",
+        upstream="A check on arrival against every budget of the admission",
     ),
     Patch(
         (NORMALIZE,),

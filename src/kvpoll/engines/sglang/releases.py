@@ -266,7 +266,9 @@ def _rejection_features() -> dict[str, Feature]:
         "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": (),
         "managers.schedule_batch.Req.logprob": (),
     }
+    admission = {f"{hooks.ADD_REQUEST}|{hooks.ADD_REQUEST_0_5}": ("self", "req")}
     return {
+        "admission": _feature("ending a request that prefill never admits", "", admission),
         "endings": _feature(
             "relaying the scheduler's rejections", "", endings, abort="rid abort_message"
         ),
@@ -509,6 +511,11 @@ def match_prefix_target() -> str:
 def retract_target() -> str:
     """Return the function that retracts running requests when decode's pool is full."""
     return _newer_or(RETRACT, RETRACT_0_5)
+
+
+def add_request_target() -> str:
+    """Return the method with which prefill admits a request to a batch."""
+    return _newer_or(hooks.ADD_REQUEST, hooks.ADD_REQUEST_0_5)
 
 
 def _newer_or(newer: str, older: str) -> str:

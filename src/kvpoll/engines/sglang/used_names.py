@@ -33,6 +33,17 @@ USES: Final[dict[str, list[Use]]] = {
             "srt.disaggregation.utils", "poll_pp_release failed_by_requested_abort", since="1.0.1"
         ),
     ],
+    "ending a request that prefill never admits": [
+        Use("srt.disaggregation.prefill:PrefillBootstrapQueue", "max_total_num_tokens"),
+        Use(
+            "srt.managers.scheduler:Scheduler",
+            "token_to_kv_pool_allocator is_hybrid_swa tree_cache",
+        ),
+        Mention("srt.managers.scheduler", "can_run_list NO_TOKEN"),
+        Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "size_full"),
+        Mention("srt.mem_cache.unified_radix_cache", "disable"),
+        Mention("srt.sampling.sampling_params", "ignore_eos"),
+    ],
     "reading the server's settings": [
         Mention("srt.server_args", "ServerArgs"),
         Use("srt.arg_groups.fields.device:Device", "device"),
