@@ -15,12 +15,14 @@ import itertools
 import logging
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
+from kvpoll.runtime.api.prefill_check import RoundTrips, look_up_ranks
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.api.rank_endpoint import CLOSE_LIMIT_S, Endpoint
 from kvpoll.runtime.api.settings import Settings
@@ -338,11 +340,15 @@ class DecodeEndpoint(Endpoint):
     def check(self, bootstrap: str) -> None:
         """Check that the prefill engine at this bootstrap address can serve this rank.
 
-        It blocks for up to ``http_timeout_s``. Raises BadInput if the server is not allowed,
-        unreachable or not ready, or if page size, dtype or topology do not match.
+        It looks up each rank that this one would use, and exchanges a heartbeat with it, except in
+        a callback. Each of these steps blocks for up to ``http_timeout_s``.
+
+        Raises BadInput if the server or a rank is not allowed, unreachable or not ready, or if
+        page size, dtype, topology, layers, wire version or secret do not match. The rest of the
+        layout and the data path are checked only by a transfer.
         """
-        self._allowed.check_server(bootstrap)
-        status, body = ask(BootstrapClient(bootstrap, self.profile), BootstrapClient.topology)
+        client = BootstrapClient(self._allowed.check_server(bootstrap), self.profile)
+        status, body = ask(client, BootstrapClient.topology)
         if status != 200:
             text = f": {body}" if body else ""
             raise BadInput(
@@ -350,5 +356,12 @@ class DecodeEndpoint(Endpoint):
                 "is the prefill engine up and all of it registered?"
             )
         problem = self._problem(body)
+        if problem is not None:
+            raise BadInput(f"{bootstrap}: {problem}")
+        addresses = look_up_ranks(client, body, self.rank.config, self._allowed)
+        if threading.current_thread() is self._thread:  # It would have to receive the answers.
+            return
+        limit_s = self.profile.number("http_timeout_s")
+        problem = RoundTrips(self.host, addresses).problem(self.do, limit_s)
         if problem is not None:
             raise BadInput(f"{bootstrap}: {problem}")

@@ -94,6 +94,7 @@ class Endpoint(RankClient, ABC):
         check(settings, self.side)
         self.settings = settings
         self._allowed = AllowedPrefills(settings.allowed_prefills)
+        self._allowed.warn_of_typos()
         self.protocol, self.profile = self._load_profile()
         self.name = self._engine_name()
         node = rank_name(

@@ -6,11 +6,21 @@ Names are compared as text and never resolved, since whoever owns a name can poi
 from __future__ import annotations
 
 import ipaddress
+import logging
+import re
 from collections.abc import Sequence
-from contextlib import suppress
+from typing import Final
 
 from kvpoll.runtime.system.addresses import WILDCARDS, Address, parse_address, parse_host
 from kvpoll.spec.source import BadInput
+
+_LIKE_IPV4: Final = re.compile(r"[0-9]+\.[0-9x._-]*")
+
+_WIDEST_PRIVATE_PREFIX: Final = {4: 8, 6: 7}
+_SUBNET_PREFIX: Final = {4: 24, 6: 64}
+"""By IP version. A host's address with such a prefix, as ``ip address`` prints it, is no typo."""
+
+_log = logging.getLogger("kvpoll.runtime")
 
 
 class AllowedPrefills:
@@ -28,6 +38,7 @@ class AllowedPrefills:
         self._suffixes: list[str] = []
         self._names: set[str] = set()
         self._servers: set[Address] = set()
+        self._doubts: dict[str, str] = {}
         if entries is None:
             return
         if not isinstance(entries, list | tuple) or not entries:
@@ -37,30 +48,40 @@ class AllowedPrefills:
             )
         for entry in entries:
             try:
-                self._add(entry)
+                self._doubts[entry] = self._add(entry)
             except (BadInput, ValueError):
                 raise BadInput(
                     f"allowed_prefills has the entry {entry!r}; give a network (10.0.0.0/24), "
                     "a host, a domain (*.example.com) or a server (HOST:PORT)"
                 ) from None
 
-    def _add(self, entry: object) -> None:
+    def _add(self, entry: object) -> str:
+        """Add an entry. Returns why it is probably a mistake, or ""."""
         if not isinstance(entry, str):
             raise ValueError("not a string")
         if entry.startswith("*."):
-            self._suffixes.append("." + parse_host(entry.removeprefix("*.")))
-            return
+            domain = parse_host(entry.removeprefix("*."))
+            self._suffixes.append(f".{domain}")
+            return _doubt_of_host(domain)
         if "/" in entry and "://" not in entry:
             self._networks.append(ipaddress.ip_network(entry, strict=False))
-            return
+            return _doubt_of_network(entry)
         try:
             host = parse_host(entry)
         except BadInput:
-            self._servers.add(parse_address(entry))
-            return
+            server = parse_address(entry)
+            self._servers.add(server)
+            return _doubt_of_host(server.host)
         if host in WILDCARDS:
             raise ValueError("an address to listen on")
         self._names.add(host)
+        return _doubt_of_host(host)
+
+    def warn_of_typos(self) -> None:
+        """Log each entry that is valid, but probably does not allow what was meant."""
+        for entry, doubt in self._doubts.items():
+            if doubt:
+                _log.warning("allowed_prefills has the entry %r, which %s", entry, doubt)
 
     def names_server(self, server: str) -> bool:
         """Return whether a server is listed with its port, which vouches for what listens there."""
@@ -73,14 +94,46 @@ class AllowedPrefills:
             raise BadInput(f"{address} is not in allowed_prefills; add it if it is your prefill")
         return str(address)
 
-    def allows_rank(self, server: str, host: str) -> bool:
-        """Return whether a rank may be contacted, which this server lists on this host."""
-        return self._allows_host(host.strip("[]").lower()) or self.names_server(server)
+    def rank_problem(self, server: str, host: str) -> str | None:
+        """Return why a rank that this server lists on this host may not be contacted, or None."""
+        bare_host = host.strip("[]").lower()
+        if self._allows_host(bare_host) or self.names_server(server):
+            return None
+        remedy = "add the network of prefill's ranks"
+        if _as_ip(bare_host) is None:
+            remedy = "add that name or its domain, since names are not resolved"
+        return f"it lists a rank on {host}, which is not in allowed_prefills; {remedy}"
 
     def _allows_host(self, host: str) -> bool:
         if self._allows_all or host in self._names:
             return True
-        with suppress(ValueError):
-            ip = ipaddress.ip_address(host)
-            return any(ip in network for network in self._networks)
-        return host.endswith(tuple(self._suffixes))
+        ip = _as_ip(host)
+        if ip is None:
+            return host.endswith(tuple(self._suffixes))
+        return any(ip in network for network in self._networks)
+
+
+def _as_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
+def _doubt_of_host(host: str) -> str:
+    remedy = "write a range as a network, such as 10.0.0.0/24"
+    if _as_ip(host) is None:
+        is_typo = _LIKE_IPV4.fullmatch(host)
+        return f"is no IP address, and counts as a name; correct it, or {remedy}" if is_typo else ""
+    return f"allows only one host; {remedy}" if host.endswith((".0", "::")) else ""
+
+
+def _doubt_of_network(entry: str) -> str:
+    given = ipaddress.ip_interface(entry)
+    network = given.network
+    has_host_bits = given.ip != network.network_address
+    is_wider_than_written = has_host_bits and network.prefixlen < _SUBNET_PREFIX[given.version]
+    is_vast = 0 < network.prefixlen < _WIDEST_PRIVATE_PREFIX[given.version]
+    if is_wider_than_written or is_vast:
+        return f"allows all of {network}; check the number after the slash"
+    return ""

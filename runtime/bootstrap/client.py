@@ -228,19 +228,23 @@ class BootstrapClient:
         return Reply(response.status, epoch)
 
     def _read_headers(self, response: aiohttp.ClientResponse) -> int | None:
-        """Return the server's epoch, and keep it for the next proof. Warns of a failed proof."""
+        """Return the server's epoch, and keep it for the next proof. Warns of a wrong token."""
         text = response.headers.get(EPOCH_HEADER, "")
         if not re.fullmatch("[0-9]{1,19}", text):
             return None
         if self._prover is not None:
             self._prover.note_epoch(self.address, int(text))
-            if response.headers.get(CLAIMED_HEADER) == "no" and is_due(_logged_s, "unclaimed"):
-                _log.warning(
-                    "%s lets this rank only read DP entries, so a reused room may find an old one; "
-                    "give decode the server's token, and if a proxy is between them, "
-                    "list this address in allowed_prefills",
-                    self.address,
-                )
+        has_credentials = self._prover is not None or bool(self._token)
+        is_untrusted = response.headers.get(CLAIMED_HEADER) == "no"
+        if has_credentials and is_untrusted and is_due(_logged_s, "unclaimed"):
+            remedy = "give decode the server's token"
+            if self._prover is not None:
+                remedy += ", and if a proxy is between them, list this address in allowed_prefills"
+            _log.warning(
+                "%s lets this rank only read DP entries, so a reused room may find an old one; %s",
+                self.address,
+                remedy,
+            )
         return int(text)
 
 

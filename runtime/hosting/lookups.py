@@ -305,11 +305,9 @@ class Lookups:
 
     def _accept_rank(self, engine: str, node: str, listed: Endpoint) -> str | None:
         """Keep the features of a listed rank, or return why it may not be contacted."""
-        if not self._allowed.allows_rank(self._servers.get(engine, engine), listed.rank_ip):
-            return (
-                f"it lists a rank on {listed.rank_ip}, which is not in allowed_prefills; "
-                "add the network of prefill's ranks"
-            )
+        problem = self._allowed.rank_problem(self._servers.get(engine, engine), listed.rank_ip)
+        if problem is not None:
+            return problem
         own_name = listed.rank_name or node
         # Otherwise one real rank could answer for thousands of listed ones.
         if coordinate(own_name) != coordinate(node):

@@ -7,6 +7,8 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,7 @@ import requests
 from support import processes
 from support.bootstrap_stage import Client
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
 from kvpoll.runtime.bootstrap.server import BootstrapServer
@@ -135,7 +137,11 @@ def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(
         assert "use `kvpoll serve`" in str(transfer.failure) and 'skip_checks to ["layers"]' in str(
             transfer.failure
         )
-    with DecodeEndpoint(Settings(layout, skip_checks=["layers"])) as decode:
+    with DecodeEndpoint(Settings(layout, skip_checks=["layers"])) as decode, ExitStack() as stages:
+        for pp, layers in enumerate([(0,), (1, 2)]):
+            own = replace(layout, layers=layers)
+            settings = Settings(own, bootstrap=address, sizes=Sizes(pp=2), pp=pp, epoch=1)
+            stages.enter_context(PrefillEndpoint(settings)).wait_registered(LIMIT_S)
         decode.check(address)
 
 
