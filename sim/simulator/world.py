@@ -1,6 +1,6 @@
 """Gives simulated ranks virtual time, random numbers, messages, HTTP, writes and events.
 
-SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order.
+Everything runs by SimPy's (time, priority, order), so equal times keep insertion order (``Clock``).
 All randomness comes from generators that are derived from the seed, so a repeated run is
 byte-identical.
 """
@@ -102,6 +102,7 @@ class Clock(simpy.Environment):
 
     ``World.after`` pushes a call as (time, priority, order, function, arguments). Calls with a
     short delay go into a second heap, ``soon``. The earlier of the two heads runs next.
+    The queue and its counter are private to SimPy, so pyproject.toml bounds its version.
     """
 
     _queue: list[Any]
