@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants scripted generated reductions tlc clean site
+.PHONY: help demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated reductions tlc clean site
 
 help::
 	@echo 'Develop:'
@@ -74,6 +74,7 @@ help::
 	@echo
 	@echo 'Check the checkers:'
 	@echo '  make mutants          measure how many chosen and random bugs the checks catch'
+	@echo '  make proof-mutants    explore each mutant of the sender and receiver that the proof accepts'
 	@echo '  make scripted         run all scripted simulations, of which make test runs a seventh'
 	@echo '  make reductions       compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo '  make tlc              check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
@@ -157,6 +158,9 @@ matrix-sample: $(FULL_STAMP)
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py
 	@PYTHONPATH=tests OPENBLAS_NUM_THREADS=1 $(VENV_PYTHON) -P -m mutation.sample $(ARGS)
+
+proof-mutants: $(FULL_STAMP)
+	@PYTHONPATH=tests $(RUN) mutation.proof_mutants
 
 scripted: $(FULL_STAMP)
 	@ALL_SCRIPTS=1 $(RUN) pytest tests/quality/test_scripted.py $(ARGS)
@@ -248,12 +252,12 @@ define INSTALL
 	echo 'kvpoll could not be installed. Fix the pip error above and run make again.' >&2; exit 1
 endef
 
-$(DEMO_STAMP): EXTRAS := sim,reports
+$(DEMO_STAMP): EXTRAS := sim,proof,reports
 $(DEMO_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 	$(INSTALL)
 	@touch '$@'
 
-$(FULL_STAMP): EXTRAS := sim,reports,transitions,ray,test,lint
+$(FULL_STAMP): EXTRAS := sim,proof,reports,transitions,ray,test,lint
 $(FULL_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 	$(INSTALL_TORCH)
 	$(INSTALL)

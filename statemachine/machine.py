@@ -68,7 +68,7 @@ What is elsewhere
 ``prefill/``, ``decode/`` and their shared ``ranks/`` turn engine calls, messages and timers into
 facts, and execute the actions. The explorer, the simulator and the runtime all run that code, so
 what is verified is what runs. A *profile* is the tables with a list of defects applied, which is
-how an engine's bugs are reproduced.
+how an engine's bugs are reproduced. ``kvpoll.proof`` runs this interpreter on symbolic values.
 
 Known wart: a machine memoizes its steps, so sharing one between threads relies on the interpreter
 lock.

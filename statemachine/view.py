@@ -3,7 +3,7 @@ callbacks and diagrams.
 
 Facts become triggers and guards become conditions, but every step is still taken by
 ``Machine.step``. A test compares the two in every reachable state. A view is much slower than the
-table, so kvpoll itself does not use it.
+table, so ranks do not use it.
 
     view = as_transitions("sender", profile)
     view.machine.on_enter_Failed(page_someone)
@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.tables import Role
@@ -150,8 +151,7 @@ def _library_machine() -> type[transitions.Machine]:
         import transitions
     except ImportError:
         raise ImportError(
-            "a view needs transitions, which is not installed: "
-            "pip install '/path/to/kvpoll[transitions]'"
+            f"a view needs transitions, which is not installed: {how_to_install('transitions')}"
         ) from None
     return transitions.Machine
 

@@ -6,6 +6,9 @@ All are pure. They are grouped by the type of state that they read.
 
 The type of a detail depends on the fact. A user's row may name a guard for any fact, so details are
 unpacked with ``*_``, and ``Machine`` reports one that does not fit as bad input.
+
+``kvpoll prove`` runs those of the rooms and the registry on symbolic values. It fails if one uses
+an operation that ``proof/symbolic/values.py`` lacks.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 ``python -m kvpoll.reports.pages.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test
 fails when they are stale. The page does not repeat the rows of ``spec/protocol.toml``.
 
+The ``GraphMachine`` of transitions writes the Mermaid diagrams.
+
 The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out
 labelled edges. States are placed in one column in the order of the spec; every label is on the line
 that leaves its state; all lines into one state share one vertical trunk, in one colour, with one
@@ -17,7 +19,7 @@ import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from xml.sax.saxutils import escape
 
 from kvpoll.reports.drawing import style
@@ -99,22 +101,58 @@ def _guarded(label: str, guards: Sequence[str]) -> str:
 
 def mermaid(role: Role) -> str:
     """A Mermaid state diagram: one arrow for each pair of states, its facts one below the other."""
-    lines = ["stateDiagram-v2"]
+    poll = edges_of(role, role.states)
     if not role.leases:
-        lines += _mermaid_edges(edges_of(role, role.states), "", "    ")
-    else:
-        for name, states in (("poll", role.states), ("lease", role.leases)):
-            edges = _mermaid_edges(edges_of(role, states), f"{name}_", "        ")
-            lines += [f"    state {name} {{", *edges, "    }"]
-    return "\n".join(lines) + "\n"
+        return _graph(poll.states, _arrows(poll.moves))
+    states = []
+    arrows = []
+    for name, edges in (("poll", poll), ("lease", edges_of(role, role.leases))):
+        states.append({"name": name, "children": list(edges.states), "initial": edges.states[0]})
+        arrows += _arrows(edges.moves, prefix=f"{name}_")
+    return _graph(states, arrows)
 
 
-def _mermaid_edges(edges: Edges, prefix: str, indent: str) -> Iterator[str]:
-    if prefix:
-        yield from (f'{indent}state "{state}" as {prefix}{state}' for state in edges.states)
-    yield f"{indent}[*] --> {prefix}{edges.states[0]}"
-    for (source, target), labels in edges.moves.items():
-        yield f"{indent}{prefix}{source} --> {prefix}{target} : {'<br/>'.join(labels)}"
+def overview(role: Role) -> str:
+    """The README's diagram: the polls that an engine sees, without guards."""
+    moves = {}
+    for fact, sources, row in role.lines():
+        for source in sources:
+            if source in POLL_NUMBERS and row.to in POLL_NUMBERS and row.to != source:
+                moves[source, row.to] = ["abort, fault or timeout" if row.to == "Failed" else fact]
+    return _graph([state for state in role.states if state in POLL_NUMBERS], _arrows(moves))
+
+
+def _arrows(moves: Mapping[tuple[str, str], list[str]], prefix: str = "") -> list[dict[str, str]]:
+    return [
+        {
+            "trigger": "step",
+            "source": prefix + source,
+            "dest": prefix + target,
+            "label": "<br/>".join(labels),
+        }
+        for (source, target), labels in moves.items()
+    ]
+
+
+def _graph(states: Sequence[Any], arrows: Sequence[Any]) -> str:
+    """Have transitions write a diagram. A state is a name, or a machine with ``children``."""
+    # The other pages that use this module need no transitions.
+    from transitions.extensions import GraphMachine, HierarchicalGraphMachine
+
+    is_nested = not isinstance(states[0], str)
+    machine_class: Any = HierarchicalGraphMachine if is_nested else GraphMachine
+    machine = machine_class(
+        states=list(states),
+        transitions=arrows,
+        initial=states[0]["name"] if is_nested else states[0],
+        auto_transitions=False,
+        graph_engine="mermaid",
+    )
+    text = machine.get_graph().draw(None)
+    # Mermaid rejects a title after a comment, and the library's colours ignore the page's theme.
+    lines = text[text.index("stateDiagram") :].splitlines()
+    kept = [line for line in lines if line.strip() and line.split()[0] not in ("classDef", "Class")]
+    return "\n".join(kept) + "\n"
 
 
 # --------------------------------------------------------------------------------------------------
@@ -395,6 +433,7 @@ def documents(protocol: Protocol) -> dict[str, str]:
     """Every generated file, by its path below the repository root, with its text."""
     texts = {"docs/protocol.md": page(protocol), "docs/exemptions.md": exemptions.page()}
     texts["docs/events.md"] = event_list.page()
+    texts["docs/diagrams/overview.mmd"] = overview(protocol.roles["sender"])
     for name, role in protocol.profile(REFERENCE).roles.items():
         texts[f"docs/diagrams/{name}.svg"] = svg(role, REFERENCE)
         texts[f"docs/diagrams/{name}.mmd"] = mermaid(role)

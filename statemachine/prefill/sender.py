@@ -287,7 +287,7 @@ class Sender(Rank):
     def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
         inquiry = None if isinstance(trigger, str) else trigger
         if action == "NotifyDecode":
-            self.decodes.notify(own, _outcome(argument))
+            self.decodes.notify(own, outcome_of(argument))
         elif action == "AcknowledgeAbort" and argument is None:
             self.decodes.acknowledge_all(own)
         elif action not in ("AnswerDecode", "AcknowledgeAbort", "AnswerKeepAlive"):
@@ -295,7 +295,7 @@ class Sender(Rank):
         elif inquiry is None:  # A defect can answer a fact that no message has caused.
             return
         elif action == "AnswerDecode":
-            self.decodes.answer(own, _outcome(argument), inquiry)
+            self.decodes.answer(own, outcome_of(argument), inquiry)
         elif action == "AcknowledgeAbort":
             self.decodes.acknowledge(inquiry.node, inquiry.sender)
         else:
@@ -384,7 +384,7 @@ class Sender(Rank):
         self.inbox.backlog.mark_over(room.incarnation.room)
 
 
-def _outcome(argument: Argument) -> Outcome:
+def outcome_of(argument: Argument) -> Outcome:
     """Return the outcome that an action's argument begins with."""
     word = argument[0] if isinstance(argument, tuple) else argument
     return "Success" if word == "Success" else "Failed"

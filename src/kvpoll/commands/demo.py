@@ -1,14 +1,12 @@
-"""``kvpoll demo``: the known races, then a long run of the reference protocol, in under a minute
-and 100 columns.
-"""
+"""``kvpoll demo``: the known races, a long run and the proof, in under a minute and 100 columns."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from kvpoll.commands import reproduce, run
+from kvpoll.commands import prove, reproduce, run
 from kvpoll.commands.options import add_seed, add_verbose
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
@@ -20,7 +18,11 @@ from kvpoll.sim.outcomes.results import as_object, in_order
 from kvpoll.sim.outcomes.symptoms import symptom, with_names
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.protocol import REFERENCE
+
+if TYPE_CHECKING:
+    from kvpoll.proof import ProofResult
 
 RUN: Final = ("run",)
 
@@ -49,9 +51,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Reproduce the races, do the long run, and repeat both as each adapter. Returns the worst exit
-    status.
-    """
+    """Run the races, the long run, both as each adapter, and the proof."""
     seed = ("--seed", str(arguments.seed))
     races, main = read(["reproduce", *seed]), read([*RUN, *seed])
     rows = reproduce.play(races, screen)
@@ -66,6 +66,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     prepared = prepare(plan_of(main))
     outcome = run.play(prepared.run(arguments.seed), None, screen)
     as_adapters = {} if outcome.interrupted else _play_as_adapters(arguments.seed, screen)
+    outcomes = [outcome, *(each for found in as_adapters.values() for each in found)]
+    proof = None if outcomes[-1].interrupted else _prove(screen)
     if arguments.json:
         told_run = as_object(outcome, prepared.expectation)
         adapters = {
@@ -76,6 +78,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 "reproduce": [reproduce.as_row(row) for row in rows],
                 "run": told_run,
                 "adapters": adapters,
+                "proof": None if proof is None else proof.as_json(),
             }
         )
     else:
@@ -84,10 +87,28 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         else:
             _show_run(outcome, screen)
         _show_adapters(as_adapters, screen)
+        if proof is not None:
+            screen.say("\n5. The proof of the reference's tables\n", "bold")
+            prove.show_summary(proof, screen)
         screen.say(NEXT)
         screen.command(f"kvpoll demo --seed {arguments.seed}")
-    outcomes = [outcome, *(each for found in as_adapters.values() for each in found)]
-    return max(reproduce.status(rows), *map(run.status, outcomes))
+    statuses = [reproduce.status(rows), *map(run.status, outcomes)]
+    if proof is not None:
+        statuses.append(prove.status(proof))
+    return max(statuses)
+
+
+def _prove(screen: Screen) -> ProofResult | None:
+    """Prove the reference. The rest of the demo must work without Z3."""
+    try:
+        from kvpoll import proof
+    except ModuleNotFoundError as error:
+        if error.name != "z3":
+            raise
+        screen.warn(f"the proof is skipped, because it needs z3: {how_to_install('z3')}")
+        return None
+    with screen.status("proving"):
+        return proof.prove()
 
 
 def _play_as_adapters(seed: int, screen: Screen) -> dict[str, list[Outcome]]:

@@ -37,12 +37,13 @@ from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
-    "demo": "Reproduce the known races, then simulate ten minutes of traffic with faults.",
+    "demo": "Reproduce the known races, simulate traffic with faults, and prove the tables.",
     "reproduce": "Run known races and report what goes wrong under each profile.",
     "run": "Run a scenario with one or many seeds; report violations, failures and latency.",
     "explore": (
         "Check every interleaving of a small scenario and write the shortest counterexamples."
     ),
+    "prove": "Prove that the protocol's tables keep pages safe for any number of ranks.",
     "fuzz": (
         "Search a vLLM connector or an SGLang backend for invariant violations, "
         "and shrink each to a few steps."
@@ -85,6 +86,7 @@ EXAMPLES: Final = {
         "kvpoll run --seeds 200 --store seeds.jsonl",
     ),
     "explore": ("kvpoll explore one-room-small --profile sglang-0.5.23 --out counterexamples",),
+    "prove": ("kvpoll prove", "kvpoll prove --defect source-pages-reused-at-once"),
     "fuzz": ("kvpoll fuzz NixlConnector --budget 300", "kvpoll fuzz mooncake --cases 500 --jobs 4"),
     "shrink": ("kvpoll shrink sglang-21299 --profile before-sglang-21299 --invariant S7",),
     "replay": ("kvpoll run happy --record trace.jsonl", "kvpoll replay trace.jsonl"),

@@ -56,6 +56,7 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
     assert main(["demo"]) == 0
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 100
+    assert out.count("\n  proved: ") == 3
     races = out.split("\n\n")[1:6]
     assert [race.partition(":")[0] for race in races] == [
         f"sglang#{n}" for n in (24772, 26912, 22901, 25125, 21299)

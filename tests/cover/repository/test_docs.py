@@ -122,6 +122,18 @@ def test_the_python_examples_run(page: str, tmp_path: Path) -> None:
         assert ran.returncode == 0, ran.stderr
 
 
+def test_the_smallest_example_moves_a_request() -> None:
+    ran = processes.run(processes.python(str(ROOT / "examples/one_request.py")))
+    assert ran.stdout == "The KV has arrived, with first token 42\n"
+
+
+def test_the_readme_shows_the_current_machine() -> None:
+    assert blocks("README.md", "mermaid") == [read("docs/diagrams/overview.mmd")]
+    [rows] = blocks("README.md", "text")
+    receiver = read("spec/protocol.toml").partition("[role.receiver]")[2]
+    assert set(rows.splitlines()) <= set(re.findall(r'^  "(.*?)(?:  #|")', receiver, re.MULTILINE))
+
+
 def test_every_engine_option_is_documented() -> None:
     table = read("docs/engine-options.md").partition("\n## ")[0]
     assert first_column(table) == {*options.OPTIONS, *recipes.VLLM_ONLY}
@@ -158,7 +170,7 @@ def test_each_headline_ratio_is_that_of_its_benchmark() -> None:
         for row in part["rows"]
     }
     ratios = re.findall(r"\d[\d.,]*x\b", read("README.md").partition("## Headline")[2])
-    assert ratios == [f"{measured[name]:.3g}x" for name in HEADLINES]
+    assert ratios == [f"{measured[name]:#.2g}x" for name in HEADLINES]
 
 
 # --- failure causes -------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ RUN_BY = {
     ("docs/conformance.md", "py"): "tests/conformance/test_sglang_snippets.py",
     ("docs/transports.md", "python"): HERE,
     ("docs/traces.md", "python"): "tests/conformance/test_sglang_snippets.py",
+    ("docs/verification.md", "python"): "tests/cover/proof/test_prove.py",
 }
 API_PAGES = runpy.run_path(str(ROOT / "docs/site/api_pages.py"))
 EXAMPLE = (ROOT / "examples/transformers_serving/handover.py").read_text(encoding="utf-8")

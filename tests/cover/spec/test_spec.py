@@ -446,10 +446,15 @@ def test_generated_pages_are_fresh_and_none_is_left_over(tmp_path: Path) -> None
 
 def test_pictures_follow_the_profile() -> None:
     sglang = load().profile("sglang-0.5.23").roles["router"]
-    assert mermaid(REFERENCE.roles["router"]) == (
-        "stateDiagram-v2\n    [*] --> Waiting\n    Waiting --> Answered : DecodeAnswered<br/>LegFailed<br/>ClientLeft\n"
-    )
-    assert "Waiting --> HalfFailed : LegFailed\n" in mermaid(sglang) and ">HalfFailed<" in svg(
+    assert mermaid(REFERENCE.roles["router"]).splitlines() == [
+        "stateDiagram-v2",
+        "  direction LR",
+        '  state "Waiting" as Waiting',
+        '  state "Answered" as Answered',
+        "  Waiting --> Answered: DecodeAnswered<br/>LegFailed<br/>ClientLeft",
+        "  [*] --> Waiting",
+    ]
+    assert "Waiting --> HalfFailed: LegFailed\n" in mermaid(sglang) and ">HalfFailed<" in svg(
         sglang, "sglang"
     )
 

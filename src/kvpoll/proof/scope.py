@@ -1,0 +1,54 @@
+"""Finds the parts of a profile that a proof of its tables does not cover.
+
+The assumptions are checked only for the reference's code. So any change outside the proved tables
+prevents a proof, even one that looks harmless. Timeouts may be set freely, because the proof lets
+every timer fire at any time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvpoll.proof.claims import CLAIMS
+from kvpoll.proof.claims.rooms import STAGES
+from kvpoll.proof.claims.sender import promises_in
+from kvpoll.spec.protocol import REFERENCE, Profile, load
+from kvpoll.spec.tables import Role
+
+
+def uses_tables(profile: Profile) -> bool:
+    """Return whether the profile's ranks run the tables at all."""
+    return profile["transfer"] != "pull"
+
+
+def obstacles(profile: Profile) -> Iterator[str]:
+    """Yield each reason why nothing may be reported as proved for this profile."""
+    if not uses_tables(profile):
+        yield "the profile uses the pull protocol, which has no tables"
+        return
+
+    protocol = load()
+    reference = protocol.profiles[REFERENCE]
+    set_by_defects = {name for defect in profile.defects for name in defect.values}
+    for name, value in profile.values.items():
+        selects_code = name in protocol.decisions or name in profile.engine
+        if name in set_by_defects or (selects_code and value != reference[name]):
+            yield f"{name}={value} acts outside the tables"
+    for hook in profile.hooks:
+        yield f"the hook {hook} acts outside the tables"
+    for name, role in profile.roles.items():
+        if name not in CLAIMS and role != reference.roles[name]:
+            yield f"the table {name} is changed, and has no proof"
+    for name in ("sender", "receiver"):
+        yield from _room_obstacles(profile.roles[name])
+
+
+def _room_obstacles(role: Role) -> Iterator[str]:
+    for state in role.states:
+        if state not in STAGES:
+            yield f"the {role.name}'s poll {state} has no known place in the order of polls"
+    # These answers are given for an incarnation whose state is gone, so no step covers them.
+    for fact, actions in role.stale.items():
+        reports_success = any(promise.has_delivered for promise in promises_in(actions))
+        if reports_success or "ReleasePages" in dict(actions):
+            yield f"the {role.name} answers a stale {fact} with Success, or frees pages"
