@@ -24,6 +24,7 @@ first ``cause``. Events:
                                            ``count``); rate-limited
     data_path                              how KV arrives over NIXL or Mooncake (``peer``, ``way``,
                                            ``reason``)
+    fallback_network                       the tcp fallback cannot follow UCX_NET_DEVICES
     mappings_refused, mappings_kept        the library cannot unmap a dead peer's GPU memory
     mappings_repeated                      it may map a peer's GPU memory again for each transfer
                                            (``peer``)

@@ -1,5 +1,6 @@
 """Ranks as processes, with KV on emulated GPUs and the real NIXL or Mooncake on the mock driver."""
 
+import ctypes
 import itertools
 import logging
 import os
@@ -115,6 +116,18 @@ class GpuEngine(Engine):
     def set(self, name, value):
         setattr(self.driver, name, value)
 
+    def stall_gpu(self):
+        """Hold back all further copies. ``copies_left`` lets the short ones pass."""
+        self._resumed = threading.Event()
+        self._stall = ctypes.CFUNCTYPE(ctypes.c_bool)(self._resumed.wait)
+        cuda = ctypes.CDLL("libcuda.so.1")
+        stream = ctypes.c_void_p()
+        cuda.cuStreamCreate(ctypes.byref(stream))
+        assert cuda.cuStreamAddCallback(stream, self._stall, None) == 0
+
+    def resume_gpu(self):
+        self._resumed.set()
+
     def held(self):
         return LAYOUT.pages - len(self.pages.free)
 
@@ -192,6 +205,12 @@ class Cluster(ExitStack):
         """The outcomes of a request on these ranks."""
         room = self.begin(*ranks, **given)
         return {outcome(rank, room) for rank in ranks}
+
+
+def on_another_machine():
+    from kvpoll.runtime.transports.reading import paths as data_paths
+
+    data_paths.machine = lambda: data_paths.MACHINE + "another"
 
 
 def with_a_nic():

@@ -230,6 +230,28 @@ def test_a_prefill_that_dies_under_a_read_is_unmapped_after_the_last_copy(
 
 
 @BOTH
+@pytest.mark.parametrize("contact", ["first", "later"])
+def test_a_prefill_that_dies_under_a_test_read_is_unmapped_after_it(tmp_path, recipe, contact):
+    with Cluster(tmp_path, *recipe) as cluster:
+        prefill = cluster.prefill()
+        other = cluster.prefill()
+        decode = cluster.decode()
+        assert cluster.serve(other if contact == "first" else prefill, decode) == {"ok"}
+        time.sleep(1)  # An idle connection is tested before its next use.
+        decode.call("stall_gpu")
+        room = cluster.begin(prefill, decode, chunks=1)
+        until(lambda: decode.call("count", "queued") > 1, "the test read")
+        prefill.kill()
+        assert outcome(decode, room) != "ok"
+        until(lambda: decode.call("count", "device_waits"), "the fence", limit_s=40)
+        assert decode.call("count", "imported_bytes")
+        decode.call("resume_gpu")
+        until(lambda: not decode.call("count", "imported_bytes"), "the end of the mappings")
+        assert cluster.serve(other, decode) == {"ok"}
+        assert decode.call("overwritten") == 0
+
+
+@BOTH
 def test_prefill_reuses_its_pages_under_a_read_and_decode_does_not_commit_them(tmp_path, recipe):
     with Cluster(tmp_path, *recipe) as cluster:
         prefill, decode = cluster.prefill(), cluster.decode()

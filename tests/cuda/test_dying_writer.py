@@ -5,12 +5,11 @@ import signal
 import time
 
 import pytest
-from cuda_ranks import Cluster, outcome, paths
+from cuda_ranks import Cluster, on_another_machine, outcome, paths
 from support.emulated_cuda import driver
 from support.waiting import until
 
 from kvpoll.runtime.transports.agents import agent_peer
-from kvpoll.runtime.transports.reading import paths as data_paths
 from kvpoll.staging.harness.engine import Script
 
 pytestmark = [
@@ -23,7 +22,7 @@ SEND_S = 1.0
 
 
 def as_a_busy_remote_prefill():
-    data_paths.machine = lambda: data_paths.MACHINE + "another"
+    on_another_machine()
     # After a pause it would test the connection first, and send no KV to a paused decode.
     agent_peer.IDLE_S = math.inf
 

@@ -26,6 +26,9 @@ has broken off. The pool of one peer has 32 MiB. The records of the last peer's 
 until the next peer leaves.
 """
 
+LIBFABRIC_SLACK = SLACK | {"heap_kib": 128 << 10}
+"""The heap of a live agent grows under load, by up to 85 MiB here, and then stays level."""
+
 
 def depart(fleet, prefill, decode, leaving, how):
     """A pair serves and aborts requests. Then one of the two dies, with requests in every state
@@ -63,6 +66,7 @@ def depart(fleet, prefill, decode, leaving, how):
 @pytest.mark.parametrize("transport", in_ci(TRANSPORTS, "shm"))
 def test_all_that_peers_and_aborted_requests_held_comes_back(transport):
     """A host that has vanished closes no connection."""
+    slack = LIBFABRIC_SLACK if transport == "libfabric" else SLACK
     with Fleet(transport, SHORT_MEMORY, STALL_S=8, LOST_AFTER_S=4.0) as fleet:
         prefill = fleet.add("prefill")
         decode = fleet.add("decode", prefill)
@@ -84,7 +88,7 @@ def test_all_that_peers_and_aborted_requests_held_comes_back(transport):
             return {
                 key: n - before[key]
                 for key, n in usage().items()
-                if n > before[key] + SLACK.get(key[1], 0)
+                if n > before[key] + slack.get(key[1], 0)
             }
 
         sides = {"prefill": prefill, "decode": decode}

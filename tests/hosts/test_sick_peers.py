@@ -4,7 +4,6 @@ No test measures time. The healthy peer's requests must end while those of the s
 """
 
 import time
-from functools import partialmethod
 
 import pytest
 from support.fleet import MIDWAY, ONE_HOST, TRANSPORTS, Fleet
@@ -91,13 +90,12 @@ def test_a_sick_prefill_delays_no_other(transport):
 
 
 @pytest.mark.long
-def test_a_prefill_is_not_ok_while_one_peer_blocks_a_call_into_nixl(monkeypatch):
+def test_a_prefill_is_not_ok_while_one_peer_blocks_a_call_into_nixl():
     """The user's setting replaces kvpoll's, so UCX connects with a blocking call that all peers
     wait for.
     """
     options = {"parameters": {"engine_config": "TLS=tcp,TCP_CONN_NB=n"}}
-    monkeypatch.setattr(Fleet.host, "start", partialmethod(Fleet.host.start, options=options))
-    with Fleet("nixl") as fleet:
+    with Fleet("nixl", options=options) as fleet:
         prefill = fleet.add("prefill")
         healthy = fleet.add("decode", prefill)
         sick = fleet.add("decode", prefill)

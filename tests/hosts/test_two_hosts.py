@@ -8,13 +8,17 @@ import shlex
 import time
 
 import pytest
+from support import libfabric
 from support.host_engine import GUIDE
 from support.host_network import Network
 from support.host_soak import QUICK, settled, soak, until
 
 pytestmark = pytest.mark.engines
 TRANSPORTS = pytest.mark.parametrize("transport", ["tcp", "nixl", "mooncake"])
-ONE_SIDED = pytest.mark.parametrize("transport", ["nixl", "mooncake"])
+WITH_LIBFABRIC = pytest.mark.parametrize(
+    "transport", ["tcp", "nixl", "mooncake", *libfabric.IF_INSTALLED]
+)
+ONE_SIDED = pytest.mark.parametrize("transport", ["nixl", "mooncake", *libfabric.IF_INSTALLED])
 LONG = 1000
 """Pages of a request of 16 MiB, which takes over a second at 100 Mbit/s."""
 
@@ -101,7 +105,7 @@ def test_a_wrong_secret_and_a_blocked_way_are_named(pair):
     assert [pair.serve(room).partition(":")[0] for room in (1, 2)] == ["wrong_secret"] * 2
 
 
-@TRANSPORTS
+@WITH_LIBFABRIC
 def test_after_a_link_cut_the_next_request_succeeds_and_every_page_is_back(pair, transport):
     pair.start(transport, numbers=QUICK, monitored=True)
     assert pair.serve(1) == "ok"
@@ -118,7 +122,7 @@ def test_after_a_link_cut_the_next_request_succeeds_and_every_page_is_back(pair,
 
 
 @pytest.mark.ci
-@TRANSPORTS
+@WITH_LIBFABRIC
 def test_a_paused_writer_is_fenced_and_places_nothing_when_it_resumes(pair, transport):
     pair.start(transport, numbers=QUICK, monitored=True)
     pair.in_the_middle_of_a_write(1)
@@ -154,7 +158,10 @@ def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for
     settled(pair.decode)
 
 
-@pytest.mark.parametrize(("transport", "way"), [("mooncake", "reads"), ("nixl", "tcp")])
+@pytest.mark.parametrize(
+    ("transport", "way"),
+    [("mooncake", "reads"), ("nixl", "tcp"), *((each, "reads") for each in libfabric.IF_INSTALLED)],
+)
 def test_when_prefill_offers_every_page_comes_back_after_a_pause_a_cut_and_a_kill_of_either_side(
     pair, transport, way
 ):
@@ -199,7 +206,7 @@ def test_an_engine_that_holds_the_gil_for_ten_seconds_loses_nothing(pair):
     settled(pair.prefill, pair.decode)
 
 
-@TRANSPORTS
+@WITH_LIBFABRIC
 def test_a_short_soak(transport):
     assert (
         soak(transport, requests=600, faults=6, reads=transport == "mooncake")["outcomes"]["ok"]

@@ -24,11 +24,12 @@ from kvpoll.runtime.transports.writing.posting import Write
 from kvpoll.runtime.transports.writing.writer_thread import Peer
 from kvpoll.staging.harness import engine
 from kvpoll.staging.harness.worker import Worker
+from support import libfabric
 from support.host_engine import LAYOUT, HostEngine
 from support.host_network import LIMIT_S, Host, Network
 from support.host_soak import until
 
-TRANSPORTS = ("tcp", "shm", "cuda_ipc", "nixl", "mooncake")
+TRANSPORTS = ("tcp", "shm", "cuda_ipc", "nixl", "mooncake", *libfabric.IF_INSTALLED)
 ONE_HOST = ("shm", "cuda_ipc")
 NUMBERS = {
     "heartbeat_interval_s": 0.2, "heartbeat_max_failure": 10, "heartbeat_max_silent": 40, "drain_timeout_s": 0.3,
@@ -154,7 +155,7 @@ class Fleet(Network):
 
     host = Member
 
-    def __init__(self, transport, numbers=None, **limits):
+    def __init__(self, transport, numbers=None, options=None, **limits):
         if transport == "cuda_ipc":
             from support.emulated_cuda.launch import require_cpu_torch  # the members need no pytest
 
@@ -166,6 +167,7 @@ class Fleet(Network):
             itertools.count(7000),
             set(),
         )
+        self.options = options or {}
         self.members, self.ended = [], {}
 
     def add(self, side, prefill=None):
@@ -190,6 +192,7 @@ class Fleet(Network):
             bootstrap=member.bootstrap,
             numbers=self.numbers,
             limits=self.limits,
+            options=self.options,
         )
         return member
 
@@ -208,6 +211,11 @@ class Fleet(Network):
             member.drop(f"tcp dport {port} {condition}")
         else:
             member.drop(f"tcp dport != 7000-7999 tcp sport != 7000-7999 {condition}")
+
+    def cut_library(self, prefill):
+        """Drop the packets to a prefill's transfer library. Its offers still reach decode."""
+        ports = ", ".join(map(str, prefill.call("ports") - self.control_ports))
+        prefill.drop(f"tcp dport {{ {ports} }}")
 
     def repair(self, member):
         if self.transport == "shm":

@@ -11,6 +11,7 @@ import numpy as np
 
 from kvpoll.runtime import Layout
 from kvpoll.staging.harness.engine import Ended, Engine, Script
+from support import libfabric
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "deployment.md").read_text(encoding="utf-8")
 LAYOUT = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=48)
@@ -43,6 +44,10 @@ class HostEngine(Engine):
 
     def __init__(self, report, side, transport, settings):
         self.bootstrap = settings.pop("bootstrap", "10.0.0.1:8998")
+        if transport == "libfabric":
+            libfabric.load()
+            transport = "nixl"
+            settings["options"] = libfabric.OPTIONS | settings.get("options", {})
         names = guide_settings(transport, settings.pop("nic", None)) | {"layout": self.layout}
         names["common"] |= settings | {
             "options": names["common"].get("options", {}) | settings.get("options", {})

@@ -130,6 +130,7 @@ class Soak:
 
 def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, reads=False):
     """Run it and return its counts. Raises AssertionError if it fails."""
+    way = "reads" if reads or transport == "libfabric" else "writes"
     with make_network() as network:
         run, began_s = Soak(network, transport, seed, pace or Pace(), reads), time.monotonic()
         for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
@@ -146,9 +147,7 @@ def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, r
         run.serve(PROBES)
         run.finish()
         ways = run.decode.call("ways")
-        assert transport == "tcp" or ways == {"reads" if reads else "writes"}, (
-            f"the KV has taken {ways}"
-        )
+        assert transport == "tcp" or ways == {way}, f"the KV has taken {ways}"
         settled(*run.hosts.values())
         assert run.outcomes == {"ok": PROBES} and not run.wrong_pages, (
             run.outcomes,

@@ -5,6 +5,7 @@ would check.
 import ctypes
 import sys
 import weakref
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
@@ -58,6 +59,15 @@ class Native:
         )
 
 
+@dataclass(eq=False)
+class Handle:
+    """A transfer. Like NIXL's, it keeps its agent alive."""
+
+    ranges: list
+    state: str
+    _agent: Native
+
+
 class Agent:
     def __init__(self, library, name, enable_prog_thread, backends):
         library.on_call()
@@ -86,9 +96,7 @@ class Agent:
         is_test = (len(local) == 1 and local[0][2] <= 64) or self.agent.is_scratch(*remote[0])
         self.nixl.long_ranges += sum(kind == "VRAM" and not is_test for kind, _, _ in local)
         state = "DONE" if is_test else self.nixl.outcome
-        return SimpleNamespace(
-            ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent
-        )
+        return Handle(ranges=list(zip(local, remote, strict=True)), state=state, _agent=self.agent)
 
     def transfer(self, handle):
         self.nixl.on_call()
@@ -106,7 +114,11 @@ class Agent:
     def _no_op(self, *arguments):
         self.nixl.on_call()
 
-    get_new_notifs = _no_op
+    def get_new_notifs(self, backends=()):
+        self.nixl.on_call()
+        return {}
+
+    send_notif = _no_op
     create_backend = deregister_memory = add_remote_agent = remove_remote_agent = (
         release_xfer_handle
     ) = _no_op

@@ -59,6 +59,9 @@ class Agent(Protocol):
         Call it after a transfer has completed. Raises TransportError, once for a connection.
         """
 
+    def is_full(self) -> bool:
+        """Return whether so many peers have contacted it that it must be replaced."""
+
     def disconnect(self, body: Any) -> None:
         """Drop the connection to an owner; the next write makes a new one."""
 

@@ -120,6 +120,8 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
 
     reader: the agent that reads from the peer. Without one, the transport's current agent writes.
     on_progress: called for each part that has landed.
+    open_tests: the tests and samples that were given to the library and have not landed. They have
+        no hold, but may move bytes until the agent is destroyed.
     """
 
     transport: AgentSource
@@ -147,6 +149,7 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         self._peer_engine = (engine_of(body.node), body.epoch)
         self._tickets: set[Ticket] = set()
         self._last_agent: Agent | None = None
+        self.open_tests = 0
         self._connection_number = 0
         self._answered_s = -IDLE_S
         self._is_silent = False  # The last test has ended without an answer.
@@ -298,6 +301,8 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         is_read = self._reader is not None
         # The read of a single sample counts as a connection test too.
         is_test = write is None and len(part.nbytes) == 1
+        if write is None:
+            self.open_tests += 1
         try:
             library_ticket = agent.start(self.body, part, is_read, is_test)
             while not agent.landed(library_ticket):
@@ -322,7 +327,9 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
             raise
         self._answered_s = clock.wall_s()
         self._is_silent = False
-        if write is not None:
+        if write is None:
+            self.open_tests -= 1
+        else:
             self._heard_s = self._answered_s
             self._adapt_part_size(part, self._answered_s - ticket.begun_s)
             self.on_progress()
@@ -391,7 +398,8 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
 
     def _await_answer(self, ticket: Ticket) -> bool:
         """Wait for a test, and return whether it has landed. Raises Refused or Broken."""
-        until_s = ticket.begun_s + FRESH_AFTER_S * (1 if self._is_silent else 2)
+        # The test's start may have included that of an agent, which is no silence of the peer.
+        until_s = clock.wall_s() + FRESH_AFTER_S * (1 if self._is_silent else 2)
         try:
             while not self.landed(ticket):
                 # The thread's hold would keep that write's pages for as long as the test waits.

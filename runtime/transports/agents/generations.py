@@ -50,7 +50,7 @@ class AgentTransport(LibraryTransport):
     * agents: the agent of each open generation.
     * renewal: replaces the agent on prefill, which has no generations.
     * on_link_restored: called repeatedly, from the link watch's thread, while a link works that
-      the newest agent has seen down.
+      the newest agent has seen down. It has the agent replaced, and so also serves a full one.
     * scratch: host memory from and to which connection tests write.
     * read_scratch: where decode reads tests and samples to. It is on the GPU if the pages are.
     * bounces: the staging buffers, which are on the GPU if the pages are.
@@ -221,6 +221,11 @@ class AgentTransport(LibraryTransport):
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
         """Return the descriptor of a generation that is open."""
         return self.descriptor_of[self.agents[generation]]
+
+    def disconnect(self, node: str, epoch: int) -> None:
+        super().disconnect(node, epoch)
+        if self.is_written_to and self.agents and self.agent.is_full():
+            self.on_link_restored()
 
     def open_generation(self, generation: int) -> None:
         """Register the memory with a new agent. Blocks, up to seconds. Raises TransportError."""

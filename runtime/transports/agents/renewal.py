@@ -9,7 +9,7 @@ A stuck part of a write that has failed anyway is not waited for; it counts as b
 (``is_held_up``).
 
 The same frees the sockets and the memory that an agent keeps for owners that are gone, its
-*leftovers*.
+*leftovers*. It also makes room in an agent that has a limit of peers.
 """
 
 from __future__ import annotations
@@ -37,6 +37,9 @@ A new agent registers all memory again, which is too slow to do for every peer t
 
 class Closable(Protocol):
     """An agent, as far as it matters here."""
+
+    def is_full(self) -> bool:
+        """Return whether it can take only a few more peers."""
 
     def close(self) -> None:
         """Destroy it."""
@@ -157,7 +160,7 @@ class Renewal(Generic[A]):
             # A write has waited a whole pause for the owner's fence.
             return True
         is_old = clock.now_s() > self._started_s + LEFTOVER_PAUSES * self._delay_s
-        return is_old and self._has_leftovers
+        return is_old and (self._has_leftovers or self.current.is_full())
 
     def _replace_current(self) -> None:
         fresh = self._start()

@@ -174,6 +174,10 @@ class MooncakeAgent:
     def progress(self) -> None:
         """No-op: the engine has its own threads."""
 
+    def is_full(self) -> bool:
+        """Return False: an engine has no limit of peers."""
+        return False
+
     def disconnect(self, body: Descriptor) -> None:
         """Make the next test check the peer's ports first. Mooncake reconnects by itself."""
         self._has_answered[body.session] = False

@@ -85,13 +85,18 @@ class _TimedLock:
         self._lock = threading.Lock()
         self.taken_s = math.inf
 
-    def __enter__(self) -> None:
-        self._lock.acquire()
-        self.taken_s = clock.wall_s()
+    def acquire(self, blocking: bool = True) -> bool:
+        is_taken = self._lock.acquire(blocking)
+        if is_taken:
+            self.taken_s = clock.wall_s()
+        return is_taken
 
-    def __exit__(self, *exception: object) -> None:
+    def release(self, *exception: object) -> None:
         self.taken_s = math.inf
         self._lock.release()
+
+    __enter__ = acquire
+    __exit__ = release
 
 
 class NixlAgent:
@@ -188,9 +193,7 @@ class NixlAgent:
         with self._lock:
             try:
                 if body.agent not in self._remotes:
-                    self._agent.add_remote_agent(body.metadata)
-                    self._remotes.add(body.agent)
-                    self._lists[body.agent] = Lists(body.agent, body.regions, body.device)
+                    self._add_remote(body)
                 ticket = _Ticket(self._make_handle("READ" if is_read else "WRITE", body, part))
             except Exception as error:
                 # The traceback's frames hold descriptor lists, which would keep the agent alive.
@@ -201,15 +204,24 @@ class NixlAgent:
             ticket.first_state = self._checked_state(self._agent.transfer, ticket)
         return ticket
 
+    def _add_remote(self, body: Descriptor) -> None:
+        self._agent.add_remote_agent(body.metadata)
+        self._remotes.add(body.agent)
+        self._lists[body.agent] = Lists(body.agent, body.regions, body.device)
+
     def landed(self, ticket: _Ticket) -> bool:
         with self._lock:
-            state = ticket.first_state or self._checked_state(self._agent.check_xfer_state, ticket)
+            state = ticket.first_state or self._checked_state(self._poll, ticket)
             ticket.first_state = None
             if state != "DONE":
                 return False
             # An earlier release would succeed too, while bytes keep landing.
             self._agent.release_xfer_handle(ticket.handle)
         return True
+
+    def _poll(self, handle: object) -> str:
+        state: str = self._agent.check_xfer_state(handle)
+        return state
 
     def _checked_state(self, call: Callable[[object], str], ticket: _Ticket) -> str:
         """Start or poll a transfer, and return "PROC" or "DONE". Raises Broken."""
@@ -299,6 +311,10 @@ class NixlAgent:
         with self._lock:
             if self._agent is not None:
                 self._agent.get_new_notifs()
+
+    def is_full(self) -> bool:
+        """Return False: UCX has no limit of peers."""
+        return False
 
     def disconnect(self, body: Descriptor) -> None:
         with self._lock:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import sys
 from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
@@ -17,7 +18,8 @@ from typing import Any, Final
 
 from kvpoll.runtime.transports.agents.libraries import is_before
 
-MODULES: Final = ("nixl", "nixl_cu13", "nixl_cu12")
+ROCM_MODULE: Final = "nixl_rocm"
+MODULES: Final = ("nixl", "nixl_cu13", "nixl_cu12", ROCM_MODULE)
 """The package that engines import, which picks the build for their CUDA; then the builds
 themselves.
 """
@@ -27,8 +29,11 @@ VIEWS_FROM: Final = "1.5.0"
 
 
 def installed_module() -> str:
-    """The NIXL package to import."""
-    return next(filter(_is_installed, MODULES), MODULES[0])
+    """Return the NIXL package to import. Like vLLM, it prefers ROCm's build on ROCm."""
+    torch_version = getattr(sys.modules.get("torch"), "version", None)
+    is_rocm = getattr(torch_version, "hip", None) is not None
+    candidates = (ROCM_MODULE, *MODULES) if is_rocm else MODULES
+    return next(filter(_is_installed, candidates), MODULES[0])
 
 
 def setting(name: str, parameters: Mapping[str, str]) -> str:

@@ -1,6 +1,7 @@
 """NIXL: one-sided writes and reads of another process's memory, by default through UCX.
 
-This module chooses the settings and keeps the agents. ``agent.py`` makes the calls.
+This module chooses the settings and keeps the agents. ``agent.py`` makes the calls. The backend
+LIBFABRIC has further limits, which ``libfabric.py`` lists.
 
 NIXL's limits, and how this transport handles them:
 
@@ -39,7 +40,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.transports.agents.agent import Agent
@@ -51,8 +52,9 @@ from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake, one_line
-from kvpoll.runtime.transports.nixl import ipc_cache
+from kvpoll.runtime.transports.nixl import ipc_cache, libfabric, net_devices
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
+from kvpoll.runtime.transports.nixl.agent_pool import AgentPool
 from kvpoll.runtime.transports.nixl.properties import PROPERTIES
 from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.retired import accepts_retired_options
@@ -90,6 +92,8 @@ OFF: Final = ("n", "no", "off", "0")
 NIC_READ_BYTES_MIN: Final = 65
 """UCX's shortest native read from a GPU over mlx5 (``cap.get.min_zcopy`` in its rc_iface.c)."""
 
+A = TypeVar("A", bound=NixlAgent)
+
 
 class NixlTransport(TwoPathTransport):
     """One process's side of NIXL.
@@ -100,7 +104,7 @@ class NixlTransport(TwoPathTransport):
     * host: with a loopback address and host memory, UCX listens only there.
     * nics: see ``agents.nics.of_gpu``.
     * progress_thread: whether prefill starts NIXL's progress thread; by default only for host
-      memory.
+      memory, and not with LIBFABRIC.
     * advertise, fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``.
     """
 
@@ -176,7 +180,9 @@ class NixlTransport(TwoPathTransport):
     def _start_first_agent(self, regions: Sequence[Region]) -> None:
         """Choose the settings, which depend on the memory, and start an agent with them."""
         is_host_memory = all(region.kind == "host" for region in regions)
-        wants_thread = is_host_memory if self._progress_thread is None else self._progress_thread
+        wants_thread = self._progress_thread
+        if wants_thread is None:
+            wants_thread = is_host_memory and self._backend != libfabric.BACKEND
         self.needs_progress = not (wants_thread or self.is_written_to)
 
         # Each choice reads the parameters that the one before has set.
@@ -254,7 +260,7 @@ class NixlTransport(TwoPathTransport):
 
     # -- agents
 
-    def _make_agent(self, reads: bool = False, maps: bool = True) -> NixlAgent:
+    def _make_agent(self, reads: bool = False, maps: bool = True) -> Agent:
         """Start an agent for writes or for reads. Without ``maps``, it does not use CUDA IPC."""
         parameters = dict(self._parameters)
         if reads:
@@ -262,16 +268,22 @@ class NixlTransport(TwoPathTransport):
                 parameters["engine_config"] += f",{setting}={value}"
         if not maps:
             parameters["engine_config"] += f",{TLS_PATTERN}=^{self._ipc}"
+        has_thread = not (self.needs_progress or reads)
+        if self._backend == libfabric.BACKEND:
+            return AgentPool(partial(self._create, libfabric.FabricAgent, parameters), has_thread)
+        return self._create(NixlAgent, parameters, has_thread)
+
+    def _create(self, kind: type[A], parameters: dict[str, str], has_thread: bool) -> A:
         could_be_mapped = bool(self._ipc) and self.is_written_to and not self._is_never_mapped
         try:
-            return NixlAgent(
+            return kind(
                 api=self._api,
                 # With the name of a former agent, peers would use that one's metadata for it.
                 name=f"{self.node}#{self.epoch}#{secrets.token_hex(4)}",
                 backend=self._backend,
                 parameters=parameters,
                 device=self._device,
-                has_thread=not (self.needs_progress or reads),
+                has_thread=has_thread,
                 is_mapped=could_be_mapped and not self._may_read,
             )
         except Exception as error:  # NIXL's exceptions share no class.
@@ -337,10 +349,12 @@ class NixlTransport(TwoPathTransport):
                 del self._reading[key]
         super()._close_agents(generation)
 
-    def _shut_down(self) -> None:
-        for agent in self._reading.values():
-            agent.close()
-        super()._shut_down()
+    def _close(self) -> None:
+        super()._close()
+        # These are left if a part has not settled.
+        for agent in self.agents.copy().values():
+            if isinstance(agent, AgentPool):
+                agent.end_watch()
 
     # -- the path to a peer
 
@@ -397,6 +411,22 @@ class NixlTransport(TwoPathTransport):
             # UCX's IPC handles are valid only within one PID namespace.
             links.append(f"{machine()} {Path('/proc/self/ns/pid').readlink()}")
         return tuple(links)
+
+    def _data_address(self, advertised: str) -> str:
+        if self._backend != "UCX" or not self.may_send:
+            return advertised
+        devices = self._setting("NET_DEVICES")
+        try:
+            return net_devices.data_address(devices, advertised)
+        except net_devices.NoAddress as error:
+            self._log(
+                "fallback_network",
+                # With RDMA the KV does take those devices, and a fallback has its own warning.
+                level=logging.INFO if self._nics else logging.WARNING,
+                text=f"KV that falls back to tcp goes to {advertised}, "
+                f"although UCX_NET_DEVICES is {devices}: {error}",
+            )
+            return advertised
 
     def _port_range(self) -> tuple[str, str]:
         first, _, last = self._setting("TCP_PORT_RANGE").partition("-")

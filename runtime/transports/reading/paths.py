@@ -200,6 +200,10 @@ class TwoPathTransport(AgentTransport):
         ``agents/mappings.py`` says why that matters.
         """
 
+    def _data_address(self, advertised: str) -> str:
+        """Return where decode takes offers and the fallback's bytes, given its usual address."""
+        return advertised
+
     def reading_agent(self, generation: int, maps: bool = True) -> Agent:
         """Return the agent through which a generation reads. May block. Raises TransportError."""
         return self.agents[generation]
@@ -260,8 +264,9 @@ class TwoPathTransport(AgentTransport):
             )
 
     def _start_reader(self, regions: Sequence[Region]) -> None:
-        self._advertised = advertised(*self._listens)
-        host = listening_host(*self._listens)
+        usual = advertised(*self._listens)
+        self._advertised = self._data_address(usual)
+        host = listening_host(*self._listens) if self._advertised == usual else self._advertised
         self.reader = Reader(self, Space.of(regions), host, self._offer_ports())
         # The callback is assigned later, so it has to be looked up at each call.
         self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
@@ -400,7 +405,8 @@ class TwoPathTransport(AgentTransport):
         unmapped, and after the last copy.
 
         That has to take turns with the engine's graph captures, so it is done only if a copy may be
-        queued: after a read that has not completed, or after writes over TCP.
+        queued: after a read of pages, samples or a test that has not completed, or after writes
+        over TCP.
         """
         peers = [] if self.reader is None else self.reader.end_peers(generation)
         until_s = clock.wall_s() + STOP_LIMIT_S
@@ -408,7 +414,7 @@ class TwoPathTransport(AgentTransport):
             raise TransportError(
                 f"{self.name}: a read has not returned for {STOP_LIMIT_S:g} s; it is tried again"
             )
-        has_copies = any(peer.holds for peer in peers)
+        has_copies = self._has_lost_tests(generation) or any(peer.holds for peer in peers)
         if has_copies:
             self._await_device()
         self._close_agents(generation)
@@ -418,6 +424,9 @@ class TwoPathTransport(AgentTransport):
         self._written.discard(generation)
         if self.reader is not None:
             self.reader.closed(generation)
+
+    def _has_lost_tests(self, generation: int) -> bool:
+        return self.reader is not None and self.reader.has_lost_tests(generation)
 
     def _close_agents(self, generation: int) -> None:
         super().close_generation(generation)
@@ -439,6 +448,12 @@ class TwoPathTransport(AgentTransport):
             for generation in list(self.agents):
                 self._ended += self.reader.end_peers(generation)
         super()._close()
+
+    def _shut_down(self) -> None:
+        if any(map(self._has_lost_tests, self.agents)):
+            self._await_device()
+        for generation in list(self.agents):
+            self._close_agents(generation)
 
     # -- prefill
 

@@ -111,7 +111,6 @@ class ProvingPeer(AgentPeer):
         self.detour_reason = ""
         self._is_departed = False
         self._is_retired = False
-        self._was_silent = False
         self._probe: Ticket | None = None  # A connection test that has outlasted its offer.
 
         key = transport.mapping_key(body, generation) if maps else None
@@ -236,7 +235,6 @@ class ProvingPeer(AgentPeer):
         return peek([scratch], self.transport.bounces.device) != samples.content
 
     def _disconnected(self) -> None:
-        self._was_silent |= self._is_silent
         self._proof.disconnected()
 
     # -- the end of the mappings
@@ -257,7 +255,8 @@ class ProvingPeer(AgentPeer):
         if self._is_departed and not self.holds and self._end_reason is None:
             self.close()
             self._is_retired = True
-            self.on_retired(self.transport.keeps_connections or self._was_silent)
+            # UCX keeps the sockets and mappings of a test that has failed or got no answer.
+            self.on_retired(self.transport.keeps_connections or self.open_tests > 0)
             # With this answer, prefill repeats an offer that has just arrived. A new peer takes it.
             self.end(UNPROVED)
         super()._idle()

@@ -81,6 +81,7 @@ class Reader:
         )
         self._reads: dict[int, _OpenOffer] = {}  # By handle.
         self._peers: dict[int, dict[_Route, ProvingPeer]] = {}  # By generation.
+        self._with_lost_tests: set[int] = set()  # Generations, for the peers that have retired.
         self.receiver = self._listen(host, ports)
 
     def _listen(self, host: str, ports: Sequence[int]) -> Receiver:
@@ -201,10 +202,18 @@ class Reader:
     def _retired(self, generation: int, route: _Route, has_leftovers: bool) -> None:
         """Forget a peer that has departed."""
         with self._lock:
-            self._peers.get(generation, {}).pop(route, None)
+            peer = self._peers.get(generation, {}).pop(route, None)
+            if peer is not None and peer.open_tests:
+                self._with_lost_tests.add(generation)
         # This replaces the agent, which makes all other peers connect and map again.
         if has_leftovers:
             self.on_leftovers(generation)
+
+    def has_lost_tests(self, generation: int) -> bool:
+        """Return whether a read of samples or of a test may still be queued in the library."""
+        with self._lock:
+            peers = self._peers.get(generation, {}).values()
+            return generation in self._with_lost_tests or any(peer.open_tests for peer in peers)
 
     def end_peers(self, generation: int) -> list[ProvingPeer]:
         """Fail a generation's reads, and refuse more. Returns its peers, whose threads will end."""
@@ -221,6 +230,7 @@ class Reader:
             peer.settle_fenced(FENCED)
         with self._lock:
             self._peers.pop(generation, None)
+            self._with_lost_tests.discard(generation)
 
 
 class _OfferLane(ReceivingLane):

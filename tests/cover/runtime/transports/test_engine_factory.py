@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support import processes
@@ -13,6 +14,7 @@ from kvpoll.runtime.transports.agents.engine import cause_and_remedy, load_engin
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.mooncake import Descriptor, open_interfaces, refuse_open_interfaces
 from kvpoll.runtime.transports.nixl import Descriptor as NixlDescriptor
+from kvpoll.runtime.transports.nixl.ipc_cache import installed_module
 from kvpoll.runtime.transports.writing.descriptors import decode, encode
 from kvpoll.spec.source import BadInput
 
@@ -41,6 +43,23 @@ def test_the_factory_imports_no_engine() -> None:
     told = processes.run(processes.python("-c", script % heavy), env={"PYTHONPATH": source})
     assert told.stdout == "[]\n"
     assert set(NAMES) == {"shm", "tcp", "mooncake", "nixl", "cuda_ipc"}
+
+
+@pytest.mark.parametrize(
+    ("installed", "hip", "expected"),
+    [
+        (["nixl_rocm"], None, "nixl_rocm"),
+        (["nixl", "nixl_rocm"], "7.0", "nixl_rocm"),
+        (["nixl", "nixl_rocm"], None, "nixl"),
+        (["nixl"], "7.0", "nixl"),
+    ],
+)
+def test_the_package_of_nixl_fits_the_platform(tmp_path, monkeypatch, installed, hip, expected):
+    for name in installed:
+        (tmp_path / f"{name}.py").touch()
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(version=SimpleNamespace(hip=hip)))
+    assert installed_module() == expected
 
 
 # --- engines that are not there -------------------------------------------------------------------
