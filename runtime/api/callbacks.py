@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.api.settings import PAGES_FREE_VARIABLE
 from kvpoll.runtime.api.transfer_state import TransferError
+from kvpoll.runtime.hosting.device_waiter import DeviceWaiter, Wait
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -88,21 +89,32 @@ class DeviceWork:
     """Tracks the work on a device that one ``send`` or ``publish`` waits for.
 
     query: returns whether the work has finished.
+    synchronize: blocks until then, if the event can.
     is_over: the query has returned true. It is not called again.
     """
 
     query: Callable[[], object]
+    synchronize: Callable[[], object] | None = field(compare=False)
+    waiter: DeviceWaiter = field(compare=False)
     is_over: bool = field(default=False, compare=False)
+    _wait: Wait | None = field(default=None, compare=False)
 
     @classmethod
-    def of(cls, call: str, after: object) -> DeviceWork:
+    def of(cls, call: str, after: object, waiter: DeviceWaiter) -> DeviceWork:
         """Wrap an event or a function. Raises TransferError for anything that cannot be polled."""
         query = getattr(after, "query", after)
         if not callable(query) or is_async(query):
             raise TransferError(
                 f"{call}: after={after!r} cannot be polled, and is not awaited; {AFTER}"
             )
-        return cls(query)
+        return cls(query, getattr(after, "synchronize", None), waiter)
+
+    def announce(self, check: Callable[[], None]) -> bool:
+        """Have ``check`` called when the work ends. Returns False if it must be polled instead."""
+        if self._wait is None and self.synchronize is not None:
+            self._wait = self.waiter.start(self.synchronize, check)
+        # A second wait might return at once too, and so on in a busy loop.
+        return self._wait is not None and not self._wait.has_returned
 
     def __call__(self) -> bool:
         """Return whether the work has finished. Raises what the device raises."""

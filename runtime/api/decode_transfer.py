@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING, SUCCESS, KVPoll, TransferError
 from kvpoll.runtime.pools import aux_row
@@ -60,7 +59,7 @@ class DecodeTransfer(Transfer):
         outside the pool.
         """
         given = page_list(pages)
-        work = None if after is None else callbacks.DeviceWork.of("publish", after)
+        work = self._device_work("publish", after)
         if not are_distinct(given):
             [(twice, _)] = Counter(given).most_common(1)
             raise TransferError(

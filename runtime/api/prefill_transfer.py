@@ -101,7 +101,7 @@ class PrefillTransfer(Transfer):
         a layout without rows.
         """
         given = page_list(pages)
-        work = None if after is None else callbacks.DeviceWork.of("send", after)
+        work = self._device_work("send", after)
         if last:
             self._check_stamp(stamp)
         aux = None

@@ -36,6 +36,7 @@ from kvpoll.runtime.api.transfer_state import WAITING as WAITING
 from kvpoll.runtime.api.transfer_state import KVPoll as KVPoll
 from kvpoll.runtime.api.transfer_state import Pending as Pending
 from kvpoll.runtime.api.transfer_state import TransferError as TransferError
+from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.pools.page_list import are_below
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
@@ -52,6 +53,7 @@ class Owner(Protocol):
 
     node: str
     settings: Settings
+    host: Host
     pool: KVPool
     is_closed: bool
     callback_errors: int
@@ -262,6 +264,11 @@ class Transfer(Handled):
         ``after`` has happened.
         """
         return self._is_left_to_device() and all(work.has_ended() for work in self._device)
+
+    def _device_work(self, call: str, after: object) -> callbacks.DeviceWork | None:
+        if after is None:
+            return None
+        return callbacks.DeviceWork.of(call, after, self.endpoint.host.device_waiter)
 
     def _is_left_to_device(self) -> bool:
         """Return whether only the device could still be using the pages."""

@@ -23,6 +23,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.codec import Codec, FailureReasons, wire_types
+from kvpoll.runtime.hosting.device_waiter import DeviceWaiter
 from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.guard import DataPath, Guard
 from kvpoll.runtime.hosting.lookups import Lookups
@@ -147,6 +148,7 @@ class Host:
         self.rng = Random(f"{seed}/{self.node}/{self.epoch}")
 
         self.loop = loop
+        self.device_waiter = DeviceWaiter(loop)
         self.after = loop.after
         self.later = loop.after  # The two differ only in the explorer.
 
@@ -369,10 +371,8 @@ class Host:
             kind = wire.Metadata
         elif kind is wire.PublishedKeepAlive:
             kind = wire.KeepAlive
-        elif kind is wire.Ping and self._guard.closed_below:
-            # The report of a fence is repeated with every heartbeat, so its loss does no harm.
-            closed = wire.as_command(wire.Closed(self._guard.closed_below))
-            self.plane.send(envelope.endpoint, envelope.node, epoch, closed)
+        elif kind is wire.Ping:
+            self._take_ping(envelope)
         elif kind is wire.Closed:
             self.writes.fenced(envelope.node, epoch, message.below)
         elif kind is wire.Missed:
@@ -408,6 +408,13 @@ class Host:
             message = self._with_own_index(names, message)
         if message is not None:
             self._deliver(sender, envelope, kind, message)
+
+    def _take_ping(self, envelope: Envelope) -> None:
+        self.peer_watch.pinged(envelope.endpoint)
+        if self._guard.closed_below:
+            # The report of a fence is repeated with every heartbeat, so its loss does no harm.
+            closed = wire.as_command(wire.Closed(self._guard.closed_below))
+            self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, closed)
 
     def _with_own_index(self, names: tuple[str, ...], ack: wire.AbortAck) -> wire.AbortAck:
         """Give an acknowledgement the index under which its room knows the sender.
@@ -653,4 +660,5 @@ class Host:
     def close(self) -> None:
         """Wait briefly for a fence in progress, and end the HTTP calls and their thread."""
         self._guard.join(1.0)
+        self.device_waiter.close(limit_s=0.5)
         self.lookups.caller.close()

@@ -50,6 +50,7 @@ class PeerWatch:
         self._is_decode = is_decode
         self._releases: dict[tuple[str, int], str] = {}
         self._peers_at: dict[str, list[PeerInstance]] = {}
+        self._unwatched_pings: dict[str, bool] = {}  # By address: has one come since the check?
         self.watched: dict[PeerInstance, str] = {}
         self.releases: dict[str, str | None] = {}
         self.unsent: set[PeerInstance] = set()
@@ -123,6 +124,25 @@ class PeerWatch:
     def hang_up_later(self, address: str) -> None:
         """Close the channel to an address after ``LINGER_S``, unless a peer uses it by then."""
         self._loop.after(LINGER_S, self._hang_up, address)
+
+    def pinged(self, address: str) -> None:
+        """Note a heartbeat. Its answer opens a channel even to a process that is not watched."""
+        if address in self._unwatched_pings:
+            self._unwatched_pings[address] = True
+        elif address not in self._peers_at:
+            self._await_ping(address)
+
+    def _await_ping(self, address: str) -> None:
+        self._unwatched_pings[address] = False
+        pause_s = LINGER_S + 2 * self._profile.number("heartbeat_interval_s")
+        self._loop.after(pause_s, self._hang_up_if_silent, address)
+
+    def _hang_up_if_silent(self, address: str) -> None:
+        has_pinged = self._unwatched_pings.pop(address)
+        if has_pinged:
+            self.pinged(address)
+        else:
+            self._hang_up(address)
 
     def _hang_up(self, address: str) -> None:
         if address not in self._peers_at:

@@ -188,7 +188,7 @@ class Receiver(Rank):
         elif is_idle is not None:
             self.in_use[entry] = pages, is_idle
             self._publish_if_idle(entry)
-            if self.in_use:
+            if entry in self.in_use and device_waits.need_polling([is_idle], self._on_device_event):
                 self.timers.repeat(IDLE_CHECK_S, self._check_device)
         elif self.aux.size and (self.rowless or not self.aux.free):
             self.rowless[entry] = pages
@@ -200,7 +200,11 @@ class Receiver(Rank):
         if self.stopped:
             return False
         device_waits.check(self.in_use, self._awaited, self._publish_if_idle)
-        return bool(self.in_use)
+        queries = (is_idle for _, is_idle in self.in_use.values())
+        return device_waits.need_polling(queries, self._on_device_event)
+
+    def _on_device_event(self) -> None:
+        device_waits.check_now(self.timers, IDLE_CHECK_S, self._check_device)
 
     def _awaited(self, entry: Entry) -> device_waits.Query | None:
         return self.in_use[entry][1] if entry in self.in_use else None

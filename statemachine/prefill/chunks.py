@@ -124,7 +124,10 @@ class Chunks:
         if self.rank.stopped:
             return False
         device_waits.check(self._computing, self._awaited, self._send_computed)
-        return bool(self._computing)
+        return device_waits.need_polling(self._computing.values(), self._on_device_event)
+
+    def _on_device_event(self) -> None:
+        device_waits.check_now(self.rank.timers, READY_PAUSE_S, self._check_device)
 
     def _awaited(self, entry: Entry) -> device_waits.Query | None:
         return self._computing.get(entry) if self.rank.poll(entry) in SENDING else None
@@ -142,7 +145,8 @@ class Chunks:
                     and not is_computed()
                 ):
                     self._computing[entry] = is_computed
-                    self.rank.timers.repeat(READY_PAUSE_S, self._check_device)
+                    if device_waits.need_polling([is_computed], self._on_device_event):
+                        self.rank.timers.repeat(READY_PAUSE_S, self._check_device)
                     return
             except BaseException as error:  # raised by the device, or by the engine's function
                 self.rank.fail(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import Timers
 
 Query = Callable[[], bool]
 
@@ -36,3 +37,25 @@ def check(
         query = awaited(entry)
         if query is not None:
             pending.appendleft(query)
+
+
+def need_polling(queries: Iterable[Query], on_event: Callable[[], None]) -> bool:
+    """Return whether any of these events must be polled.
+
+    A query may have a method ``announce``, which returns True if it will call ``on_event``.
+    """
+    for query in queries:
+        announce = getattr(query, "announce", None)
+        if announce is None or not announce(on_event):
+            return True
+    return False
+
+
+def check_now(timers: Timers, interval_s: float, check_device: Callable[[], bool]) -> None:
+    """Check the device after an announced event, and poll it if the check asks for that."""
+    should_poll = True
+    try:
+        should_poll = check_device()
+    finally:  # An exception in one request must not leave the others waiting.
+        if should_poll:
+            timers.repeat(interval_s, check_device)

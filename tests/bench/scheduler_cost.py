@@ -78,6 +78,8 @@ class Load(NamedTuple):
         words += [f"steps of {self.step_s * 1e3:g} ms"] * (
             self.step_s != self._field_defaults["step_s"]
         )
+        if self.step_s / 2 < self.event_s <= self.step_s:
+            words.append(f"device events of {self.event_s * 1e3:g} ms")
         return ", ".join(
             words + [f"{self.switch_s * 1e3:g} ms switch interval"] * bool(self.switch_s)
         )
@@ -85,6 +87,9 @@ class Load(NamedTuple):
 
 CALM, BUSY = Load(512, 20), Load(512, 200, length_s=1)
 SLOW_STEPS = Load(512, 10, length_s=4, step_s=0.03)
+GPU_WAITS = SLOW_STEPS._replace(length_s=3, event_s=0.025)
+"""As with overlap scheduling on a GPU, an event is pending until the step's forward pass ends."""
+
 COUNTED = Load(512, 5, step_s=0.2, counts_bytes=True)
 WAITING = Load(512, 4, length_s=0.5, event_s=0.05)
 SHORT, LONG = Load(512, switch_s=0.005), Load(8192, is_scattered=True, switch_s=0.005)
@@ -93,6 +98,7 @@ CASES = {
         ("nixl", COUNTED, {"steps": 2, "bytes": 1000}),
         ("nixl", CALM, {"gil_ms": 2.7, "steps": None}),
         ("nixl", SLOW_STEPS, {"gil_ms": None, "steps": None}),
+        ("nixl", GPU_WAITS, {"gil_ms": None, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
         ("nixl", WAITING, {"polls": None}),
         ("nixl", WAITING._replace(per_s=128, at_once=32), {"polls": None}),
@@ -108,6 +114,7 @@ CASES = {
         ("nixl", COUNTED, {"steps": 3, "bytes": 1000}),
         ("nixl", CALM, {"gil_ms": 3, "steps": None}),
         ("nixl", SLOW_STEPS, {"gil_ms": None, "steps": None}),
+        ("nixl", GPU_WAITS, {"gil_ms": None, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
         (
             "nixl",

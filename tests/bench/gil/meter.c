@@ -38,3 +38,14 @@ int pthread_cond_signal(pthread_cond_t *condition) {
     }
     return status;
 }
+
+static double wall_s(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec + now.tv_nsec / 1e9;
+}
+
+void gil_spin(double length_s) {
+    double until_s = wall_s() + length_s;
+    while (wall_s() < until_s) {}
+}

@@ -17,6 +17,11 @@ to 1.
 """
 
 
+def spin(length_s):
+    """Keep a core busy, without the GIL."""
+    _library.gil_spin(ctypes.c_double(length_s))
+
+
 class Meter:
     """Measures from its creation on. counts: by figure; those that end in "_ms" are time of the
     scheduler's thread.

@@ -9,6 +9,7 @@ import json
 import os
 import sys
 import time
+from functools import partial
 from statistics import median
 from types import SimpleNamespace
 
@@ -68,7 +69,7 @@ class Scheduler(sglang_rank.Rank):
         sys.setswitchinterval(self._switch_s)
         stream, queued, waiting, moving = steady.Stream(load, self.side, begin_s), [], {}, {}
         free = [*enumerate(self._prompts(load))]
-        device = SimpleNamespace(Event=lambda: steady.Event(stream))
+        device = SimpleNamespace(Event=partial(steady.Event, stream))
         scheduler = SimpleNamespace(enable_overlap=True, device_module=device, forward_stream=None)
 
         def call(function, *given):

@@ -90,7 +90,7 @@ class Side:
                 "input_ms", digest, *given
             )
         if is_kvpoll and side == "prefill":
-            worker.sender.event = lambda: steady.Event(self._stream)
+            worker.sender.event = lambda: steady.Event(self._stream, blocking=True)
         gc.freeze()
         report(None)
 

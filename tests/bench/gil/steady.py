@@ -11,7 +11,7 @@ from unittest import mock
 
 import zmq
 
-from gil.meter import Meter
+from gil.meter import Meter, spin
 
 NUMBERS = {"tombstone_timeout_s": 0.5, "decode_tombstone_timeout_s": 0.25}
 WARM_S = 0.7
@@ -79,12 +79,22 @@ class Stream:
 
 
 class Event:
-    """A device event that happens ``Load.event_s`` after it was recorded. It counts the polls
-    before that.
+    """A device event that happens ``Load.event_s`` after it was recorded.
+
+    It counts the polls before that. As in CUDA, a wait for it spins unless it is ``blocking``.
     """
 
-    def __init__(self, stream):
-        self._stream, self._due_s = stream, time.monotonic() + stream.load.event_s
+    def __init__(self, stream, blocking=False):
+        self._stream = stream
+        self._is_blocking = blocking
+        self._due_s = time.monotonic() + stream.load.event_s
+
+    def synchronize(self):
+        left_s = max(0.0, self._due_s - time.monotonic())
+        if self._is_blocking:
+            time.sleep(left_s)
+        else:
+            spin(left_s)
 
     def record(self, device_stream):
         """No-op: it is recorded when it is created."""

@@ -18,7 +18,7 @@ from kvpoll.staging.cluster.child import Child
 
 STALL = "synchronized the model's stream"
 MUTANTS = {
-    "no wait for the model": (PrefillTransfer.send, 'callbacks.DeviceWork.of("send", after)', "None", "wrong bytes"),
+    "no wait for the model": (PrefillTransfer.send, 'self._device_work("send", after)', "None", "wrong bytes"),
     "no wait for the download": (CudaDevice.start_download, "event.synchronize", "int", "wrong bytes"),
     "no wait for the upload": (CudaDevice.start_upload, "event.synchronize", "int", "wrong bytes"),
     "threads stay on GPU 0": (selector, "set_device, index", "set_device, 0", "wrong device"),

@@ -225,7 +225,8 @@ def model_running(may_wait: tuple[str, ...] = ()) -> Iterator[None]:
         for gpu in GPUS:
             gpu.stalls = None
     for thread, stack in stalls:
-        assert thread.startswith(may_wait), (
+        # That thread exists to wait for the event given as ``after``, and holds up nothing else.
+        assert thread.startswith((*may_wait, "kvpoll-device-wait")), (
             f"{thread} has synchronized the model's stream:\n{stack}"
         )
 

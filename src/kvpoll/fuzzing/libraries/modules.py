@@ -16,6 +16,7 @@ from typing import Final
 
 from kvpoll.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.fuzzing.system.rebinding import rebind
+from kvpoll.runtime.hosting import device_waiter
 from kvpoll.runtime.system import own_host, wakeups
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.mooncake import agent, transport
@@ -39,6 +40,8 @@ def install(is_real: bool = False) -> None:
     vars(wakeups)["_WITH_GIL"] = SimpleNamespace(
         eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=_clear_eventfd
     )
+    # A wait would make the stand-in device run its pass at once, which hides a missing event.
+    vars(device_waiter)["THREADS_MAX"] = 0
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list)
     vars(agent).update(listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
