@@ -82,6 +82,9 @@ def test_a_rank_holds_no_more_than_with_its_first_peer(tmp_path, name, restartin
             assert paths(ranks["decode"]) == [case.way]
             first = first or usage(ranks[staying])
             ranks[restarting].kill()
+            if restarting == "prefill":
+                # Until then, decode would send the next request to the dead process.
+                until(lambda: not paths(ranks["decode"]), "decode noticing the death")
 
         def excess():
             now = usage(ranks[staying])
