@@ -191,10 +191,12 @@ def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(
 def test_a_release_gets_only_the_waits_for_the_gpu_that_it_lacks() -> None:
     streams, scheduler, release = Streams(), mock.Mock(), version("sglang")
     streams.begin_step(scheduler)
-    events = scheduler.launch_event, scheduler.device_module.Event()
+    events = (scheduler.device_module.Event.return_value,) * 2
     assert (streams.before_send, streams.before_publish()) == (
         events if release < "1" else (None, None)
     )
+    recorded = [mock.call(blocking=True), mock.call().record(scheduler.forward_stream)]
+    assert scheduler.device_module.Event.mock_calls == (recorded * 2 if release < "1" else [])
     found = streams.hooks("decode", True) | streams.hooks("prefill", True)
     assert set(found) == ({hooks.RESTORE_KV, hooks.SEND_PREFIX} if release == "0.5.21" else set())
     assert not streams.hooks("prefill", False)

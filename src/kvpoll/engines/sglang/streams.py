@@ -29,6 +29,7 @@ class Streams:
         self._sglang_waits_to_send = releases.waits_to_send()
         self._scheduler: Scheduler = None  # The first step sets it.
         self._before_publish: torch.Event | None = None
+        self._launch: torch.Event | None = None
         self.before_send: torch.Event | None = None
 
     def hooks(
@@ -54,10 +55,11 @@ class Streams:
         """Forget the last step's events, and set ``before_send`` for this one."""
         self._scheduler = scheduler
         self._before_publish = None
-        self.before_send = None
-        if not self._sglang_waits_to_send:
+        launch = None if self._sglang_waits_to_send else getattr(scheduler, "launch_event", None)
+        if launch is not self._launch:
+            self._launch = launch
             # A pipeline stage sends a chunk while its last launch may still be writing it.
-            self.before_send = getattr(scheduler, "launch_event", None)
+            self.before_send = None if launch is None else self._record()
 
     def before_publish(self) -> torch.Event | None:
         """Return the event that this step's pages must wait for, or None.
@@ -68,10 +70,19 @@ class Streams:
         scheduler = self._scheduler
         needs_event = not self._sglang_waits_to_publish and scheduler and scheduler.enable_overlap
         if needs_event and self._before_publish is None:
-            event = scheduler.device_module.Event()
-            event.record(scheduler.forward_stream)
-            self._before_publish = event
+            self._before_publish = self._record()
         return self._before_publish
+
+    def _record(self) -> torch.Event:
+        """Record an event after the launched passes. Unlike SGLang's, a wait for it sleeps."""
+        make = self._scheduler.device_module.Event
+        event: torch.Event
+        try:
+            event = make(blocking=True)
+        except TypeError:  # The events of a CPU or XPU have no such option.
+            event = make()
+        event.record(self._scheduler.forward_stream)
+        return event
 
     def _restore(self, restore: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Restore a retracted request after the pass in flight, which may write to its pages."""

@@ -479,7 +479,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """Record an event behind the work queued on the model's stream. Returns None on a CPU."""
         if self._device.type != "cuda":
             return None
-        event = torch.cuda.Event()  # type: ignore[no-untyped-call, unused-ignore]
+        # The endpoint's wait for any other event would spin.
+        event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call, unused-ignore]
         event.record(torch.cuda.current_stream(self._device))
         return event
 
