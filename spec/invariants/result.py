@@ -49,6 +49,8 @@ class _Running:
 
     last_writes: the (writer, decode rank) of each last write, in a trace of real processes.
     failed: the cause on each rank that has failed it.
+    write_errors: those ranks that failed it because of a write's error or timeout.
+    unplaced: the (writer, number) of each write that is not known to have landed in full.
     causes: (time, cause) of each failure that did not just follow from another.
     failed_over_t: when its decode leg last went to another replica, or -inf.
     heard_t: when the first cause was due at the router, if a fault has begun since; else inf.
@@ -68,6 +70,8 @@ class _Running:
         "is_shared",
         "last_writes",
         "met_t",
+        "unplaced",
+        "write_errors",
     )
 
     def __init__(self, admitted: trace.Admitted) -> None:
@@ -75,6 +79,8 @@ class _Running:
         self.committed: set[str] = set()
         self.last_writes: set[tuple[str, str]] = set()
         self.failed: dict[str, str | None] = {}
+        self.write_errors: set[str] = set()
+        self.unplaced: set[tuple[str, int]] = set()
         self.causes: list[tuple[float, str]] = []
         self.failed_over_t = -math.inf
         self.heard_t = math.inf
@@ -98,6 +104,10 @@ class _Running:
             return bool(finished)
         return finished.issuperset(self.admitted.writers[self.admitted.decode.index(node)])
 
+    def landed_despite_error(self, node: str) -> bool:
+        """Return whether this rank gave up on a write, but all its writes have landed in full."""
+        return node in self.write_errors and all(writer != node for writer, _ in self.unplaced)
+
     def has_left(self, node: str) -> bool:
         """Return whether a failover has taken the request away from this rank."""
         ranks = (*self.admitted.prefill, *self.admitted.decode)
@@ -109,7 +119,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
 
     A success requires that all of the request's decode ranks have committed it, and that no rank
     has failed it. A dummy prefill rank may fail, because it sends no KV and decode does not wait
-    for it; L8 checks that it had a reason.
+    for it; L8 checks that it had a reason. So may a rank whose write reported an error but landed
+    in full, because decode can learn of that from the transport.
 
     A failure must report the first cause. Causes are compared up to the first colon, and are:
 
@@ -140,6 +151,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         self._running: Recent[Pair, _Running] = Recent()
         self._causes: Recent[int, frozenset[str]] = Recent()  # by room: those of all its requests
         self._failed_t: Recent[int, float] = Recent()  # by room: when the last was recorded
+        self._writes: Recent[tuple[str, int], Pair] = Recent()  # the requests of unsettled writes
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._forget_old_causes(event.t, event.pair[0])
@@ -171,11 +183,22 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             running.met_t = event.t
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
-        if not self.bounds.is_real or not event.last or event.target in self._down:
+        if not self.bounds.has_clock:
             return
-        running = self._running.get(self.request_of(event.target, event.incarnation))
-        if running is not None:
+        pair = self.request_of(event.target, event.incarnation)
+        running = self._running.get(pair)
+        if running is None:
+            return
+        running.unplaced.add((event.node, event.write))
+        self._writes.remember((event.node, event.write), pair)
+        if self.bounds.is_real and event.last and event.target not in self._down:
             running.last_writes.add((event.node, event.target))
+
+    def on_write_settled(self, event: trace.WriteSettled) -> None:
+        write = (event.node, event.write)
+        pair = self._writes.pop(write, None)
+        if event.ok and pair is not None and pair in self._running:
+            self._running[pair].unplaced.discard(write)
 
     def on_committed(self, event: trace.Committed) -> None:
         running = self._running.get(self.request_of(event.node, event.incarnation))
@@ -212,6 +235,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             return
         if running is not None:
             running.failed.setdefault(event.node, event.cause)
+            is_writing = any(writer == event.node for writer, _ in running.unplaced)
+            if event.fact == "WriteFailed" and is_writing:
+                running.write_errors.add(event.node)
         if event.fact not in PEER_FAILURES or event.cause in REFUSALS:
             self._record_cause(event.t, pair, cause)
         elif running is not None:
@@ -275,6 +301,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         for node in (*admitted.prefill, *admitted.decode):
             if node in running.failed and node in dummy_ranks(admitted):
                 self._tally.relax("dummy_rank", admitted.pair)
+                continue
+            if running.landed_despite_error(node):
+                self._tally.relax("write_landed", admitted.pair)
                 continue
             if node in running.failed:
                 return safety.SuccessDespiteFailure(node, running.failed[node])

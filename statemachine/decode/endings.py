@@ -97,6 +97,11 @@ class DecodeEndings(Endings):
             self.ends[own] = end._replace(answered=end.answered | 1 << index)
             self.step("PrefillAnswered", own)
 
+    def may_have_deleted(self, own: Incarnation, index: int) -> bool:
+        """Return whether this prefill rank has answered, and the room is only kept for others."""
+        end = self.ends.get(own, End())
+        return end.age_s > 0 and bool(end.answered & 1 << index)
+
     def expire_tombstone(self, own: Incarnation) -> bool:
         """Record that a tombstone has expired, and return whether its room must stay."""
         end = self.ends.get(own)

@@ -505,6 +505,8 @@ class Receiver(Rank):
             for epoch in self.peers.recipients(
                 route.node, route.epoch, with_successor=not is_repeat
             ):
+                if epoch == route.epoch and self.endings.may_have_deleted(own, route.bit):
+                    continue  # The abort would bring the room back (S4).
                 theirs = Incarnation(own.room, own.attempt, epoch)
                 abort = Abort(
                     addressed=theirs, bit=self.config.tp, node=self.node, sender=own, cause=cause

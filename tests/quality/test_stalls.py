@@ -9,6 +9,7 @@ from kvpoll.commands.demo import ORIGINAL
 from kvpoll.spec import trace
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
+from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.hosting.dp_table import DpTable
 from kvpoll.statemachine.ranks import attempt_numbers
@@ -230,6 +231,21 @@ def test_a_request_may_succeed_although_a_dummy_rank_fails():
     result = sim.run(scenario, adapter="sglang")
     assert not result.violations
     assert result.coverage["S9"].relaxed["dummy_rank"] == 1
+
+
+def test_a_request_may_succeed_by_a_write_that_prefill_has_given_up_on():
+    """Prefill's report of the failure is lost, and the write then lands with its notification."""
+    result = sim.run(swarm_with_failovers(871054), adapter="vllm")
+    assert not result.violations
+    assert result.coverage["S9"].relaxed["write_landed"] == 1
+
+
+def test_an_abort_is_not_repeated_to_a_rank_that_may_have_deleted_the_room(monkeypatch):
+    """One prefill rank succeeds, and the other is cut off for longer than a tombstone lasts."""
+    scenario = swarm_with_failovers(871059)
+    assert sim.run(scenario, adapter="sglang").holds
+    monkeypatch.setattr(DecodeEndings, "may_have_deleted", lambda *_: False)
+    assert set(sim.run(scenario, adapter="sglang").outcome.violations) == {"S4"}
 
 
 @pytest.mark.parametrize(
