@@ -40,6 +40,7 @@ PUBLIC = {
     "kvpoll.cli": "main",
     "kvpoll.engines.sglang_plugin": "register",
     "kvpoll.judge": "*",
+    "kvpoll.proof": "*",
     "kvpoll.reports": "*",
     "kvpoll.runtime": "*",
     "kvpoll.runtime.endpoint": "*",
@@ -117,7 +118,7 @@ Those that the code assembles, such as topology_mismatch, are only checked by pr
 """
 
 SUBCOMMANDS = """
-    bench demo doctor explore fuzz list replay reproduce run serve shrink up validate view
+    bench demo doctor explore fuzz list prove replay reproduce run serve shrink up validate view
     campaign check convert diagram matrix mutants report
 """
 
