@@ -6,7 +6,6 @@ The end of a wait proves nothing: it only makes the rank query the event.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -98,10 +97,10 @@ class DeviceWaiter:
     def _run(self) -> None:
         while wait := self._queue.get():
             began_s = clock.wall_s()
-            cpu_before_s = time.thread_time()
+            cpu_before_s = clock.thread_cpu_s()
             with suppress(BaseException):  # The rank's query reports the device's error.
                 wait.synchronize()
-            cpu_s = time.thread_time() - cpu_before_s
+            cpu_s = clock.thread_cpu_s() - cpu_before_s
             if cpu_s > SPIN_S and cpu_s > SPIN_SHARE * (clock.wall_s() - began_s):
                 self._polls_until_s = clock.wall_s() + POLL_AFTER_SPIN_S
             self._loop.post(self._returned, wait)

@@ -31,3 +31,8 @@ def calendar_us() -> int:
     measure a duration.
     """
     return time.time_ns() // 1000
+
+
+def thread_cpu_s() -> float:
+    """Return the CPU time that the calling thread has used."""
+    return time.thread_time()

@@ -47,6 +47,7 @@ IN_REAL_TIME = (
 
 LEFT_OUT = {
     "cover/cli/test_cli.py": "compares the output of whole runs",
+    "cover/proof/test_*.py": "tests the proof, which has mutants of its own",
     "cover/repository/test_*.py": "reads source text and documents",
     "cover/runtime/test_old_c_library.py": "tests imports",
     "cover/sim/campaigns/test_shrink.py": "compares minimized scenarios",

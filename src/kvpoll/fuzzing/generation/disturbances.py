@@ -217,7 +217,7 @@ class Disturbances:
         # A failed read leaves its buffer as it was, so another text has to take that buffer first.
         decoy = replace(wanted, room=8, text=1)
         storing = (decoy, STORED, wanted, STORED, Wait(for_s=BRIEF_S))
-        resetting = (*map(Reset, self._sides), Wait(turns=2))
+        resetting: Script = (*map(Reset, self._sides), Wait(turns=2))
         return *storing, *resetting, *script
 
     def misrouted_during_fault(self) -> Iterator[Script]:

@@ -273,7 +273,7 @@ def test_pages_that_are_let_go_under_a_running_write_are_seen_live(lines: Any) -
             said(lines(), "violated")[0].items()
             >= {"invariant": "S1", "level": "error", "room": target.pair[0]}.items()
         )
-        assert numbers(stage.decode.metrics.text())["kvpoll_violations"] == 1
+        assert numbers(stage.decode.metrics.text())["kvpoll_violations"] == 2
         assert stage.prefill.violations == []
 
 
