@@ -103,7 +103,7 @@ def test_a_finished_requests_drafter_overwrites_a_load_only_if_nobody_waits(
         assert run.broken == ([] if vllm_waits else ["S5"])
 
 
-def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
+def test_a_read_of_freed_blocks_is_reported_but_no_call_that_the_fuzzer_blocks() -> None:
     """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks.
 
     From vLLM 0.36 on, prefill sends the end of the lease to decode, which then declines the late read.
@@ -111,7 +111,7 @@ def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     late_read = [] if Version(releases.version()).release >= (0, 36) else ["S5"]
     cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]
     cases.append(Case(steps=(Fault("transfer_block", "decode", 8), Request())))
-    assert [each.broken for each in replay_all(RECIPE, cases)] == [[], late_read, ["L6"]]
+    assert [each.broken for each in replay_all(RECIPE, cases)] == [[], late_read, []]
 
 
 def test_blocks_whose_answer_the_proxy_has_discarded_may_wait_for_their_timeout(

@@ -149,8 +149,11 @@ def test_a_users_proxy_and_library_run_with_faults(monkeypatch):
         Case(steps=(*faults, Request(tokens=40)))
         for faults in ((), (Fault("transfer_fail", "decode", 0),))
     ]
-    runs = list(replay_all(declared, cases))
-    assert [each.broken for each in runs] == [[], []] and "reads from P0" in str(runs[0].events)
+    slow = Case(steps=(Fault("transfer_slow", "decode", 4.5), Request(tokens=40)))
+    *runs, blocked = replay_all(declared, [*cases, slow])
+    assert blocked.broken == ["L6"]
+    assert [each.violations for each in runs] == [[], []]
+    assert "reads from P0" in str(runs[0].events)
     assert [
         next(each.ok for each in run.events if isinstance(each, trace.Resulted)) for run in runs
     ] == [True, False]

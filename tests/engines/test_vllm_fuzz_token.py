@@ -69,5 +69,5 @@ def test_an_answer_that_goes_on_after_its_stop_token_is_reported(monkeypatch):
     case = deployed(steps=(Request(tokens=40, answer=8, fields=("stop_token",)),))
     assert replay("KvpollConnector", case).broken == []
     # The scheduler has imported this function by name, so only the connector's token is affected.
-    monkeypatch.setattr("vllm.v1.core.sched.utils.check_stop", lambda *arguments, **options: False)
+    monkeypatch.setattr("vllm.v1.core.sched.utils.check_stop", lambda request, max_model_len: False)
     assert "generating after a stop token" in repr(replay("KvpollConnector", case))

@@ -86,14 +86,10 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(played,
 
 
 @pytest.mark.ci
-def test_a_short_search_of_kvpoll_finds_only_a_prompt_that_sglang_never_admits(played):
-    # SGLang 0.5.23's scheduler does that with any backend; see reports/fuzz.md.
+def test_a_short_search_of_kvpoll_finds_nothing(played):
     report = played(partial(fuzz, "kvpoll", cases=32, seed=1))
-    assert (report.refused, report.cases, report.loaded) == ({}, 32, 31)
-    [finding] = report.findings
-    [request] = finding.case.steps
-    assert set(finding.broken) == {"L1"}
-    assert (request.tokens, finding.case.setup.prefill_pages) == (76, 6)
+    assert report.findings == []
+    assert (report.refused, report.cases, report.loaded) == ({}, 32, 32)
 
 
 def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields(played):
@@ -492,3 +488,13 @@ def test_a_pipeline_lags_behind_its_scheduler_too(played):
     case = Case(Topology(Engine(pp=2)), (Request(tokens=70),), setup=setup)
     assert played("mooncake", [case])[0].broken == ["S5"]
     assert played("kvpoll", [case])[0].broken == []
+
+
+def test_a_timeout_behind_a_prompt_that_is_never_admitted_is_reported(played):
+    setup = Setup(prefill_pages=6)
+    fitting = Case(steps=(Request(1, tokens=64), Request(2)), setup=setup)
+    stuck = Case(steps=(Request(1, tokens=65), Request(2)), setup=setup)
+    served, blocked = played("mooncake", [fitting, stuck])
+    assert served.broken == []
+    assert "L8" in blocked.broken
+    assert played("kvpoll", [stuck])[0].broken == []

@@ -138,7 +138,7 @@ def test_a_violation_is_printed_before_it_is_shrunk_and_the_summary_says_what_wa
     assert fuzzer.replay(toy_engines.Leaks, Path(saved.removeprefix("saved as "))).broken == ["R1"]
     assert {
         "complete each small topology, without a fault (1 of 1)",
-        "in part each brief disturbance (4 of 16; in 1 the fault met no call)",
+        "in part each brief disturbance (3 of 16; in 1 more, the fault never fired)",
         "not reached each disturbance at each scheduler step (0 of 30)",
     } < set(lines)
     assert "1 finding from 7 cases" in out

@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 from support import processes
 
-from kvpoll.fuzzing.case import Case, Request, Wait, ingredients
+from kvpoll.fuzzing.case import Case, ingredients
 from kvpoll.fuzzing.playing.runner import Runner, prepare
 from kvpoll.fuzzing.system.namespace import isolated
 from kvpoll.fuzzing.targets import driver_of
@@ -48,6 +48,7 @@ class Bug(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     remark: str = ""
     witness: Case | None = None
     no_witness: str = ""
+    tuned: str = ""
     found_by_0_6_0: bool = False
 
     def shown_in(self, violations):
@@ -67,15 +68,6 @@ class Bug(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 BUGS = msgspec.convert(
     tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"], list[Bug]
 )
-
-
-def disturbances(case):
-    """Count the faults, aborts, retries and resets of a case, and the mistakes of its router."""
-    requests = [step for step in case.steps if isinstance(step, Request)]
-    misrouted = [step for step in requests if step.late or step.dp_shift or step.route != "both"]
-    reused_rooms = len(requests) - len({request.room for request in requests})
-    others = [step for step in case.steps if not isinstance(step, Request | Wait)]
-    return len(misrouted) + reused_rooms + len(others)
 
 
 def as_lines(violations):

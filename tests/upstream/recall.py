@@ -16,9 +16,9 @@ import sys
 import known_bugs
 import measured_search
 import msgspec
-from known_bugs import BUGS, ROOT, as_lines, disturbances, in_release
+from known_bugs import BUGS, ROOT, as_lines, in_release
 
-from kvpoll.fuzzing.case import Case, describe
+from kvpoll.fuzzing.case import Case, count_disturbances, describe
 
 STORE = ROOT / "reports" / "recall.json"
 PAGE = ROOT / "reports" / "recall.md"
@@ -91,13 +91,13 @@ def with_tables(page, results):
     sections = {
         "Unscreened bugs": [bug for bug in BUGS if bug.group == "unscreened"],
         "Known bugs that need no disturbance": [
-            bug for bug in witnessed if disturbances(bug.witness) == 0
+            bug for bug in witnessed if count_disturbances(bug.witness) == 0
         ],
         "Known bugs that need one disturbance": [
-            bug for bug in witnessed if disturbances(bug.witness) == 1
+            bug for bug in witnessed if count_disturbances(bug.witness) == 1
         ],
         "Known bugs that need several disturbances": [
-            bug for bug in witnessed if disturbances(bug.witness) > 1
+            bug for bug in witnessed if count_disturbances(bug.witness) > 1
         ],
     }
     lines = []
@@ -113,11 +113,20 @@ def with_tables(page, results):
             "| Bug | Release with it, with the fix | CPU time | Found by 0.6.0 | Reported case |"
         ]
         lines += ["|---|---|---|---|---|", *map(row, bugs, searches), ""]
-    lines += ["## Bugs without a witness", "", "| Bug | Why |", "|---|---|"]
+    lines += ["## Unscreened bugs that show after tuning", ""]
+    lines += ["| Bug | Change to the fuzzer | Witness |", "|---|---|---|"]
+    lines += [
+        f"| {bug.title} | {bug.tuned} | {in_words(bug.witness)} |" for bug in BUGS if bug.tuned
+    ]
+    lines += ["", "## Bugs without a witness", "", "| Bug | Why |", "|---|---|"]
     lines += [f"| {bug.title} | {bug.no_witness} |" for bug in BUGS if not bug.witness]
     return "\n".join(
         [page.partition(BEGIN)[0] + BEGIN, "", *lines, "", END + page.partition(END)[2]]
     )
+
+
+def in_words(case):
+    return "; ".join(describe(case)).replace("prefill with one rank, decode with one rank", "1P1D")
 
 
 def row(bug, search):
@@ -128,8 +137,7 @@ def row(bug, search):
     if search and search["case"]:
         phase = "sweep" if search["swept"] == search["cases"] else "after the sweep"
         result = f"{search['cpu_s']} s, {phase}"
-        case = "; ".join(describe(msgspec.convert(search["case"], Case)))
-        case = case.replace("prefill with one rank, decode with one rank", "1P1D")
+        case = in_words(msgspec.convert(search["case"], Case))
     earlier = "yes" if bug.found_by_0_6_0 else "no" if bug.group == "known" else "not run"
     return f"| {title} | {releases} | {result} | {earlier} | {case} |"
 
@@ -145,6 +153,9 @@ def main(action, *words):
         return not replay_witnesses(bugs)
     together = {}
     for bug in bugs:
+        if bug.tuned:
+            # Finding it now would raise the recall without measuring anything.
+            continue
         # Without a witness, whatever fitted a known bug's rule would be another bug.
         if bug.witness or bug.group == "unscreened":
             together.setdefault((bug.engine, bug.present, bug.backend), []).append(bug.title)

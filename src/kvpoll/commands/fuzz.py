@@ -294,12 +294,14 @@ def _conclude(
     screen: Screen,
 ) -> int:
     """Print the result of a search. Returns the exit status."""
-    paths = saver.paths
+    reading_order = import_module("kvpoll.fuzzing.searching.grouping").reading_order
+    saved = list(zip(report.findings, saver.paths, strict=False))
+    saved.sort(key=lambda pair: reading_order(pair[0]))
     if arguments.json:
         findings = [
             _as_json(finding, path)
             | {"variants": list(map(_as_json, finding.variants, saver.variants[path]))}
-            for finding, path in zip(report.findings, paths, strict=False)
+            for finding, path in saved
         ]
         converted = {
             "findings": findings,
@@ -310,10 +312,10 @@ def _conclude(
         screen.json(vars(report) | converted)
     else:
         _summarize(report, arguments, screen)
-        if paths:
-            screen.say(
-                shlex.join(["kvpoll", "fuzz", *_target(arguments), "--replay", str(paths[0])])
-            )
+        _list_findings(saved, screen)
+        if saved:
+            _, worst = saved[0]
+            screen.say(shlex.join(["kvpoll", "fuzz", *_target(arguments), "--replay", str(worst)]))
     return (
         INTERRUPTED
         if report.interrupted
@@ -321,6 +323,16 @@ def _conclude(
         if report.findings and not arguments.update_known
         else HOLDS
     )
+
+
+def _list_findings(saved: list[tuple[Finding, Path]], screen: Screen) -> None:
+    """Print the title and the report of each finding. They are in reading order."""
+    headline = import_module("kvpoll.fuzzing.findings.markdown").headline
+    for is_intended, group in itertools.groupby(saved, lambda pair: bool(pair[0].intended)):
+        screen.say("intended by the engine:" if is_intended else "findings, the worst first:")
+        for finding, path in group:
+            invariants = ", ".join(dict.fromkeys(cause.invariant for cause in finding.causes))
+            screen.say(f"  {headline(finding)} ({invariants})\n    {path.with_suffix('.md')}")
 
 
 def _show_coverage(report: Report, screen: Screen) -> None:

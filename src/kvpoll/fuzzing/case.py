@@ -340,6 +340,15 @@ class Case(Data, frozen=True):
             raise ValueError(f"a case has at most {REQUESTS_MAX} requests")
 
 
+def count_disturbances(case: Case) -> int:
+    """Count the faults, aborts, retries and resets of a case, and the mistakes of its router."""
+    requests = [step for step in case.steps if isinstance(step, Request)]
+    misrouted = [step for step in requests if step.late or step.dp_shift or step.route != "both"]
+    reused_rooms = len(requests) - len({request.room for request in requests})
+    others = [step for step in case.steps if not isinstance(step, Request | Wait)]
+    return len(misrouted) + reused_rooms + len(others)
+
+
 def late_starts(case: Case) -> tuple[Fault, ...]:
     """The steps that act before the cluster starts."""
     return tuple(
@@ -393,6 +402,7 @@ def circumstances(case: Case) -> frozenset[str]:
     found = {
         "shared prefix": any(each.shared for each in requests),
         "small pools": case.setup != Setup(options=case.setup.options),
+        "tiny pool": min(map(case.setup.pages, SIDES)) * PAGE_TOKENS < PROMPT_MAX,
         "fault past the timeout": any(each.for_s >= case.timeout_s for each in faults),
         "tp 4": max(prefill, decode) == 4,
     }

@@ -384,11 +384,27 @@ CONFLICTS: Final = (
     ),
     Conflict(
         scope=SGLANG,
+        first="late_allocation",
+        second="larger prefill tp",
+        why="with MLA, the policy needs a response from every prefill rank",
+        handling=Handling.LIFTED,
+        error="prefill_complete requires decode attention TP",
+    ),
+    Conflict(
+        scope=SGLANG,
         first="mamba",
         second="prefix_cache or decode_cache",
         why="on a CPU, the cache needs `page_size_1` and no overlap scheduling",
         handling=Handling.LIFTED,
         error="extra_buffer|Page size mismatch",
+    ),
+    Conflict(
+        scope=SGLANG,
+        first="mamba beside window",
+        second="unequal pp",
+        why="its backends cannot pair such states; Inkling, which has both, runs in no pipeline",
+        handling=Handling.LIFTED,
+        error="requires layer ids on both peers",
     ),
     Conflict(
         scope="mori",
@@ -555,6 +571,8 @@ REPLACED: Final = (
 def features(topology: Topology, options: Collection[str]) -> set[str]:
     """Return a deployment's options, and words for its parallel sizes, such as "decode pp"."""
     found = set(options)
+    if {"mamba", "window"} <= found:
+        found.add("mamba beside window")
     for side in SIDES:
         engine = topology.engine(side)
         found.update(f"{side} {axis}" for axis in ("tp", "dp", "pp") if getattr(engine, axis) > 1)

@@ -37,6 +37,26 @@ class Missed(NamedTuple):
     evicting: tuple[int, ...] = ()
 
 
+class Delivery(NamedTuple):
+    """The transfers behind wrong data.
+
+    * posted_by: the source lines that have posted them.
+    * is_own: they were for the request that read it. If it had none, these are the rank's others,
+      whose pages a prefix cache may have kept.
+    """
+
+    posted_by: tuple[str, ...]
+    is_own: bool
+
+    def __str__(self) -> str:
+        lines = " and ".join(self.posted_by)
+        if not lines:
+            return "no transfer was posted to this rank"
+        if self.is_own:
+            return f"its transfer was posted by {lines}"
+        return f"no transfer wrote its pages directly; those to this rank were posted by {lines}"
+
+
 @dataclass
 class Evidence:
     """The record of one run.
@@ -53,6 +73,7 @@ class Evidence:
     * made_calls: the library calls of the started ranks, as (rank, name).
     * accesses: those of background threads to shared tables, as (rank, name), if they were watched.
     * logged_errors: the exceptions that the tested code has caught and logged, one for each place.
+    * delivery: the transfers behind wrong data, if a pass has read any.
     """
 
     commands: dict[str, list[str]] = field(default_factory=dict)
@@ -67,3 +88,4 @@ class Evidence:
     made_calls: set[tuple[str, str]] = field(default_factory=set)
     accesses: list[tuple[str, str]] = field(default_factory=list)
     logged_errors: list[Raised] = field(default_factory=list)
+    delivery: Delivery | None = None

@@ -18,6 +18,7 @@ import numpy as np
 from kvpoll.fuzzing.case import CHUNK_TOKENS
 from kvpoll.fuzzing.checks import tags
 from kvpoll.fuzzing.checks.calls import NOBODY
+from kvpoll.fuzzing.checks.evidence import Delivery
 from kvpoll.fuzzing.checks.tags import Words
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.fuzzing.virtual.kernel import Process, current
@@ -74,6 +75,8 @@ class Memory:
         self._pairs: dict[int, trace.Pair] = {}
         self._decoding: set[tuple[str, int]] = set()
         self._first_computed: dict[tuple[str | None, int], int] = {}
+        # For each process, the source lines that have posted transfers to it, with their requests.
+        self._posters: dict[Process, dict[str, set[int]]] = {}
 
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
         """Register a pool of the calling process, such as "kv" or "aux".
@@ -162,7 +165,13 @@ class Memory:
         """Report wrong data, and end the case. Every later pass would only report it again."""
         if not self._cluster.is_broken:
             self._cluster.emit(trace.Misread, current().name, job.pair, what, found)
+            self._cluster.evidence.delivery = self._delivery_of(job)
             self._cluster.is_broken = True
+
+    def _delivery_of(self, job: Job) -> Delivery:
+        posters = self._posters.get(current(), {})
+        own = tuple(line for line, numbers in posters.items() if job.number in numbers)
+        return Delivery(posted_by=own or tuple(posters), is_own=bool(own))
 
     # -- transfers
 
@@ -177,10 +186,13 @@ class Memory:
         """Record a transfer. Returns None if it touches no pool, as a connection test does."""
         read = self._source_pages(source, ranges)
         written = self._target_pages(target, ranges)
+        holders = {page: tuple(self._holders_of(target, page) or ()) for page in written}
+        receivers = [job for jobs in holders.values() for job in jobs]
+        # A transfer into a staging buffer touches no pool, but can still bring wrong KV.
+        posters = self._posters.setdefault(target, {})
+        posters.setdefault(posted_by, set()).update(job.number for job in receivers)
         if not read and not written:
             return None
-        holders = {page: tuple(self._holders_of(target, page) or ()) for page in written}
-        receivers = (job for jobs in holders.values() for job in jobs)
         senders = (job for page in read for job in self._holders_of(source, page) or ())
         job = next(itertools.chain(receivers, senders), None)
         if any(self._is_free(target, page) for page in written if not holders[page]):

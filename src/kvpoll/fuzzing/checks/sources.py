@@ -36,10 +36,14 @@ class Raised(str):
     """An exception in one line.
 
     * code: its innermost place in a connector, if any.
+    * caller: the place that has called the function which raised it.
+    * kind: the name of its class.
     * traceback: as Python prints it.
     """
 
     code = ""
+    caller = ""
+    kind = ""
     traceback = ""
 
 
@@ -116,6 +120,9 @@ def describe_error(error: BaseException | None) -> Raised:
     raised = Raised(f"{type(error).__name__}{where}: {message}")
     if error is not None:
         raised.code = in_connector(frames)
+        tested = [(frame, line) for frame, line in frames if is_tested(frame.f_code.co_filename)]
+        raised.caller = innermost(tested[1:])
+        raised.kind = type(error).__name__
         raised.traceback = _traceback_of(error)
     return raised
 

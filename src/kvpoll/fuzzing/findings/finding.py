@@ -15,6 +15,7 @@ import msgspec
 from kvpoll.fuzzing.case import ARMED_FAULTS, Case, Fault, describe, ingredients
 from kvpoll.fuzzing.checks.evidence import Evidence
 from kvpoll.fuzzing.findings.causes import Cause, causes_of
+from kvpoll.fuzzing.findings.intended import intent_of
 from kvpoll.fuzzing.findings.outcomes import Outcome, outcomes_in
 from kvpoll.fuzzing.findings.symptoms import Symptom, symptoms
 from kvpoll.fuzzing.playing.cluster import Cluster
@@ -72,6 +73,14 @@ class Finding:
         return list(dict.fromkeys(violated.invariant for violated in self.violations))
 
     @property
+    def intended(self) -> str:
+        """Why the engine does this on purpose. Empty unless that holds for all of its causes."""
+        reasons = [intent_of(cause) for cause in self.causes]
+        if self.held_before or not all(reasons):
+            return ""
+        return "; ".join(dict.fromkeys(reasons))
+
+    @property
     def requests(self) -> list[Outcome]:
         """What became of each request, including the probes."""
         return outcomes_in(self.events)
@@ -119,6 +128,10 @@ class Finding:
             f"  the rule is broken by {code}"
             for code in dict.fromkeys(self.evidence.blamed.values())
         ]
+        if self.evidence.delivery:
+            lines.append(f"  {self.evidence.delivery}")
+        if self.intended:
+            lines.append(f"  intended: {self.intended}")
         lines.append(f"  {topology}{remark}")
         logged = [
             f"  logged in {where} by {text}"
@@ -143,6 +156,7 @@ class Finding:
             "logged",
             "held_before",
             "requests",
+            "intended",
         )
         return {name: msgspec.to_builtins(getattr(self, name)) for name in shown}
 

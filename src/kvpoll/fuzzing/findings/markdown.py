@@ -144,12 +144,7 @@ def report(finding: Finding, backend: str) -> str:
                 + f": {_inline(each.text)}" * (not broken_rule(each))
                 for each in finding.violations
             ),
-            *(
-                f"- The connector's code: {_inline(each)}"
-                for each in dict.fromkeys(evidence.blamed.values())
-            ),
-            *["- It showed once, and not when the case was repeated."]
-            * (not finding.is_repeatable),
+            *_remarks(finding),
         ],
         "Versions and flags": [
             f"{finding.tested or backend}; {versions}. "
@@ -179,7 +174,19 @@ def report(finding: Finding, backend: str) -> str:
     parts = [
         f"## {name}\n\n" + "\n".join(lines).strip() for name, lines in sections.items() if lines
     ]
-    return "\n\n".join([f"# {finding.tested or backend}: {_headline(finding)}", *parts]) + "\n"
+    return "\n\n".join([f"# {finding.tested or backend}: {headline(finding)}", *parts]) + "\n"
+
+
+def _remarks(finding: Finding) -> Iterator[str]:
+    """Yield what is known about the violations besides their symptoms."""
+    for code in dict.fromkeys(finding.evidence.blamed.values()):
+        yield f"- The connector's code: {_inline(code)}"
+    if finding.evidence.delivery:
+        yield f"- The origin of the data: {_inline(str(finding.evidence.delivery))}"
+    if finding.intended:
+        yield f"- This is intended: {finding.intended}."
+    if not finding.is_repeatable:
+        yield "- It showed once, and not when the case was repeated."
 
 
 def _probes(finding: Finding) -> frozenset[int]:
@@ -209,7 +216,7 @@ def _other_symptoms(finding: Finding) -> Iterator[str]:
                 )
 
 
-def _headline(finding: Finding) -> str:
+def headline(finding: Finding) -> str:
     """What goes wrong, where, and after what."""
     first, case = finding.violations[0], finding.case
     what = broken_rule(first) or _title(first)

@@ -216,7 +216,7 @@ class Disturbances:
         wanted = replace(self._request, room=9)
         # A failed read leaves its buffer as it was, so another text has to take that buffer first.
         decoy = replace(wanted, room=8, text=1)
-        storing = (decoy, STORED, wanted, STORED, Wait(for_s=BRIEF_S))
+        storing: Script = (decoy, STORED, wanted, STORED, Wait(for_s=BRIEF_S))
         resetting: Script = (*map(Reset, self._sides), Wait(turns=2))
         return *storing, *resetting, *script
 

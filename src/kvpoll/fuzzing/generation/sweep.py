@@ -109,13 +109,14 @@ class Sweep:
             "each option on two prefill ranks with each failed call": self._disturbed(
                 self._options_on_two_ranks(), kinds.failed_calls_of_decode
             ),
-            "each abort whose pages the next request needs": self._disturbed(
-                self._with_small_pools(small), kinds.aborted_with_heir
-            ),
+            "each prompt that nearly fills a pool": self._near_limits(deployments.plain),
             "a thread held before each access to a shared table": self._disturbed(
                 plain, kinds.at_each_access
             ),
             "each disturbance at each scheduler step": self._disturbed(plain, kinds.at_each_step),
+            "each abort whose pages the next request needs": self._disturbed(
+                self._with_small_pools(small), kinds.aborted_with_heir
+            ),
         }
 
     def _wide_candidates(self) -> dict[str, Iterable[Case]]:
@@ -138,6 +139,16 @@ class Sweep:
         for base, chosen in itertools.product(wide[:1], self._options):
             if built := self._deployments.build(base, chosen.setup.options):
                 yield built
+
+    def _near_limits(self, base: Case) -> Iterator[Case]:
+        """Yield the prompts that each side has to either serve or reject."""
+        if not (issubclass(self._driver, EngineCluster) and self._driver.has_limits):
+            return
+        for side in base.topology.sides:
+            setup = replace(base.setup, **{f"{side}_pages": traffic.TINY_POOL_PAGES})
+            if self._driver.accepts_setup(base.topology, setup):
+                for script in traffic.near_limit():
+                    yield _case(replace(base, setup=setup), script)
 
     def _served(self, bases: Iterable[Case]) -> Iterator[Case]:
         """Return a case of ordinary requests for each deployment."""

@@ -14,6 +14,9 @@ Script = tuple[Step, ...]
 POOL_PAGES: Final = 10
 """The size of the pools in the cases that fill them. The longest request just fits."""
 
+TINY_POOL_PAGES: Final = 6
+"""The size of a pool that the longest prompt does not fit into."""
+
 ANSWERED: Final = Wait(until="answer")
 
 STORED: Final = Wait(turns=4, until="answer")
@@ -46,6 +49,13 @@ def full_pool() -> Iterator[Script]:
     half = POOL_PAGES * PAGE_TOKENS // 2
     for tokens, answer in ((half - 1, 4), (half - PAGE_TOKENS - 4, PAGE_TOKENS + 8)):
         yield tuple(Request(room=room, tokens=tokens, answer=answer) for room in (1, 2))
+
+
+def near_limit() -> Iterator[Script]:
+    """Yield prompts around the size of a tiny pool, each with a short one queued behind it."""
+    shortest = (TINY_POOL_PAGES - 2) * PAGE_TOKENS
+    for tokens in range(shortest, PROMPT_MAX + 1, PAGE_TOKENS // 4):
+        yield Request(room=1, tokens=tokens), Request(room=2)
 
 
 def conversation(driver: type[Cluster], base: Case) -> Script:

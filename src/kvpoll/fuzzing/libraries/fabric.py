@@ -295,8 +295,20 @@ class Fabric:
             self.kernel.later(LATENCY_S, lambda: transfer.report(False))
         self.kernel.later(delay_s + LATENCY_S, lambda: transfer.land(share))
         if kind == "transfer_block":
-            sleep(delay_s)
+            block_in_local_call(delay_s)
         return transfer
+
+
+def block_in_local_call(for_s: float) -> None:
+    """Hold the calling thread in a call of the library that does not wait for a peer.
+
+    No connector can keep such calls out of a step, so this is no blocked step (L6).
+    """
+    task = running.task
+    assert task is not None
+    task.is_resting = True
+    sleep(for_s)
+    task.is_resting = False
 
 
 def is_registered(regions: dict[int, int], rows: Any) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NoReturn, TypeVar
 
 from kvpoll.fuzzing.case import Fault
-from kvpoll.fuzzing.libraries.fabric import Fabric
+from kvpoll.fuzzing.libraries.fabric import Fabric, block_in_local_call
 from kvpoll.fuzzing.virtual.kernel import Task, running, sleep
 
 StandIn = TypeVar("StandIn", bound=type)
@@ -113,7 +113,7 @@ def _with_faults(
             failure = None
         fault = Fabric.present.fire_at_call(name, can_fail=failure is not None, is_cache=is_cache)
         if fault:
-            _block(task, fault, behavior)
+            _block(fault, behavior)
             if failure and fault.has("errs"):
                 return failure(*arguments, **keywords)
         _inside_library.add(task)
@@ -125,12 +125,10 @@ def _with_faults(
     return call
 
 
-def _block(task: Task, fault: Fault, behavior: Behavior) -> None:
+def _block(fault: Fault, behavior: Behavior) -> None:
     """Hold the calling thread for as long as the fault lasts."""
-    # No connector can keep local calls out of a step, so such a wait is no blocked step (L6).
-    task.is_resting = not behavior.waits_for_peer
+    hold = sleep if behavior.waits_for_peer else block_in_local_call
     if fault.has("kills"):
-        sleep(math.inf)
+        hold(math.inf)
     elif fault.for_s:
-        sleep(fault.for_s)
-    task.is_resting = False
+        hold(fault.for_s)

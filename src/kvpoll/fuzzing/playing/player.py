@@ -29,6 +29,7 @@ from kvpoll.fuzzing.case import (
     Setup,
     Step,
     Wait,
+    count_disturbances,
     count_requests,
     late_starts,
 )
@@ -112,8 +113,17 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
         isolates=True,
         heartbeat_s=GRACE_S - PROMPT_S,
         stall_s=max(2 * PROMPT_S, late_s + PROMPT_S),
-        limit_s=0.9 * case.timeout_s,
+        limit_s=0.9 * case.timeout_s if _can_queue_until_timeout(case) else 0.0,
     )
+
+
+def _can_queue_until_timeout(case: Case) -> bool:
+    """Return whether a full pool can excuse a timeout.
+
+    Undisturbed requests take a fraction of a second each. If one still waits at its timeout, then
+    its queue is stuck, for example behind a prompt that is neither rejected nor admitted.
+    """
+    return count_disturbances(case) > 0 or case.timeout_s < Case().timeout_s
 
 
 class _Planned(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from kvpoll.fuzzing.case import PAGE_TOKENS
+from kvpoll.fuzzing.case import PAGE_TOKENS, PROMPT_MAX
 from kvpoll.fuzzing.checks.memory import Memory
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.sglang.model import Model
@@ -72,6 +72,10 @@ class Pools:
         sizes.append(getattr(queue, "max_input_len", sizes[0]))
         page = max(PAGE_TOKENS, self._scheduler.page_size)
         limit = int(min(self._scheduler.max_req_input_len - PAGE_TOKENS, min(sizes) - page))
+        admitted = int(self._sizes["kv"] - 2 * page)
+        if queue is not None and PAGE_TOKENS <= admitted < PROMPT_MAX:
+            # Prefill rounds a prompt up to pages, and then wants more than a page to spare.
+            limit = min(limit, admitted)
         if limit < PAGE_TOKENS:  # even the probes would be refused, which looks like an outage
             raise BadInput("a generated pool holds no request with this page size or pool ratio")
         return limit

@@ -94,7 +94,7 @@ class Engine:
         )
         self.core.process_input_queue_block = False
         for holder in (self.core.scheduler, *self.workers.all):
-            self._cluster.tables.owners += leaks.parts(holder.connector)
+            self._cluster.tables.owners += leaks.present_parts(holder.connector)
         self._contract = Contract(
             self._cluster.calls,
             self.core.scheduler,

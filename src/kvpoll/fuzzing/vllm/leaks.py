@@ -15,7 +15,12 @@ WORKER_MODULE: Final = "kvpoll.fuzzing.vllm.worker"
 
 @functools.cache
 def parts(connector: Any) -> list[Any]:
-    """A connector, and the objects from the same packages that it refers to."""
+    """Return the ``present_parts`` of a connector that has served requests, and so has them all."""
+    return present_parts(connector)
+
+
+def present_parts(connector: Any) -> list[Any]:
+    """Return a connector, and the objects from the same packages that it refers to."""
     found, packages = [connector], set[str]()
     for owner in found:
         if hasattr(type(owner), "build_connector_meta"):
