@@ -1,4 +1,5 @@
-# `make help` lists the targets. Everything is installed into .venv, which PYTHON creates (3.11 or newer).
+# `make help` lists the main targets, and `make help-all` the others too.
+# Everything is installed into .venv, which PYTHON creates (3.11 or newer).
 #
 # Stamp files in .venv record what is installed, so a second call starts at once and a changed pyproject.toml
 # triggers a reinstall. Their names contain a checksum of this directory's path: a checkout that was copied or moved
@@ -30,21 +31,26 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated reductions tlc clean site
+.PHONY: help help-all demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated reductions tlc clean site
 
-help::
+help:
 	@echo 'Develop:'
+	@echo '  make demo             install what the demo needs and run it'
 	@echo '  make test             lint, type checks and the quick tests (ARGS="-k lease" selects, WORKERS=2)'
 	@echo '  make test-slow        the slow tests that make test leaves out (same ARGS and WORKERS)'
-	@echo '  make test-long        the searches over many seeds, which CI leaves out'
-	@echo '  make check-release    what a release needs beyond CI, in parts; it resumes (ARGS="attack long" selects, ARGS=--help)'
 	@echo '  make lint             ruff check, ruff format --check, import-linter, mypy --strict'
 	@echo '  make format           apply the fixes and formatting of ruff'
+	@echo '  make docs             write the generated pages and diagrams of the manual'
+	@echo '  make site             build the manual as a website with search, into out/site; fails on a broken link'
 	@echo '  make matrix-sample    record the sampled cells of the matrix after an intended change of behaviour'
+	@echo '  make check-release    what a release needs beyond CI, in parts; it resumes (ARGS="attack long" selects, ARGS=--help)'
 	@echo '  make clean            remove caches and build output (.venv stays; make test reinstalls into it)'
 	@echo
+	@echo 'make help-all also lists the demos with real engines, the other suites and the measurements.'
+
+help-all:: help
+	@echo
 	@echo 'Try it:'
-	@echo '  make demo             install what the demo needs and run it'
 	@echo '  make example          prefill and decode on transformers, on the CPU (MODEL= names another model or a folder)'
 	@echo '  make serve-vllm       serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo '  make serve-sglang     the same with two SGLang servers'
@@ -64,6 +70,7 @@ help::
 	@echo '  make test-gpu         check and time every transport on a GPU, with the torch of PYTHON'
 	@echo
 	@echo 'Search for bugs:'
+	@echo '  make test-long        the searches over many seeds, which CI leaves out'
 	@echo '  make generated        2,000 generated scenarios and 2,000 swarm seeds as each adapter (ARGS="--first-seed 5000")'
 	@echo '  make differential     compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo '  make threads          500 seeds of forced thread switches in two endpoints (THREAD_SEEDS=17:18 selects)'
@@ -83,9 +90,7 @@ help::
 	@echo '  make upstream         fuzz five races in the SGLang releases that had them, into reports/upstream.md (test-upstream: one race)'
 	@echo '  make log-messages     check the log messages that kvpoll list races knows against the sources of both engines'
 	@echo
-	@echo 'Write documents and results:'
-	@echo '  make site             build the manual as a website with search, into out/site; fails on a broken link'
-	@echo '  make docs             generate docs/protocol.md, docs/diagrams, docs/api, docs/commands.md and the tables of races, defects and hooks'
+	@echo 'Write results:'
 	@echo '  make figures          draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (an hour of CPU time)'
 	@echo '  make bench            benchmark kvpoll against other tools (ARGS="steps" selects parts)'

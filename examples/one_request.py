@@ -7,13 +7,14 @@ from kvpoll.runtime import (
     Layout,
     PrefillEndpoint,
     Settings,
+    Transfer,
 )
 
 layout = Layout(layers=(0, 1), pages=64, page_tokens=16, heads=4, head_dim=16, rows=8)
 digest = b"a hash of the prompt"  # Decode refuses the KV of any other prompt.
 
 
-def wait_for(transfer, state):
+def wait_for(transfer: Transfer, state: KVPoll) -> None:
     if transfer.wait(state, timeout_s=10) != state:
         raise RuntimeError(transfer.describe())
 
@@ -31,7 +32,9 @@ with (
         source.send(pages=[3, 4, 5], last=True, first_token=42, payload=digest)
         wait_for(source, KVPoll.Success)
         wait_for(target, KVPoll.Success)
-        print("The KV has arrived, with first token", target.aux().first_token)
+        row = target.aux()
+        assert row is not None
+        print("The KV has arrived, with first token", row.first_token)
     # An engine may free the pages only after this.
     assert source.wait_pages_reusable(timeout_s=10)
     assert target.wait_pages_reusable(timeout_s=10)

@@ -26,5 +26,5 @@ engines: $(MOCK_CUDA)/libcuda.so.1
 test-cuda: $(FULL_STAMP) $(MOCK_CUDA)/libcuda.so.1 $(MOCK_CUDA)/oldest/.unpacked
 	@$(ALONE) unshare -pf --kill-child --mount-proc $(RUN) pytest -m 'engines and not long' tests/cuda $(ARGS)
 
-help::
+help-all::
 	@echo '  make test-cuda        the CUDA code of NIXL and Mooncake between processes, on a mock driver (ARGS="-m long": the rest)'

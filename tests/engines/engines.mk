@@ -122,7 +122,7 @@ test-pair-vllm: $(NEWEST_VLLM_UNPACKED)
 test-pair-sglang: $(NEWEST_SGLANG_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest $(IN_CI) $(SGLANG_TESTS) $(ARGS)
 
-help::
+help-all::
 	@echo '  make test-pairs       what CI runs on the newest release of each engine (or test-pair-vllm, test-pair-sglang)'
 
 DEPLOYMENT_PARTS := $(addprefix test-deployments-,vllm nixl sglang mooncake sglang-newest)
@@ -308,7 +308,7 @@ combinations-newest-vllm: $(DAY_NEEDS) $(NEWEST_VLLM_UNPACKED)
 combinations-newest-sglang: $(DAY_NEEDS) $(NEWEST_SGLANG_UNPACKED)
 	@$(call IN_DAY,sglang,$(abspath $(SGLANG))/releases/$(SGLANG_NEWEST):) -m combinations sglang $(ARGS)
 
-help::
+help-all::
 	@echo '  make combinations     every pair of deployment features, into reports/combinations.md (resumes; ARGS=--help)'
 	@echo '  make combinations-newest  the same on the newest release of each engine'
 

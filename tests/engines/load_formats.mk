@@ -1,7 +1,7 @@
 # Every load format that runs on a CPU, with equal and with different weights.
 
 .PHONY: test-load-formats test-load-formats-vllm test-load-formats-sglang
-help::
+help-all::
 	@echo '  make test-load-formats  real servers of both engines, with each way to load the weights'
 
 $(VLLM)/loaders/.unpacked: | $(VLLM)/.installed

@@ -1,7 +1,7 @@
 # SGLang's memory saver over each transport. The releases differ in what happens to a request meanwhile.
 
 .PHONY: test-memory-saver
-help::
+help-all::
 	@echo '  make test-memory-saver  real SGLang servers release their memory and resume, over each transport'
 
 MEMORY_SAVER_TESTS = $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang_memory_saver.py $(ARGS)

@@ -1,7 +1,7 @@
 # The fuzzer on connectors that are no part of vLLM, through its public API alone.
 
 .PHONY: fuzz-lmcache fuzz-pegaflow
-help::
+help-all::
 	@echo '  make fuzz-lmcache     fuzz LMCache as examples/own_connector declares it, into out/lmcache (ARGS="--budget 600")'
 	@echo '  make fuzz-pegaflow    the same for PegaFlow, into out/pegaflow'
 

@@ -1,7 +1,7 @@
 # Searches of the fuzzer for mistakes that are planted in the transformers example and in vLLM's cache connectors.
 
 .PHONY: test-planted
-help::
+help-all::
 	@echo '  make test-planted     fuzz the transformers example and the cache connectors, with planted mistakes'
 
 test-planted: $(FULL_STAMP) $(TRANSFORMERS)/.unpacked $(NEWEST_VLLM_UNPACKED)

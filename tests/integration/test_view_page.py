@@ -187,7 +187,7 @@ def test_filters_zoom_and_spacing(view):
 def test_a_late_write_is_shown_with_both_requests(view):
     page = view(RELEASED / "counterexample-late-write.toml")
     expect(page.locator(".headline")).to_contain_text(
-        "kv page 1 went to r1 while write 1 of P0 for r0 could still be in flight"
+        "write 1 of r0 was posted to page 1, which is free"
     )
     assert set(page.locator(".tag").all_inner_texts()) == {"r0", "r1"}
     expect(page.locator(".table-row code")).to_have_text(

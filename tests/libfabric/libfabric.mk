@@ -24,5 +24,5 @@ test-libfabric: $(FULL_STAMP) $(LIBFABRIC)/.installed $(MOCK_CUDA)/libcudart.so.
 	@$(ALONE) $(WITH_INTERFACE) $(RUN) pytest -m engines $(or $(TESTS),tests/libfabric) $(ARGS)
 	@test -n '$(TESTS)' || $(ALONE) $(RUN) pytest -m engines tests/hosts -k libfabric $(ARGS)
 
-help::
+help-all::
 	@echo '  make test-libfabric   NIXL with the backend of the EFA recipe, over TCP (needs micromamba, mamba or conda)'

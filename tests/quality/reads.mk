@@ -1,5 +1,5 @@
 .PHONY: read-guards test-doctor
-help::
+help-all::
 	@echo '  make read-guards      explore the read path and its mutants, also with two faults (3 minutes)'
 	@echo '  make test-doctor      kvpoll doctor --hosts between two namespaces, in every tested set-up'
 

@@ -1,7 +1,7 @@
 # Applies the adapters' startup checks to a folder of recipes, on the newest release of each engine.
 
 .PHONY: check-recipes test-recipes
-help::
+help-all::
 	@echo '  make check-recipes    list the recipes in RECIPES=FOLDER that kvpoll would refuse, by cause'
 	@echo '  make test-recipes     test that check on recipes that must pass and must fail'
 

@@ -26,7 +26,7 @@ NOT_SUITES = {
     "measurements, which neither pass nor fail": "bench recall upstream sameness incidents day fuzz-gate check-recipes",
     "a selection of the suite engines": "test-doctor",
 }
-"""The targets of `make help` that need not run for a release."""
+"""The targets of `make help-all` that need not run for a release."""
 
 MEASUREMENTS = "backends mutants sameness-simulations fuzz-lmcache fuzz-pegaflow confirm-findings"
 """Measurements that may call pytest. They are no parts, and their tests need not be in one."""
@@ -179,7 +179,7 @@ def test_every_suite_of_make_help_runs_in_ci_or_before_a_release():
     """
     listed = set(
         re.findall(
-            r"^  make ([\w-]+)", processes.run(["make", "help"], cwd=ROOT).stdout, re.MULTILINE
+            r"^  make ([\w-]+)", processes.run(["make", "help-all"], cwd=ROOT).stdout, re.MULTILINE
         )
     )
     exempt = " ".join(NOT_SUITES.values()).split()

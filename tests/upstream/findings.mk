@@ -5,7 +5,7 @@ FOUND_IN := $(VLLM)/releases/0.36.0/.unpacked $(SGLANG)/releases/1.0.1/.unpacked
 CONFIRM_ON ?= vllm sglang
 GATE_ON ?= vllm sglang
 
-help::
+help-all::
 	@echo '  make confirm-findings show the findings of the fuzzer on real servers, beside a single server and kvpoll'
 	@echo '  make fuzz-gate        measure what a file of known findings hides, and what it reports again'
 	@echo '  make test-mori        compare the stand-in for mori with its released wheel'
