@@ -1,12 +1,14 @@
 # The evidence for the fuzzer's findings, and the measurements of its file of known findings.
 
-.PHONY: confirm-findings fuzz-gate test-mori
+.PHONY: confirm-findings confirm-race sweep-vllm sweep-sglang fuzz-gate test-mori
 FOUND_IN := $(VLLM)/releases/0.36.0/.unpacked $(SGLANG)/releases/1.0.1/.unpacked
 CONFIRM_ON ?= vllm sglang
 GATE_ON ?= vllm sglang
 
 help-all::
 	@echo '  make confirm-findings show the findings of the fuzzer on real servers, beside a single server and kvpoll'
+	@echo '  make confirm-race     show a race of SGLang that the fuzzer has found, with real threads'
+	@echo '  make sweep-vllm       play the whole sweep of the fuzzer on the connector of kvpoll (or sweep-sglang)'
 	@echo '  make fuzz-gate        measure what a file of known findings hides, and what it reports again'
 	@echo '  make test-mori        compare the stand-in for mori with its released wheel'
 
@@ -19,6 +21,17 @@ confirm-findings-vllm: $(firstword $(FOUND_IN)) $(VLLM)/nixl/.unpacked
 confirm-findings-sglang: $(lastword $(FOUND_IN))
 	@$(call ON_SGLANG,1.0.1):'$(abspath tests/engines):$(abspath tests)' \
 	    $(ALONE) $(SGLANG)/bin/python -P -m confirm sglang reports/fuzz/confirmed.json $(ARGS)
+
+confirm-race: $(lastword $(FOUND_IN))
+	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/upstream/real_threads.py
+
+SWEEP_OWN = -P -m kvpoll fuzz --sweep --no-coverage --out out/$@ $(or $(ARGS),--jobs 2)
+
+sweep-vllm: $(NEWEST_VLLM_UNPACKED)
+	@PYTHONHASHSEED=0 $(call ON_VLLM,$(VLLM_NEWEST)) $(VLLM)/bin/python $(SWEEP_OWN) KvpollConnector
+
+sweep-sglang: $(NEWEST_SGLANG_UNPACKED)
+	@PYTHONHASHSEED=0 $(call ON_SGLANG,$(SGLANG_NEWEST)) $(SGLANG)/bin/python $(SWEEP_OWN) kvpoll
 
 fuzz-gate: $(GATE_ON:%=fuzz-gate-%)
 
