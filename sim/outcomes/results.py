@@ -22,7 +22,9 @@ def deviations(outcome: Outcome, said: Expectation) -> list[str]:
     seen, wanted = set(outcome.violations), set(said.violates)
     unseen = [mark for mark in said.marks if not outcome.marks.get(mark)]
     causes = [cause for cause in said.causes if not outcome.causes.get(cause)]
-    missing = wanted - seen - {ANY, *outcome.inconclusive}
+    # A brief secondary violation can fit into the slack of real processes.
+    optional = outcome.with_slack - set(said.shows)
+    missing = wanted - seen - {ANY, *outcome.inconclusive, *optional}
     surprises = {name for name in seen if not said.allows(name)}
     return [
         *(f"{name} broke and was not expected to" for name in sorted(surprises)),

@@ -73,6 +73,7 @@ class Outcome:
     caveats: what real processes could not do as the scenario asks, one sentence each.
     has_fallen_behind: the machine could not keep up with the clock of real processes.
     inconclusive: invariant id -> its first missed time bound, if that came after such a lag.
+    with_slack: the invariants whose time bounds were longer than in a simulation.
     """
 
     scenario: str
@@ -102,6 +103,7 @@ class Outcome:
     caveats: list[str] = field(default_factory=list)
     has_fallen_behind: bool = False
     inconclusive: dict[str, Violated] = field(default_factory=dict)
+    with_slack: frozenset[str] = frozenset()
 
     @property
     def holds(self) -> bool:

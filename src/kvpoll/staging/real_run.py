@@ -299,10 +299,11 @@ class Staging(Run):
             stream.emit(event)
         watch.finish(stage.ended_s)
         router = launcher.router
+        timed = frozenset(name for name, each in INVARIANTS.items() if each.klass != "safety")
         inconclusive = {
             name: first
             for name, first in watch.first.items()
-            if INVARIANTS[name].klass != "safety" and launcher.lags.any_before(first.t)
+            if name in timed and launcher.lags.any_before(first.t)
         }
         violations = {
             name: first for name, first in watch.first.items() if name not in inconclusive
@@ -334,6 +335,7 @@ class Staging(Run):
             caveats=[*lag_advice, *caveats(self.scenario, self.schedule, self.transport)],
             has_fallen_behind=bool(lag_advice),
             inconclusive=inconclusive,
+            with_slack=timed,
         )
 
     def require_stageable(self) -> None:
