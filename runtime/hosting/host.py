@@ -308,7 +308,9 @@ class Host:
             is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
             # A message may wait to share a frame, unless a trace must record whether it was sent.
             may_wait = not (self.stream.recording or is_long)
-            is_sent = self.plane.send(peer.address, peer.own_name, None, encoded, may_wait)
+            # On the wire a Goodbye has no incarnation, so its envelope has to name the epoch.
+            epoch = peer.epoch if type(encoded) is wire.Goodbye else None
+            is_sent = self.plane.send(peer.address, peer.own_name, epoch, encoded, may_wait)
             if peer.has_ended:
                 self.peer_watch.hang_up_later(peer.address)
             elif not is_sent:

@@ -22,6 +22,7 @@ from kvpoll.spec.invariants.monitor import (
     RequestMonitor,
     TimedMonitor,
     ends,
+    with_servers,
 )
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
@@ -424,7 +425,7 @@ class HonestTimer(RequestMonitor, OutageMonitor):
                 evidence = liveness.BlamedOwnMemory()
                 self.violate(event.t, event.node, pair, evidence)
         elif event.detail == "bootstrap" and pair in self._holding:
-            cut_t = self.cut_off_until(self._ranks.get(pair, ()))
+            cut_t = self.cut_off_until(self._needed_nodes(pair))
             waiting = [node for node, t in self._holding[pair].items() if event.t - t >= NOTICE_S]
             recent_t = event.t - self.bounds.end_s / 4
             since_t = {node: max(self._opened_t[node, pair], recent_t) for node in waiting}
@@ -436,6 +437,17 @@ class HonestTimer(RequestMonitor, OutageMonitor):
                 self.violate(event.t, event.node, pair, evidence)
             else:
                 self._tally.exempt("paused_or_cut_off" if waiting else "just_found", pair)
+
+    def _needed_nodes(self, pair: Pair) -> Collection[str]:
+        """Return a request's ranks, and its bootstrap server while a decode rank is in a lookup.
+
+        The other ranks of that one's group cannot publish their pages before it.
+        """
+        ranks = self._ranks.get(pair, ())
+        opened = {node for node in ranks if (node, pair) in self._opened_t}
+        published = {node for node in opened if (node, pair) in self._addressed}
+        in_lookup = opened - published - self._holding[pair].keys()
+        return with_servers(ranks) if in_lookup else ranks
 
     def _stop_waiting(self, pair: Pair, node: str) -> None:
         holding = self._holding.get(pair)

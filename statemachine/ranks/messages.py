@@ -148,7 +148,7 @@ class Leaving(NamedTuple):
 
 
 class Goodbye(NamedTuple):
-    """To the other side: this rank has drained, and will not write again. The room is 0."""
+    """To the other side: this rank will not write to that instance again. The room is 0."""
 
     addressed: Incarnation
     node: str

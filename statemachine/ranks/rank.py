@@ -297,6 +297,8 @@ class Rank(ABC):
 
     def receive_goodbye(self, message: Goodbye) -> None:
         """Record that a peer has drained and will not write again."""
+        if message.addressed.epoch != self.epoch:
+            return  # The peer has finished with our predecessor, but may still write to us (S1).
         self.host.log("peer_left", peer=message.node)
         self.peers.ended(message.node, message.sender_epoch)
 

@@ -13,6 +13,7 @@ from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.hosting.dp_table import DpTable
 from kvpoll.statemachine.ranks import attempt_numbers
+from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds
 
@@ -238,6 +239,25 @@ def test_a_request_may_succeed_by_a_write_that_prefill_has_given_up_on():
     result = sim.run(swarm_with_failovers(871054), adapter="vllm")
     assert not result.violations
     assert result.coverage["S9"].relaxed["write_landed"] == 1
+
+
+def test_a_restarted_decode_does_not_take_the_goodbye_for_its_predecessor(monkeypatch):
+    """A draining prefill has finished with the old instance, and still writes to the new one."""
+
+    def take_any(rank, message):
+        rank.peers.ended(message.node, message.sender_epoch)
+
+    scenario = swarm_with_failovers(880206)
+    assert sim.run(scenario, adapter="vllm").holds
+    monkeypatch.setattr(Rank, "receive_goodbye", take_any)
+    assert "S1" in sim.run(scenario, adapter="vllm").outcome.violations
+
+
+@pytest.mark.parametrize("seed", [880323, 881577])
+def test_prefill_may_time_out_while_a_faulty_server_holds_up_one_decode_rank(seed):
+    result = sim.run(swarm_with_failovers(seed), adapter="vllm")
+    assert not result.violations
+    assert result.coverage["L7"].exempted["paused_or_cut_off"]
 
 
 def test_an_abort_is_not_repeated_to_a_rank_that_may_have_deleted_the_room(monkeypatch):

@@ -229,6 +229,17 @@ def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None
     assert not host.rank.peers.watched and not pinged(host)
 
 
+def test_a_goodbye_is_addressed_to_one_instance_of_its_peer(host: Any) -> None:
+    """A successor at the same address would free pages that this rank still writes to."""
+    own = Incarnation(1, 0, 1)
+    host.plane.hear("peer", wire.Abort(own, 0, own), epoch=7)
+    turn(host)
+    sent = []
+    host.plane.send = lambda _, node, epoch, message, *more: sent.append((node, epoch, message))
+    host.send("D0", "peer", messages.Goodbye(Incarnation(0, 0, 7), "D0", 1))
+    assert sent == [("peer", 7, wire.Goodbye("closed"))]
+
+
 def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(host: Any) -> None:
     """No gap told of it: decode had its bytes, and waited for their Success until its deadline."""
     own, sent = Incarnation(1, 0, 1), []
