@@ -157,8 +157,8 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
 
 HEADLINES = (
     "vLLM 0.36.0, steps of 30 ms: first token, beside NixlConnector",
-    "SGLang, Mooncake, 512 tokens, 200 a second: GIL time",
-    "SGLang, NIXL, 512 tokens, 10 a second, steps of 30 ms: GIL time",
+    "vLLM, NIXL, 512 tokens, 20 a second: GIL time",
+    "SGLang, NIXL, 512 tokens, 10 a second, steps of 30 ms, device events of 25 ms: GIL time",
 )
 """The benchmark rows behind the README's ratios, in their order."""
 
