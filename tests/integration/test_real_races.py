@@ -44,12 +44,11 @@ def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(
         Staging(protocol(), scenario, reference, speed=10.0),
     )
     with ThreadPoolExecutor(2) as pool:  # they spend their time waiting
-        broken, mended = pool.map(keeping_up, stagings)
+        broken, fixed = pool.map(keeping_up, stagings)
     assert set(defect.shows) <= broken.violations.keys() and not broken.unfired
     assert set(defect.causes) <= broken.causes.keys()
-    assert {
-        name: found.text for name, found in mended.violations.items()
-    } == {} and not mended.unfired
+    assert {name: found.text for name, found in fixed.violations.items()} == {}
+    assert not fixed.unfired
 
 
 @pytest.mark.slow
