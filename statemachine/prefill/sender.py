@@ -346,6 +346,12 @@ class Sender(Rank):
         self.inbox.backlog.refund(incarnation.room)
         self.endings.forget(incarnation)
 
+    def may_get_late_messages(self, room: Room) -> bool:
+        """After a failover, other ranks of the draining replica may yet report their rejection."""
+        uses = self.attempts.uses.get(room.incarnation.room, ())
+        has_failed_over = any(use.was_rejected for use in uses)
+        return has_failed_over or super().may_get_late_messages(room)
+
     def forget_number(self, last: Incarnation) -> None:
         self.attempts.forget(last.room)
         super().forget_number(last)

@@ -441,8 +441,12 @@ class Rank(ABC):
         if local.poll in UNOWNED and self.tracks_attempts:
             is_counted_retry = own.attempt > 0 and own.room in self.numbers
             was_reused = is_counted_retry or self.numbers.remembers(own.room)
-            if local.cause or was_reused or not all(map(self.answers, self.others(room))):
+            if local.cause or was_reused or self.may_get_late_messages(room):
                 self.numbers.remember(own, local.cause)
+
+    def may_get_late_messages(self, room: Room) -> bool:
+        """Return whether a peer may still send something about a room that has succeeded."""
+        return not all(map(self.answers, self.others(room)))
 
     def answers(self, other: Counterpart) -> bool:
         """Return whether this peer has answered its last heartbeat."""

@@ -12,6 +12,7 @@ from kvpoll.spec.protocol import load
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.hosting.dp_table import DpTable
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks import attempt_numbers
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Machines
@@ -265,6 +266,14 @@ def test_an_abort_is_not_repeated_to_a_rank_that_may_have_deleted_the_room(monke
     scenario = swarm_with_failovers(871059)
     assert sim.run(scenario, adapter="sglang").holds
     monkeypatch.setattr(DecodeEndings, "may_have_deleted", lambda *_: False)
+    assert set(sim.run(scenario, adapter="sglang").outcome.violations) == {"S4"}
+
+
+def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkeypatch):
+    """One rank of the draining decode is paused for longer than prefill's tombstone lasts."""
+    scenario = swarm_with_failovers(880641)
+    assert sim.run(scenario, adapter="sglang").holds
+    monkeypatch.delattr(Sender, "may_get_late_messages")
     assert set(sim.run(scenario, adapter="sglang").outcome.violations) == {"S4"}
 
 
