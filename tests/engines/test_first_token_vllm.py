@@ -12,6 +12,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import fused_sampler
 import gpu_startup
 import pytest
 import requests
@@ -312,6 +313,16 @@ def test_a_seed_repeats_a_run_on_other_ports_and_in_either_order_of_startup(smal
     with running(VLLM("single", small, tmp_path, {}, SEED_FLAGS)) as without_kvpoll:
         tokens(without_kvpoll.url, **NOISY | {"max_tokens": 1})
         assert tokens(without_kvpoll.url, **NOISY) == alone
+
+
+def test_with_a_fused_sampler_a_request_without_a_transfer_keeps_its_noise(small, tmp_path):
+    launch = Launch(main=fused_sampler.serve)
+    _, alone = seeded_run(small, tmp_path / "pair", launch)
+    with running(VLLM("single", small, tmp_path, {}, SEED_FLAGS, launch)) as without_kvpoll:
+        runs_at_start = without_kvpoll.log.read_text().count(fused_sampler.LOGGED)
+        tokens(without_kvpoll.url, **NOISY | {"max_tokens": 1})
+        assert tokens(without_kvpoll.url, **NOISY) == alone
+        assert without_kvpoll.log.read_text().count(fused_sampler.LOGGED) > runs_at_start
 
 
 def test_with_ignore_min_tokens_a_truncated_sample_is_handed_over(small, tmp_path):
