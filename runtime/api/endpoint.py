@@ -344,8 +344,9 @@ class DecodeEndpoint(Endpoint):
         a callback. Each of these steps blocks for up to ``http_timeout_s``.
 
         Raises BadInput if the server or a rank is not allowed, unreachable or not ready, or if
-        page size, dtype, topology, layers, wire version or secret do not match. The rest of the
-        layout and the data path are checked only by a transfer.
+        layout, transport, topology, wire version or secret do not match. Of the layout, a prefill
+        of 0.7.0 or earlier shows only page size, dtype and layers. It moves no KV;
+        ``kvpoll doctor --peer`` tests the data path.
         """
         client = BootstrapClient(self._allowed.check_server(bootstrap), self.profile)
         status, body = ask(client, BootstrapClient.topology)
@@ -358,10 +359,10 @@ class DecodeEndpoint(Endpoint):
         problem = self._problem(body)
         if problem is not None:
             raise BadInput(f"{bootstrap}: {problem}")
-        addresses = look_up_ranks(client, body, self.rank.config, self._allowed)
+        ranks = look_up_ranks(client, body, self.rank.config, self._allowed)
         if threading.current_thread() is self._thread:  # It would have to receive the answers.
             return
         limit_s = self.profile.number("http_timeout_s")
-        problem = RoundTrips(self.host, addresses).problem(self.do, limit_s)
+        problem = RoundTrips(self.host, ranks).problem(self.do, limit_s)
         if problem is not None:
             raise BadInput(f"{bootstrap}: {problem}")

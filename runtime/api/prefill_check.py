@@ -6,15 +6,16 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, Topology
-from kvpoll.runtime.control.messages import Ping
+from kvpoll.runtime.control.messages import CHECKS_FIT, FitQuery, Ping, as_command
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.lookups import listing_of, plan_of
 from kvpoll.runtime.system import clock
+from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks, unwritten_layers
@@ -26,24 +27,31 @@ POLLS_A_PING: Final = 50
 """A wrong secret shows as several failed handshakes between two pings."""
 
 
+class ListedRank(NamedTuple):
+    """A prefill rank's entry on its bootstrap server. checks_fit: it answers a ``FitQuery``."""
+
+    listing: Listing
+    checks_fit: bool
+
+
 def look_up_ranks(
     client: BootstrapClient, topology: Topology, config: RankConfig, allowed: AllowedPrefills
-) -> dict[str, str]:
-    """Return the address of each prefill rank that a decode rank uses, by name. Raises BadInput."""
+) -> dict[str, ListedRank]:
+    """Return each prefill rank that a decode rank uses, by name. Raises BadInput."""
     sizes = plan_of(topology, mla=False).sizes
-    addresses = {}
+    ranks = {}
     for pipeline in _pipelines(sizes, config):
         stages = []
         for place in pipeline:
-            listing = _look_up(client, place, allowed)
+            rank = _look_up(client, place, allowed)
             default_name = rank_name(client.address, sizes, place.dp, place.pp, place.tp)
-            addresses[listing.own_name or default_name] = str(listing.address)
-            stages.append(listing.layers)
+            ranks[rank.listing.own_name or default_name] = rank
+            stages.append(rank.listing.layers)
         if all(stages):  # SGLang's own server lists no layers.
             problem = unwritten_layers(required_layers(config.all_groups, stages), stages)
             if problem is not None:
                 raise BadInput(f"{client.address}: {problem}")
-    return addresses
+    return ranks
 
 
 def _pipelines(sizes: Sizes, config: RankConfig) -> Iterator[list[Coordinate]]:
@@ -54,7 +62,7 @@ def _pipelines(sizes: Sizes, config: RankConfig) -> Iterator[list[Coordinate]]:
         yield [Coordinate(dp=dp, cp=0, tp=tp, pp=pp) for pp in stages]
 
 
-def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefills) -> Listing:
+def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefills) -> ListedRank:
     status, listed = ask(client, partial(BootstrapClient.endpoint, **place._asdict()))
     if status != 200:
         raise BadInput(f"{client.address}: no address of {place.name} ({status}); is that rank up?")
@@ -64,18 +72,20 @@ def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefill
     listing = listing_of(listed)
     if listing.problem is not None:
         raise BadInput(f"{client.address}: {listing.problem.reason}")
-    return listing
+    return ListedRank(listing, checks_fit=CHECKS_FIT in (listed.features or ()))
 
 
 class RoundTrips:
     """Pings ranks from the endpoint's own port, so that an answer proves both directions.
 
+    Each rank that can also compares decode's layout and transport with its own.
     Only ``problem`` runs in the caller's thread, and all else in the endpoint's.
     """
 
-    def __init__(self, host: Host, addresses: dict[str, str]) -> None:
+    def __init__(self, host: Host, ranks: dict[str, ListedRank]) -> None:
         self._host = host
-        self._addresses = addresses
+        self._addresses = {name: str(rank.listing.address) for name, rank in ranks.items()}
+        self._awaits_fit = {name for name, rank in ranks.items() if rank.checks_fit}
         self._heard_before: dict[str, object] = {}
         self._polls = 0
         self._problem: str | None = "this endpoint is closed, or a callback blocks its thread"
@@ -91,6 +101,7 @@ class RoundTrips:
         return self._problem
 
     def _start(self) -> None:
+        self._host.fit_listeners.append(self._take_fit)
         for name, address in self._addresses.items():
             self._heard_before[name] = self._host.plane.last_received(name, address)
         self._poll()
@@ -102,7 +113,8 @@ class RoundTrips:
         silent = [
             name
             for name, address in self._addresses.items()
-            if plane.last_received(name, address) == self._heard_before[name]
+            if name in self._awaits_fit
+            or plane.last_received(name, address) == self._heard_before[name]
         ]
         if not silent:
             self._end(None)
@@ -119,14 +131,25 @@ class RoundTrips:
     def _ping(self, name: str, address: str) -> None:
         plane = self._host.plane
         plane.send(address, name, None, Ping(0))
+        if name in self._awaits_fit:
+            query = FitQuery(self._host.pool.layout.to_bytes(), self._host.transport.name)
+            plane.send(address, name, None, as_command(query))
         plane.is_refused(address)  # This counts the handshakes since the last ping.
         if plane.is_rejected(address):
             self._end(f"the rank at {address} rejects this rank's secret; give both the same one")
+
+    def _take_fit(self, name: str, problem: str | None) -> None:
+        if name not in self._awaits_fit:
+            return
+        self._awaits_fit.remove(name)
+        if problem is not None:
+            self._end(escaped(problem))
 
     def _end(self, problem: str | None) -> None:
         self._problem = problem
         self._is_over.set()
 
     def _hang_up(self) -> None:
+        self._host.fit_listeners.remove(self._take_fit)
         for address in self._addresses.values():
             self._host.peer_watch.hang_up_later(address)

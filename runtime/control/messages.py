@@ -36,7 +36,8 @@ VERSION: Final = 5
 ASKS: Final = "asks_before_writing"
 SEES_STALLS: Final = "sees_stalls"
 TAKES_DIGESTS: Final = "takes_digests"
-FEATURES: Final = (ASKS, SEES_STALLS, TAKES_DIGESTS)
+CHECKS_FIT: Final = "checks_fit"
+FEATURES: Final = (ASKS, SEES_STALLS, TAKES_DIGESTS, CHECKS_FIT)
 """What this release adds to its wire version. A prefill rank registers them with the bootstrap
 server.
 """
@@ -272,6 +273,22 @@ class ProbeResult(_Array, frozen=True):
     problem: Cause = None
 
 
+class FitQuery(_Array, frozen=True):
+    """Hint, decode to prefill: could you write to this layout, over this transport?
+
+    Only for a prefill with the feature ``CHECKS_FIT``.
+    """
+
+    layout: bytes
+    transport: Name
+
+
+class FitAnswer(_Array, frozen=True):
+    """Hint, the answer to a ``FitQuery``: why every request would fail, if it would."""
+
+    problem: Cause = None
+
+
 class Hello(_Array, frozen=True):
     """Hint, to a new peer and to ``kvpoll doctor``: the sender's kvpoll release. Releases before
     0.2.0 send none.
@@ -290,6 +307,8 @@ Hint = (
     | Closed
     | Probe
     | ProbeResult
+    | FitQuery
+    | FitAnswer
     | Hello
 )
 Message = (

@@ -164,6 +164,7 @@ class Host:
 
         self.on_command = on_command
         self.on_tick: Callable[[], None] = lambda: None
+        self.fit_listeners: list[Callable[[str, str | None], None]] = []
         self.refusals = Outages(engines_min=1)
         self._sender = ""  # The peer whose message the rank is handling.
         self._exit_seen_s: dict[tuple[str, int], float] = {}
@@ -439,11 +440,22 @@ class Host:
             self.on_command(envelope, command)
         elif type(hint) is wire.Probe:
             self._probes.answer(envelope, hint)
+        elif type(hint) is wire.FitQuery:
+            self._answer_fit(envelope, hint)
+        elif type(hint) is wire.FitAnswer:
+            for listener in self.fit_listeners:
+                listener(envelope.node, hint.problem)
         elif type(hint) is wire.Hello:
             self.peer_watch.note_release(envelope, hint.release)
         else:
             return hint
         return None
+
+    def _answer_fit(self, asker: Envelope, query: wire.FitQuery) -> None:
+        problem = self.writes.fit_problem(query.layout, query.transport)
+        answer = wire.FitAnswer(problem and wire.shortened(problem))
+        self.plane.send(asker.endpoint, asker.node, asker.epoch, wire.as_command(answer))
+        self.peer_watch.pinged(asker.endpoint)
 
     def _deliver(self, name: str, envelope: Envelope, kind: type, message: Any) -> None:
         """Pass a message about a room to the rank."""

@@ -25,11 +25,12 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
+from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED
 from kvpoll.runtime.transports.tcp.owner import REVOKED
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
-from kvpoll.statemachine.groups import PageGroup, Pages, required_layers
+from kvpoll.statemachine.groups import PageGroup, Pages, required_layers, unmatched
 from kvpoll.statemachine.mapping import unwritten_layers
 from kvpoll.statemachine.prefill.aux_rows import RowWrite
 from kvpoll.statemachine.prefill.sender import Sender
@@ -181,19 +182,39 @@ class Writes:
         named_groups = [group for group in theirs if group.name]
         return self.pool.layout.page_count * (1 + len(named_groups))
 
+    def fit_problem(self, layout: bytes, transport: str) -> str | None:
+        """Return why this rank could write to no decode with this layout and transport, or None."""
+        names = {self.transport.name, transport}
+        if len(names) > 1 and not names <= FOLLOWED.keys():
+            return (
+                f"prefill has the transport {self.transport.name}, and decode {transport}: "
+                "use the same transport on both sides"
+            )
+        return self._layout_problem(layout) or unmatched(
+            self.pool.layout.outline, Layout.from_bytes(layout).outline, self.has_all_layers
+        )
+
     def _check_memory(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
+        layout_problem = self._layout_problem(layout)
+        if layout_problem is not None:
+            return layout_problem
         try:
-            ours = self.pool.layout
-            theirs = Layout.from_bytes(layout)
-            found = mismatch(ours, theirs)
-            if found is None and self.has_all_layers:
-                found = unwritten_layers(
-                    required_layers(theirs.outline, [ours.all_layers]), [ours.all_layers]
-                )
             self.transport.connect(descriptor, node, epoch)
         except (BadInput, TransportError, ValueError) as error:
             return str(error)
-        return found
+        return None
+
+    def _layout_problem(self, layout: bytes) -> str | None:
+        ours = self.pool.layout
+        try:
+            theirs = Layout.from_bytes(layout)
+            problem = mismatch(ours, theirs)
+        except (BadInput, ValueError) as error:
+            return str(error)
+        if problem is not None or not self.has_all_layers:
+            return problem
+        stages = [ours.all_layers]
+        return unwritten_layers(required_layers(theirs.outline, stages), stages)
 
     def abort(self, pair: Pair) -> None:
         """Ask the transport to stop a failed request's writes. Their ends are reported as usual."""

@@ -18,6 +18,12 @@ from kvpoll.runtime import (
     Sizes,
 )
 from kvpoll.runtime.bootstrap import client
+from kvpoll.runtime.control import messages
+from kvpoll.runtime.hosting.host import Host
+
+
+def with_weights(version):
+    return replace(LAYOUT, weights=version)
 
 
 @pytest.mark.parametrize(
@@ -62,19 +68,56 @@ def test_sound_entries_get_no_warning(caplog):
         ({"advertise": "localhost"}, {"allowed_prefills": ["127.0.0.0/8"]}, "add that name"),
         ({"host": "127.0.0.2"}, {"allowed_prefills": ["127.0.0.1"]}, "add the network"),
         ({}, {"layout": replace(LAYOUT, layers=(0, 1, 2))}, "no prefill rank has layer 2"),
+        ({}, {"layout": replace(LAYOUT, heads=2 * LAYOUT.heads)}, "heads"),
+        ({}, {"layout": replace(LAYOUT, head_dim=2 * LAYOUT.head_dim)}, "head"),
+        ({"layout": with_weights("old")}, {"layout": with_weights("new")}, "weights"),
+        ({}, {"transport": "tcp", "options": {}}, "transport"),
         pytest.param(
             {}, {"secret": b"x" * 32}, "rejects this rank's secret", marks=pytest.mark.slow
         ),
     ],
-    ids=["name", "network", "layers", "secret"],
+    ids=["name", "network", "layers", "heads", "head size", "weights", "transport", "secret"],
 )
 def test_check_names_what_a_request_fails_for(prefill, decode, text):
     with Stage(prefill=prefill, decode=decode, numbers=SOON) as stage:
         with pytest.raises(BadInput, match=text):
             stage.decode.check(stage.address)
-        with stage.decode.admit(1, stage.address) as transfer:
+        with stage.prefill.admit(1), stage.decode.admit(1, stage.address) as transfer:
+            transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+            transfer.publish([0])
             assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Failed
             assert text in transfer.failure
+
+
+@pytest.mark.parametrize(
+    "decode",
+    [{"transport": "tcp"}, {"layout": replace(LAYOUT, pages=2 * LAYOUT.pages)}],
+    ids=["tcp beside shm", "more pages"],
+)
+def test_check_accepts_a_difference_that_requests_survive(decode):
+    with Stage(transport="shm", decode=decode) as stage:
+        stage.decode.check(stage.address)
+        stage.served()
+
+
+@pytest.mark.parametrize("shape", [{"heads": 2}, {"heads": 1}, {"heads": 1, "kind": "mla"}])
+def test_check_accepts_a_prefill_with_a_larger_tp_size(shape):
+    whole = replace(LAYOUT, **shape)
+    with BootstrapServer(port=0) as server, ExitStack() as stack:
+        for tp in range(2):
+            part = replace(whole, tp_rank=tp, tp_size=2)
+            settings = Settings(part, bootstrap=server.address, sizes=Sizes(tp=2), tp=tp, epoch=1)
+            prefill = stack.enter_context(PrefillEndpoint(settings))
+            prefill.wait_registered(LIMIT_S)
+        decode = stack.enter_context(DecodeEndpoint(Settings(whole)))
+        assert decode.check(server.address) is None
+
+
+def test_check_awaits_no_comparison_from_an_older_prefill(monkeypatch):
+    monkeypatch.setattr(messages, "FEATURES", (messages.ASKS,))
+    monkeypatch.delattr(Host, "_answer_fit")
+    with Stage() as stage:
+        assert stage.decode.check(stage.address) is None
 
 
 def test_check_refuses_another_wire_version():
