@@ -326,6 +326,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")
         manager.openings = mock.Mock()
+        manager.streams = Streams()
         kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
         pages = torch.zeros(2, dtype=torch.int32)
         for sender in (kept, aborted):

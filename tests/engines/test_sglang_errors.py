@@ -240,7 +240,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
         )
         manager.causes, manager.streams = (
             mock.Mock(),
-            SimpleNamespace(before_send="the last launch"),
+            SimpleNamespace(before_send=lambda given: "the last launch"),
         )
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         manager.openings = mock.Mock()

@@ -192,17 +192,30 @@ def test_a_release_gets_only_the_waits_for_the_gpu_that_it_lacks() -> None:
     streams, scheduler, release = Streams(), mock.Mock(), version("sglang")
     streams.begin_step(scheduler)
     events = (scheduler.device_module.Event.return_value,) * 2
-    assert (streams.before_send, streams.before_publish()) == (
+    assert (streams.before_send(None), streams.before_publish()) == (
         events if release < "1" else (None, None)
     )
     recorded = [mock.call(blocking=True), mock.call().record(scheduler.forward_stream)]
-    assert scheduler.device_module.Event.mock_calls == (recorded * 2 if release < "1" else [])
+    assert scheduler.device_module.Event.mock_calls == (recorded * 2 if release < "1" else recorded)
     found = streams.hooks("decode", True) | streams.hooks("prefill", True)
     assert set(found) == ({hooks.RESTORE_KV, hooks.SEND_PREFIX} if release == "0.5.21" else set())
     assert not streams.hooks("prefill", False)
     assert (hooks.RESET_STATE in streams.hooks("decode", False, has_request_state=True)) == (
         release < "1"
     )
+
+
+@pytest.mark.parametrize("is_launch", [True, False], ids=["pipeline", "cached prefix"])
+def test_sglangs_own_event_decides_but_is_never_awaited(is_launch):
+    pending = mock.Mock(query=lambda: False)
+    scheduler = mock.Mock(launch_event=pending if is_launch else None)
+    streams = Streams()
+    streams.begin_step(scheduler)
+    event = streams.before_send(pending)
+    make_event = scheduler.device_module.Event
+    make_event.assert_called_once_with(blocking=True)
+    assert event.query is pending.query
+    assert event.synchronize is make_event.return_value.synchronize
 
 
 @pytest.mark.skipif(version("sglang") >= "1", reason="it orders the reset itself")

@@ -176,19 +176,24 @@ def test_a_prompt_beyond_prefills_budget_fails_on_arrival(model, tmp_path, flag)
         assert is_free(small.decode)
 
 
-def test_only_a_prompt_that_an_idle_window_pool_refuses_fails(tmp_path):
+@pytest.mark.parametrize("stages", [1, 2])
+def test_only_a_prompt_that_an_idle_window_pool_refuses_fails(tmp_path, stages):
     gpt_oss(tmp_path / "model")
     shared = ["--attention-backend", "intel_amx", "--mem-fraction-static", "0.5"]
     small_window_pool = ["--swa-full-tokens-ratio", "0.1", "--chunked-prefill-size", "-1"]
-    flags = {"prefill": shared + small_window_pool, "decode": shared}
+    flags = {"prefill": [*shared, *small_window_pool, "--pp-size", str(stages)], "decode": shared}
     started = SGLangPair(tmp_path / "model", tmp_path, arguments=flags, has_single=False)
     with running(started) as small, ThreadPoolExecutor(2) as pool:
-        assert "does not fit into an idle prefill" in answered(small, prompt(600), 2)
+        # Only decode's leg fails by itself. No router cancels prefill's here.
+        meeting = small.meeting()
+        sides = (small.prefill, small.decode)
+        for error in pool.map(lambda side: leg(small, side, prompt(600), 2, **meeting), sides):
+            assert "does not fit into prefill's empty pools" in error
         # One of these waits for the other's pages, for longer than the grace period.
         small.prefill.slow_down(6)
         answers = list(pool.map(lambda name: answered(small, prompt(300, name), 2), "ab"))
         assert [len(answer) for answer in answers] == [2, 2], answers
-        assert small.prefill.slowed_passes() == 2
+        assert small.prefill.slowed_passes() == 2 * stages
 
 
 def numbers_with(

@@ -13,6 +13,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
+from kvpoll.engines.sglang import releases
 from kvpoll.engines.sglang.transfers import Receiver, Sender
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.vocabulary import BAD_REQUEST
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.managers.schedule_policy import PrefillAdder
+    from sglang.srt.managers.scheduler import Scheduler
 
     from kvpoll.engines.sglang.quarantine import PageUser
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S: Final = 1.0
 
 PREFILL_GRACE_S: Final = 3.0
-"""How long an idle prefill may lack the memory for a request. HiCache locks pages briefly."""
+"""How long an idle prefill may refuse a request if it has HiCache, or some pages are locked."""
 
 
 def length_problem(req: Req, queue: PrefillBootstrapQueue) -> str | None:
@@ -54,10 +56,34 @@ def length_problem(req: Req, queue: PrefillBootstrapQueue) -> str | None:
     )
 
 
+def drop_failed(scheduler: Scheduler) -> None:
+    """Take failed requests out of a prefill pipeline's waiting queue, which SGLang never polls.
+
+    All ranks get a verdict in the same step, so they all join the collective of the poll.
+    """
+    for req in scheduler.waiting_queue:
+        sender = req.disagg_kv_sender
+        if isinstance(sender, Sender) and sender.verdict and sender.verdict.poll == KVPoll.Failed:
+            scheduler.resolve_waiting_queue_bootstrap()
+            return
+
+
+def _is_refusal_final(adder: PrefillAdder) -> bool:
+    """Return whether no wait can help, because every page is free or evictable already."""
+    budget = adder.memory_budget
+    if getattr(budget.tree_cache, "cache_controller", None) is not None:
+        return False  # After some refusals, HiCache drops a request's host hit and tries again.
+    window_tokens = releases.remaining_window_tokens(budget)
+    if window_tokens is not None and window_tokens < budget.allocator.size_swa:
+        return False
+    return bool(budget.remaining_total >= budget.allocator.size_full)
+
+
 class Admission:
     """Times the oldest request that waits for pages while no other request holds any.
 
     On prefill, this covers the budgets that depend on the prefix cache, such as a window pool's.
+    A request that is refused with all memory free has nothing to wait for, and fails at once.
 
     watched: returns SGLang's requests in their order of arrival, each with its transfer.
     timeout_s: for decode, which does not show why a request waits.
@@ -87,6 +113,8 @@ class Admission:
         with logged("watching prefill's admission"):
             is_refused = result.name == "NO_TOKEN" and not adder.can_run_list
             self._refused_rid = req.rid if is_refused else None
+            if is_refused and _is_refusal_final(adder):
+                _fail(self._oldest_stuck(), "prefill's empty pools")
         return result
 
     def step(self, is_paused: bool) -> None:
@@ -100,11 +128,8 @@ class Admission:
         if stuck is not self._stuck:
             self._stuck = stuck
             self._stuck_since_t = now
-        elif stuck is not None and now > self._stuck_since_t + self._timeout_s:
-            stuck.give_up(
-                f"admission_timeout: it does not fit into an idle {self._side}; shorten it, "
-                "or enlarge the KV pools"
-            )
+        elif now > self._stuck_since_t + self._timeout_s:
+            _fail(stuck, f"an idle {self._side}")
 
     def _oldest_stuck(self) -> Sender | Receiver | None:
         # A request that holds pages will return them, which may make room.
@@ -118,3 +143,10 @@ class Admission:
             if transfer.admitted.poll() == KVPoll.WaitingForInput:
                 return transfer
         return None
+
+
+def _fail(stuck: Sender | Receiver | None, place: str) -> None:
+    if stuck is not None:
+        stuck.give_up(
+            f"admission_timeout: it does not fit into {place}; shorten it, or enlarge the KV pools"
+        )

@@ -56,7 +56,7 @@ from kvpoll.engines.sglang import (
     support,
     timeouts,
 )
-from kvpoll.engines.sglang.admission import Admission, length_problem
+from kvpoll.engines.sglang.admission import Admission, drop_failed, length_problem
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import has_state
@@ -416,6 +416,8 @@ class Manager(BaseKVManager):
         if self.stages is not None:
             with logged("merging the pipeline stages"):
                 received = self.stages.step(received)
+                if self._is_prefill:
+                    drop_failed(scheduler)
         return received
 
     def _prefix_limit(self, req: Req) -> int | None:

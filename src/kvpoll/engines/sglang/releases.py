@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from sglang.srt.mem_cache.base_prefix_cache import BasePrefixCache
     from sglang.srt.mem_cache.kv.storage import KVStorage
     from sglang.srt.mem_cache.memory_pool import KVCache, MambaPool
+    from sglang.srt.mem_cache.prefill_budget import PrefillBudget
     from sglang.srt.runtime_context import ParallelContext
 
     from kvpoll.engines.sglang.hooks import Hook
@@ -432,6 +433,15 @@ def state_pool(storage: KVStorage | KVCache, req_to_token_pool: object) -> Mamba
 
 
 # -- the scheduler
+
+
+def remaining_window_tokens(budget: PrefillBudget) -> int | None:
+    """Return the free and evictable tokens of a sliding window's pool, or None without one."""
+    if not hasattr(budget, "swa_never_fits"):
+        return None
+    if hasattr(budget, "remaining_window_tokens"):
+        return int(budget.remaining_window_tokens)
+    return int(budget.remaining_swa)
 
 
 def is_paused(scheduler: Scheduler) -> bool:

@@ -7,7 +7,7 @@ that a queued kernel may still write.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvpoll.engines.sglang import hooks, releases
 
@@ -18,11 +18,18 @@ if TYPE_CHECKING:
     from kvpoll.engines.sglang.hooks import Hook
 
 
-class Streams:
-    """Orders one scheduler's transfers after its forward passes.
+class SleepingEvent(NamedTuple):
+    """Joins one of SGLang's events, on which a wait would spin, with a twin on which it sleeps.
 
-    It adds nothing to a release that does so itself.
+    Only SGLang's event decides. The end of the wait just has it queried.
     """
+
+    query: Callable[[], bool]
+    synchronize: Callable[[], None]
+
+
+class Streams:
+    """Orders one scheduler's transfers after its forward passes, unless SGLang does so itself."""
 
     def __init__(self) -> None:
         self._sglang_waits_to_publish = releases.waits_to_publish()
@@ -30,7 +37,7 @@ class Streams:
         self._scheduler: Scheduler = None  # The first step sets it.
         self._before_publish: torch.Event | None = None
         self._launch: torch.Event | None = None
-        self.before_send: torch.Event | None = None
+        self._launch_twin: torch.Event | None = None
 
     def hooks(
         self, side: str, has_host_cache: bool, has_request_state: bool = False
@@ -52,14 +59,24 @@ class Streams:
         return by_target
 
     def begin_step(self, scheduler: Scheduler) -> None:
-        """Forget the last step's events, and set ``before_send`` for this one."""
+        """Forget the last step's events, and give a pipeline's latest launch a twin."""
         self._scheduler = scheduler
         self._before_publish = None
-        launch = None if self._sglang_waits_to_send else getattr(scheduler, "launch_event", None)
+        launch = getattr(scheduler, "launch_event", None)
         if launch is not self._launch:
             self._launch = launch
+            self._launch_twin = None if launch is None else self._record()
+
+    def before_send(self, given: torch.Event | None) -> torch.Event | SleepingEvent | None:
+        """Return the event that a chunk must wait for, or None. given: SGLang's, if it has one."""
+        if given is None:
             # A pipeline stage sends a chunk while its last launch may still be writing it.
-            self.before_send = None if launch is None else self._record()
+            return None if self._sglang_waits_to_send else self._launch_twin
+        if self._scheduler is None or given.query():
+            return given
+        is_launch = given is self._launch
+        twin = self._launch_twin if is_launch and self._launch_twin else self._record()
+        return SleepingEvent(given.query, twin.synchronize)
 
     def before_publish(self) -> torch.Event | None:
         """Return the event that this step's pages must wait for, or None.

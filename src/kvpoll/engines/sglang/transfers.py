@@ -18,6 +18,7 @@ from sglang.srt.disaggregation.common.conn import KVTransferError
 from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang.streams import SleepingEvent
 from kvpoll.engines.weights import stamps
 from kvpoll.runtime import DecodeTransfer, KVPoll, PrefillTransfer, Stamp
 from kvpoll.spec.vocabulary import BAD_REQUEST
@@ -405,7 +406,7 @@ class Sender(Transfer[PrefillTransfer], BaseKVSender):
                 read=self.kv_mgr.rows.start_reading(self.row),
                 stamp=self.kv_mgr.weights.stamp(self.mark, self.adapter),
             )
-        after = self._take_wait_event() or self.kv_mgr.streams.before_send
+        after = self.kv_mgr.streams.before_send(self._take_wait_event())
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.index_waiter is None:
             send()
@@ -431,7 +432,7 @@ class Sender(Transfer[PrefillTransfer], BaseKVSender):
         pages: PageIndices,
         state_indices: StateIndices,
         row: _PendingRow | None,
-        after: torch.Event | None,
+        after: torch.Event | SleepingEvent | None,
     ) -> None:
         """Send those pages of a chunk that decode lacks.
 

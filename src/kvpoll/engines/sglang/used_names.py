@@ -37,11 +37,22 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.disaggregation.prefill:PrefillBootstrapQueue", "max_total_num_tokens"),
         Use(
             "srt.managers.scheduler:Scheduler",
-            "token_to_kv_pool_allocator is_hybrid_swa tree_cache",
+            "token_to_kv_pool_allocator is_hybrid_swa tree_cache waiting_queue "
+            "resolve_waiting_queue_bootstrap",
         ),
         Mention("srt.managers.scheduler", "can_run_list NO_TOKEN"),
+        Mention("srt.managers.schedule_policy", "memory_budget", until="0.5.23"),
+        Mention(
+            "srt.managers.scheduler_components.prefill_admission", "memory_budget", since="1.0.1"
+        ),
+        Mention(
+            "srt.mem_cache.prefill_budget",
+            "PrefillBudget allocator remaining_total size_swa swa_never_fits",
+        ),
+        Mention("srt.mem_cache.prefill_budget", "remaining_swa", until="0.5.23"),
+        Mention("srt.mem_cache.prefill_budget", "remaining_window_tokens", since="1.0.1"),
         Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "size_full"),
-        Mention("srt.mem_cache.unified_radix_cache", "disable"),
+        Mention("srt.mem_cache.unified_radix_cache", "disable cache_controller"),
         Mention("srt.sampling.sampling_params", "ignore_eos"),
     ],
     "reading the server's settings": [
