@@ -311,6 +311,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
 
     from kvpoll.engines.sglang.backend import Sender
     from kvpoll.engines.sglang.groups import Pages, Source
+    from kvpoll.engines.sglang.streams import Streams
 
     sent, copied, forward = [], threading.Event(), object()
     transfer = mock.Mock(wanted_by_group={"": 2}, failure=None)

@@ -165,10 +165,10 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.worker.gpu.sample.logit_bias:LogitBiasState", "min_lens"),
         Use(
             "v1.worker.gpu.sample.sampler:Sampler",
-            "sample sampling_states req_states logits_processors",
+            "sample sampling_states req_states logits_processors use_flashinfer",
         ),
         Mention("v1.worker.gpu.sample.sampler", "idx_mapping_np"),
-        Use("v1.worker.gpu.sample.states:SamplingStates", "add_request"),
+        Use("v1.worker.gpu.sample.states:SamplingStates", "add_request seeds_set"),
         Use("v1.worker.gpu.states:RequestState", "index_to_req_id"),
         Use(
             "v1.sample.logits_processor", "LogitsProcessors MinTokensLogitsProcessor", until="0.33"
