@@ -8,6 +8,19 @@ LOGGED = "the fused sampler has run"
 
 
 def serve(arguments):
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    init_device = CPUWorker.init_device
+
+    def init_with_fused_sampler(self):
+        _install()
+        init_device(self)
+
+    CPUWorker.init_device = init_with_fused_sampler
+    vllm.serve(arguments)
+
+
+def _install():
     from vllm.v1.sample.ops import topk_topp_sampler as operators
     from vllm.v1.worker.gpu.sample import sampler as v2
 
@@ -23,4 +36,3 @@ def serve(arguments):
     v1_sampler = getattr(operators, "TopKTopPSampler", None)
     if v1_sampler is not None:
         v1_sampler.forward_cpu = v1_sampler.forward_cuda
-    vllm.serve(arguments)

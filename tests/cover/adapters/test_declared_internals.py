@@ -70,6 +70,7 @@ COMPUTED_LOOKUPS = {
         "refusals.patch_api": "ADD_MIDDLEWARE",
         "scheduler.defer": "READS_EXTERNAL_KV",
         "token_rules.obstacle": "OBSTACLE_BY_PARAMETER",
+        "token_samplers._replaced": None,
         "weights.__init__": "FOLLOWED",
         "weights._in_worker": None,
     },

@@ -9,6 +9,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from support import processes
+from support.markers import in_ci
 
 from kvpoll.cli import main
 from kvpoll.spec.extras import MODULES, how_to_install
@@ -17,12 +18,33 @@ ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRA = re.compile(r"kvpoll\[([\w,-]+)\]")
 
-WITHOUT_MODULES = """
+HIDE_MODULES = """
 import sys
 sys.modules.update(dict.fromkeys(sys.argv[1].split()))
-from kvpoll.cli import main
-sys.exit(main(sys.argv[2:]))
 """
+
+
+def command(line):
+    return f"from kvpoll.cli import main; sys.exit(main({line.split()}))"
+
+
+ONLY_LOOPBACK = ["unshare", "-rn", "sh", "-ec", 'ip link set lo up; exec "$@"', "-"]
+"""Ray listens on all interfaces."""
+
+TOY_ENGINE = ROOT / "tests/integration/toy_engines.py"
+PROGRAMS = {
+    "bench": command("bench --help"),
+    "view": command("view happy --out a.png --perfetto a.pftrace"),
+    "reproduce": command("reproduce sglang-24772"),
+    "prove": command("prove"),
+    "demo": command("demo"),
+    "fuzz": command(f"fuzz {TOY_ENGINE}:Correct --cases 2 --no-sweep"),
+    "ray": command("run happy --seeds 2 --backend ray"),
+    "tlc": "from kvpoll.reports.model_checking.tlc import missing; sys.exit(missing() or 0)",
+    "figures": "from kvpoll.reports import draw",
+    "transitions": "from kvpoll.statemachine import view; view._library_machine()",
+}
+"""One program for each place that advises an extra."""
 
 
 @pytest.fixture(scope="module")
@@ -58,26 +80,22 @@ def test_no_message_chooses_an_extra_by_itself():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "command",
-    [
-        "bench --help",
-        pytest.param("view happy --out a.png --perfetto a.pftrace", marks=pytest.mark.long),
-        pytest.param("reproduce sglang-24772", marks=pytest.mark.long),
-    ],
-)
-def test_following_the_advice_from_a_bare_installation_ends_in_success(
-    command, installs, monkeypatch, tmp_path
-):
-    monkeypatch.chdir(tmp_path)
-    missing = {module for modules in MODULES.values() for module in modules} - installs("")
+@pytest.mark.parametrize("name", in_ci(PROGRAMS, "bench"))
+def test_following_the_advice_from_a_bare_installation_ends_in_success(name, installs, tmp_path):
+    # The module with TLC's advice is a part of the simulator's tools.
+    installed = installs("kvpoll[sim]" if name == "tlc" else "")
+    missing = {module for modules in MODULES.values() for module in modules} - installed
+    followed = 0
     while True:
-        line = processes.python("-c", WITHOUT_MODULES, " ".join(missing), *command.split())
-        ran = processes.run(line, status=None)
-        if ran.returncode == 0:
+        line = processes.python("-c", HIDE_MODULES + PROGRAMS[name], " ".join(missing))
+        ran = processes.run([*ONLY_LOOPBACK, *line], status=None, cwd=tmp_path, limit_s=600)
+        printed = ran.stdout + ran.stderr
+        if ran.returncode == 0 and "pip install" not in printed:
             break
-        assert missing & installs(ran.stderr), ran.stderr
-        missing -= installs(ran.stderr)
+        assert missing & installs(printed), printed
+        missing -= installs(printed)
+        followed += 1
+    assert followed > 0
 
 
 def test_a_value_that_a_repeated_option_replaces_is_named(capsys, tmp_path):

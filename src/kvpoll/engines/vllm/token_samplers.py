@@ -18,9 +18,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-import numpy as np
 import torch
 
 from kvpoll.engines.containment import contained
@@ -33,9 +32,6 @@ if TYPE_CHECKING:
     from vllm.v1.sample.metadata import SamplingMetadata
     from vllm.v1.worker.gpu.sample.sampler import Sampler
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner
-
-FUSED_SWITCHES: Final = ("use_flashinfer", "use_xpu_sampler")
-"""With one of these attributes set, V2's sampler may take its noise from the device's generator."""
 
 Sampled = tuple[torch.Tensor, torch.Tensor]
 """The result of V2's sampler: the tokens, and the processed logits."""
@@ -85,14 +81,14 @@ class PatchedSampler:
 class V2Sampler(PatchedSampler):
     """Patches the V2 runner, which keeps a seed for each request.
 
-    Only a fused sampler ignores those seeds, so no other needs the seeded run.
+    Only FlashInfer's sampler ignores those seeds, so no other needs the seeded run.
     """
 
     def __init__(self, plans: Mapping[str, Plan], sampler: Sampler) -> None:
         super().__init__(plans)
         self._sampler = sampler
         self._states = sampler.sampling_states
-        self._is_fused = any(getattr(sampler, switch, False) for switch in FUSED_SWITCHES)
+        self._is_fused = sampler.use_flashinfer
         PATCHES.around(self._states, "SamplingStates.add_request", self._add_with_seed)
         PATCHES.around(sampler, "Sampler.sample", self._sample)
 
@@ -123,8 +119,7 @@ class V2Sampler(PatchedSampler):
             return sample(logits, *args, **kwargs)
 
         def draw_seeded() -> torch.Tensor:
-            all_seeded = np.ones_like(self._states.seeds_set)
-            with _replaced(self._states, "seeds_set", all_seeded):
+            with _replaced(self._sampler, "use_flashinfer", False):
                 tokens, _ = sample(logits.clone(), *args, **kwargs)
             return tokens
 
