@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.schedule_policy import PrefillAdder
     from sglang.srt.managers.scheduler import Scheduler
 
-    from kvpoll.engines.sglang.quarantine import PageUser
+    from kvpoll.engines.sglang.quarantine import Quarantine
 
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -85,14 +85,12 @@ class Admission:
     On prefill, this covers the budgets that depend on the prefix cache, such as a window pool's.
     A request that is refused with all memory free has nothing to wait for, and fails at once.
 
-    watched: returns SGLang's requests in their order of arrival, each with its transfer.
+    quarantine: knows SGLang's requests in their order of arrival, each with its transfer.
     timeout_s: for decode, which does not show why a request waits.
     """
 
-    def __init__(
-        self, watched: Callable[[], list[tuple[Req, PageUser]]], side: str, timeout_s: float
-    ) -> None:
-        self._watched = watched
+    def __init__(self, quarantine: Quarantine, side: str, timeout_s: float) -> None:
+        self._quarantine = quarantine
         self._side = side
         self._timeout_s = PREFILL_GRACE_S if side == "prefill" else timeout_s
         self._refused_rid: str | None = None
@@ -132,10 +130,14 @@ class Admission:
             _fail(stuck, f"an idle {self._side}")
 
     def _oldest_stuck(self) -> Sender | Receiver | None:
-        # A request that holds pages will return them, which may make room.
-        if any(req.kv.holds_kv for req, _ in self._watched()):
+        # Prefill's quarantine ends with its writes. Decode's may last for good without a fence.
+        if self._side == "prefill" and self._quarantine.holds_pages:
             return None
-        for req, transfer in self._watched():
+        watched = self._quarantine.watched()
+        # A request that holds pages will return them, which may make room.
+        if any(req.kv.holds_kv for req, _ in watched):
+            return None
+        for req, transfer in watched:
             if isinstance(transfer, Sender) and req.rid == self._refused_rid and not transfer.cause:
                 return transfer
             if not isinstance(transfer, Receiver) or transfer.was_given_pages or transfer.cause:

@@ -198,7 +198,7 @@ class Manager(BaseKVManager):
             self._settings = options.settings(given, pool, name=first.decode_name, place=place)
         self._open_endpoint()
         timeout_s = self.endpoint.profile.number("admission_timeout_s")
-        self._admission = Admission(self.quarantine.watched, side, timeout_s)
+        self._admission = Admission(self.quarantine, side, timeout_s)
         if self._is_prefill and releases.has("admission"):
             hooks.install({releases.add_request_target(): self._admission.note_refusal})
         self._reporting = Reporting(self.endpoint, given, place, first.board)

@@ -85,6 +85,11 @@ class Quarantine:
         """Return the requests that SGLang still has, each with its latest sender or receiver."""
         return list(self._users.items())
 
+    @property
+    def holds_pages(self) -> bool:
+        """True if a release is postponed, so that memory will come back."""
+        return bool(self._held)
+
     def user_of(self, req: Req) -> PageUser | None:
         """Return the sender or receiver of a request, if it is kvpoll's."""
         with logged("looking up a request"):
