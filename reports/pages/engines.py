@@ -144,7 +144,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "",
         "Every fault is injected, and each cell is one run, so its counts are not rates. "
         "The model has random "
-        "weights, SGLang runs [our CPU kernels](../src/kvpoll/staging/servers/cpu_kernels.py), "
+        "weights, SGLang runs [our CPU kernels](../src/kvpoll/harness/servers/cpu_kernels.py), "
         "and a test client "
         'replaces the router. "Mooncake" means SGLang\'s scheduler and its backend for that '
         "library, not the library"

@@ -2,7 +2,7 @@
 and run.
 
 Packages: ``kvpoll.spec`` (what must hold), ``kvpoll.statemachine`` (the protocol logic),
-``kvpoll.sim`` (virtual time), ``kvpoll.runtime`` (what a serving engine embeds), ``kvpoll.staging``
+``kvpoll.sim`` (virtual time), ``kvpoll.runtime`` (what a serving engine embeds), ``kvpoll.harness``
 (test clusters of real processes), ``kvpoll.fuzzing`` (searches an engine's code for bugs),
 ``kvpoll.judge`` (trace validation), ``kvpoll.proof`` (the proof of the tables) and
 ``kvpoll.reports`` (figures). Importing one loads only what it depends on.

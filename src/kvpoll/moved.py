@@ -17,17 +17,19 @@ from typing import Any, Final
 
 from kvpoll.lazy import import_lazily
 
-TREES: Final = {"kvpoll.testing.fuzzing": "kvpoll.fuzzing"}
-"""Old package -> its new name, if it moved with everything below it. The other tables use the new
-name.
+TREES: Final = {
+    "kvpoll.testing.fuzzing": "kvpoll.fuzzing",
+    "kvpoll.staging.harness": "kvpoll.harness.workers",
+    "kvpoll.staging": "kvpoll.harness",
+}
+"""Old package -> its new name, if it moved with everything below it.
+
+The first match counts, so a package comes before its parent. The other tables use the new name.
 """
 
 PACKAGES: Final = {
-    "kvpoll.runtime.cluster": (
-        "kvpoll.staging.cluster",
-        "child config launcher pattern process staged",
-    ),
-    "kvpoll.engines.servers": ("kvpoll.staging.servers", "cpu_stubs model server sglang vllm"),
+    "kvpoll.runtime.cluster": ("kvpoll.harness.cluster", "child config launcher pattern process"),
+    "kvpoll.engines.servers": ("kvpoll.harness.servers", "cpu_stubs model server sglang vllm"),
     "kvpoll.sim.mechanisms": (
         "kvpoll.sim.simulator.mechanisms",
         "cluster decode network prefill pull pull_engines router stage transport",
@@ -120,7 +122,9 @@ MODULES: Final = {
     "kvpoll.compat.traces": "kvpoll.spec.trace_migration",
     "kvpoll.compat.scenarios": "kvpoll.sim.inputs.migration",
     "kvpoll.compat.memory_transport": "kvpoll.runtime.transports.memory",
-    "kvpoll.commands.incident": "kvpoll.staging.incident",
+    "kvpoll.commands.incident": "kvpoll.harness.incident",
+    "kvpoll.runtime.cluster.staged": "kvpoll.harness.cluster.injection",
+    "kvpoll.staging.cluster.staged": "kvpoll.harness.cluster.injection",
     **{
         f"kvpoll.statemachine.ranks.{name}": f"kvpoll.statemachine.{side}.{name}"
         for side, names in (
@@ -151,14 +155,14 @@ MODULES: Final = {
 RANKS: Final = "kvpoll.statemachine.ranks"
 
 SPLIT: Final = {
-    "kvpoll.commands.doctor": ("kvpoll.staging.transport_check",),
-    "kvpoll.commands.engine": ("kvpoll.staging.engine_run",),
-    "kvpoll.commands.live": ("kvpoll.staging.supervised",),
+    "kvpoll.commands.doctor": ("kvpoll.harness.transport_check",),
+    "kvpoll.commands.engine": ("kvpoll.harness.engine_run",),
+    "kvpoll.commands.live": ("kvpoll.harness.supervised",),
     "kvpoll.commands.plan": ("kvpoll.sim.campaigns.plan",),
     "kvpoll.commands.reproduce": ("kvpoll.sim.campaigns.races",),
-    "kvpoll.commands.screen": ("kvpoll.staging.signals",),
+    "kvpoll.commands.screen": ("kvpoll.harness.signals",),
     "kvpoll.commands.seeds": ("kvpoll.sim.campaigns.campaign", "kvpoll.sim.campaigns.seed_file"),
-    "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
+    "kvpoll.commands.staging": ("kvpoll.harness.real_run", "kvpoll.commands.real"),
     "kvpoll.commands.verdict": ("kvpoll.sim.outcomes.results",),
     "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
     "kvpoll.fuzzing.findings.causes": ("kvpoll.fuzzing.findings.known",),

@@ -8,6 +8,7 @@ import socket
 import numpy as np
 from support.waiting import until
 
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -17,7 +18,6 @@ from kvpoll.runtime import (
     Settings,
 )
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.worker import Worker
 
 PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")

@@ -23,8 +23,8 @@ from sglang.srt.disaggregation import utils
 from sglang.srt.disaggregation.pp_consensus_store import PPConsensusStore
 
 from kvpoll.engines.sglang import releases, stages
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import KVPoll
-from kvpoll.staging.harness.ports import free_port
 from kvpoll.testing.sglang_backends import BUILT_IN
 
 TOKENS, OPEN, TP, PP = 131_072, 4000, 8, 4

@@ -68,6 +68,21 @@ def test_the_fuzzer_is_also_where_it_was_released(name: str) -> None:
     assert find_spec("kvpoll.testing.fuzzing.nothing") is None
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("incident", "incident"),
+        ("cluster.launcher", "cluster.launcher"),
+        ("cluster.staged", "cluster.injection"),
+        ("harness.worker", "workers.worker"),
+        ("servers.server", "servers.server"),
+    ],
+)
+def test_the_harness_is_also_where_it_was_released(old: str, new: str) -> None:
+    assert import_module(f"kvpoll.staging.{old}") is import_module(f"kvpoll.harness.{new}")
+    assert find_spec("kvpoll.staging.nothing") is None
+
+
 def test_every_form_of_import_works_in_a_fresh_process() -> None:
     program = """
 import kvpoll.runtime.cluster.child
@@ -79,13 +94,21 @@ print(kvpoll.runtime.cluster.child.Child.__module__, config.__name__, prepare.__
 print(Staging is staging.Staging, incident.Result.__module__)
 """
     done = processes.run(processes.python("-c", program))
-    expected = "staging.cluster.child staging.cluster.config sim.campaigns.plan commands.plan True staging.incident"
+    expected = "harness.cluster.child harness.cluster.config sim.campaigns.plan commands.plan True harness.incident"
     assert (done.stdout.replace("kvpoll.", "").split(), done.stderr) == (expected.split(), "")
 
 
 @pytest.mark.parametrize(
     "old",
-    ["runtime.cluster.child", "engines.servers.server", "commands.incident", "commands.staging"],
+    [
+        "runtime.cluster.child",
+        "engines.servers.server",
+        "commands.incident",
+        "commands.staging",
+        "staging.servers.server",
+        "staging.harness.ports",
+        "staging.cluster.staged",
+    ],
 )
 def test_python_m_runs_an_old_path(old: str) -> None:
     done = processes.run(processes.python("-m", f"kvpoll.{old}"), forked=True)

@@ -19,13 +19,13 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from kvpoll.harness.real_run import Staging
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.scenario_text import Document, read, write
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Admitted, Assigned, NodeStopped, Released, Reserved, Resulted
-from kvpoll.staging.real_run import Staging
 
 PROTOCOL: Final = load()
 SETTINGS: Final = ("reference", *ADAPTERS)

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from differential import SETTINGS, compare, generate
 
+from kvpoll.harness import real_run
+from kvpoll.harness.cluster import launcher, process
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import KVPoll, Transfer
-from kvpoll.staging import real_run
-from kvpoll.staging.cluster import launcher, process
 
 EPISODES = {
     "reference": ("write_partial", "burst"),

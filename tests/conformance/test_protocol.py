@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from support.real_runs import keeping_up
 
+from kvpoll.harness.real_run import Staging
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Committed
-from kvpoll.staging.real_run import Staging
 
 PROTOCOL = load()
 SPEED = 10.0

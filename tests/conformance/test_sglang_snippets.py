@@ -7,7 +7,7 @@ from support import processes
 from support.snippets import snippets
 
 SETUP = """
-import kvpoll.staging.servers.cpu_stubs
+import kvpoll.harness.servers.cpu_stubs
 from kvpoll.testing.sglang_backends import BUILT_IN
 
 built_in = BUILT_IN["mooncake"]()

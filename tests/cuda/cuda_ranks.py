@@ -16,6 +16,9 @@ from support.emulated_cuda import driver
 from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
 
+from kvpoll.harness.cluster import child
+from kvpoll.harness.workers.engine import FREE, Ended, Engine, Pages, Script
+from kvpoll.harness.workers.worker import Place, Worker
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -25,9 +28,6 @@ from kvpoll.runtime import (
     Settings,
     Sizes,
 )
-from kvpoll.staging.cluster import child
-from kvpoll.staging.harness.engine import FREE, Ended, Engine, Pages, Script
-from kvpoll.staging.harness.worker import Place, Worker
 
 LAYOUT = Layout((0, 1), pages=128, page_tokens=16, heads=2, head_dim=128, dtype="uint8", rows=8)
 NUMBERS = {"drain_timeout_s": 0.5, "heartbeat_interval_s": 0.2, "heartbeat_max_silent": 100}
@@ -79,7 +79,7 @@ class GpuEngine(Engine):
         import torch
         from support.emulated_cuda.memory import backing
 
-        from kvpoll.staging.harness import engine
+        from kvpoll.harness.workers import engine
 
         logging.basicConfig(level=logging.INFO)
         self.driver, self.ended, is_prefill = driver.install(**machine), {}, "bootstrap" in settings

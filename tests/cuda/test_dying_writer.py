@@ -9,8 +9,8 @@ from cuda_ranks import Cluster, on_another_machine, outcome, paths
 from support.emulated_cuda import driver
 from support.waiting import until
 
+from kvpoll.harness.workers.engine import Script
 from kvpoll.runtime.transports.agents import agent_peer
-from kvpoll.staging.harness.engine import Script
 
 pytestmark = [
     pytest.mark.engines,

@@ -14,7 +14,7 @@ import requests
 from support.waiting import until
 
 from kvpoll.engines.vllm.snapshots import INTERVAL_S
-from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
+from kvpoll.harness.servers.server import Pair, Refused, Server, Tokens
 
 
 def alone(pair: Pair, prompt: Tokens, count: int) -> Tokens:

@@ -21,9 +21,9 @@ from pathlib import Path
 from support.equal_cores import require_all_cores
 from support.equal_transports import require_tcp
 
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import prompt
-from kvpoll.staging.servers.vllm import VLLMPair
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import prompt
+from kvpoll.harness.servers.vllm import VLLMPair
 
 PASS_S = 0.5
 """What is added to each forward pass of prefill. It sleeps, as a CPU does while a GPU computes."""

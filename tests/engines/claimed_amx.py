@@ -12,7 +12,7 @@ from pathlib import Path
 
 from support import processes
 
-from kvpoll.staging.servers.server import START_S, running
+from kvpoll.harness.servers.server import START_S, running
 
 COUNT = 8
 SITE = Path(__file__).with_name("amx_site")
@@ -34,11 +34,11 @@ def main(engine, model, folder, prompt):
 
     assert torch.cpu._is_amx_tile_supported(), "this torch detects AMX in another way"
     if engine == "vllm":
-        from kvpoll.staging.servers.vllm import VLLM
+        from kvpoll.harness.servers.vllm import VLLM
 
         server = VLLM("single", Path(model), Path(folder), {}, VLLM_FLAGS)
     else:
-        from kvpoll.staging.servers.sglang import SGLang
+        from kvpoll.harness.servers.sglang import SGLang
 
         server = SGLang("single", Path(model), Path(folder), [], {})
     with running(server):

@@ -24,9 +24,9 @@ collect_ignore = (
 collect_ignore += ["test_example_search.py"] if find_spec("transformers") is None else []
 # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
 if find_spec("sglang") is not None:
-    import kvpoll.staging.servers.cpu_stubs
+    import kvpoll.harness.servers.cpu_stubs
 if find_spec("vllm") is not None:  # for the tests that run its scheduler in this process
-    import kvpoll.staging.servers.plain_cpu  # noqa: F401
+    import kvpoll.harness.servers.plain_cpu  # noqa: F401
 # Servers import their injected faults from here, and kvpoll and ``support`` from where the tests
 # do.
 HERE = Path(__file__).parent
@@ -37,7 +37,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 
 @pytest.fixture(scope="session")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from kvpoll.staging.servers.model import make
+    from kvpoll.harness.servers.model import make
 
     folder = tmp_path_factory.mktemp("model")
     make(folder)
@@ -53,17 +53,17 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]
     """
     from asking import answered
 
-    from kvpoll.staging.servers.server import prompt, running
+    from kvpoll.harness.servers.server import prompt, running
 
     folder = tmp_path_factory.mktemp("shared")
     if find_spec("vllm") is not None:
-        from kvpoll.staging.servers.vllm import VLLMPair
+        from kvpoll.harness.servers.vllm import VLLMPair
 
         started = VLLMPair(model, folder)
     else:
         from sglang_legs import ADMIN_KEY
 
-        from kvpoll.staging.servers.sglang import SGLangPair
+        from kvpoll.harness.servers.sglang import SGLangPair
 
         flags = [*ADMIN_KEY, "--abort-on-priority-when-disabled"]
         started = SGLangPair(model, folder, arguments={"prefill": flags, "decode": flags})

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from kvpoll.engines.sglang.backend import CLASSES
-from kvpoll.staging.servers.bootstrap import Controlled
+from kvpoll.harness.servers.bootstrap import Controlled
 
 CLASSES["bootstrap_server"] = partial(
     Controlled, Path(json.loads(os.environ["KVPOLL_OPTIONS"])["trace"]).parent

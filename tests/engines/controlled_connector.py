@@ -19,9 +19,9 @@ import page_probe
 from unsent_layers import leaving_out
 
 from kvpoll.engines.vllm import connector as vllm
+from kvpoll.harness.servers.server import DELAY
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.staging.servers.server import DELAY
 
 FOLDER = Path(os.environ[DELAY]).parent
 

@@ -14,8 +14,8 @@ from typing import Any
 from asking import answered, is_free
 from page_probe import recorded
 
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Pair, Server, Tokens, prompt, running
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Pair, Server, Tokens, prompt, running
 
 COUNT = 8
 BEGIN = prompt(128, "begin")

@@ -20,14 +20,14 @@ import requests
 from guides import MODEL, commands
 from sglang_legs import metric
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Server, Tokens, run_python, running
+from kvpoll.harness.servers.server import Server, Tokens, run_python, running
+from kvpoll.harness.workers.ports import free_port
 
 IS_VLLM = find_spec("vllm") is not None
 if IS_VLLM:
-    from kvpoll.staging.servers.vllm import VLLM
+    from kvpoll.harness.servers.vllm import VLLM
 else:
-    from kvpoll.staging.servers.sglang import CPU, MODES, SGLang
+    from kvpoll.harness.servers.sglang import CPU, MODES, SGLang
 
 PAGE = "dynamo.md"
 COUNT = 8

@@ -10,8 +10,8 @@ import os
 import time
 from pathlib import Path
 
-from kvpoll.staging.servers import vllm as staged
-from kvpoll.staging.servers.server import DELAY, Launch
+from kvpoll.harness.servers import vllm as staged
+from kvpoll.harness.servers.server import DELAY, Launch
 
 TOKEN = 100
 

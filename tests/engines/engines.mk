@@ -63,7 +63,7 @@ VLLM_RELEASES ?= 0.31.0 0.33.0 0.34.0 0.35.0 $(VLLM_NEWEST)
 SGLANG_RELEASES ?= 0.5.21 $(SGLANG_NEWEST)
 BESIDE := -m pip install -qq --disable-pip-version-check --no-compile --no-deps --upgrade --target
 ON_VLLM = EXPECTED_RELEASE=$(1) TRITON_INTERPRET=1 PYTHONPATH='$(abspath $(VLLM))'/releases/$(1)
-SGLANG_IMPORTS := kvpoll.staging.servers.cpu_stubs sglang.srt.entrypoints.http_server sglang.srt.managers.scheduler
+SGLANG_IMPORTS := kvpoll.harness.servers.cpu_stubs sglang.srt.entrypoints.http_server sglang.srt.managers.scheduler
 ON_SGLANG = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(SGLANG))'/releases/$(1)
 NEWEST_VLLM_UNPACKED := $(VLLM)/releases/$(VLLM_NEWEST)/.unpacked
 NEWEST_SGLANG_UNPACKED := $(SGLANG)/releases/$(SGLANG_NEWEST)/.unpacked

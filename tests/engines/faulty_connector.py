@@ -13,9 +13,9 @@ from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches, loads, params
 from kvpoll.engines.vllm import connector as vllm
 from kvpoll.engines.vllm.connector import KvpollConnector
+from kvpoll.harness.servers.server import DELAY
 from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, PrefillEndpoint, PrefillTransfer
 from kvpoll.runtime.operations.metrics_export import Exporter
-from kvpoll.staging.servers.server import DELAY
 
 __all__ = ["KvpollConnector"]
 

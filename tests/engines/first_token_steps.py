@@ -19,8 +19,8 @@ from emulated_steps import EmulatedPair
 from support.equal_cores import require_all_cores
 from support.equal_transports import require_tcp
 
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import prompt, running
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import prompt, running
 
 STEPS_MS = (30, 60, 120)
 TOKENS = 330

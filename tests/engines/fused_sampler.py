@@ -2,7 +2,7 @@
 
 import torch
 
-from kvpoll.staging.servers import vllm
+from kvpoll.harness.servers import vllm
 
 LOGGED = "the fused sampler has run"
 

@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from kvpoll.staging.servers import vllm
+from kvpoll.harness.servers import vllm
 
 
 def serve(arguments):

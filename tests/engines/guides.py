@@ -21,7 +21,7 @@ import requests
 from huggingface_hub import try_to_load_from_cache
 from page_probe import recorded, rooms_in
 
-from kvpoll.staging.servers.server import Server
+from kvpoll.harness.servers.server import Server
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUESTIONS = [

@@ -23,8 +23,8 @@ from vllm.model_executor.models import registry
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts
 
 from kvpoll.engines.vllm.workers import PrefillWorker
+from kvpoll.harness.servers.server import prompt
 from kvpoll.runtime.pools.matching import mismatch
-from kvpoll.staging.servers.server import prompt
 
 install()
 

@@ -17,10 +17,10 @@ from typing import Any
 
 from asking import alone, answered
 
+from kvpoll.harness.servers.server import DELAY, Pair, prompt
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.pools.page_list import page_list
-from kvpoll.staging.servers.server import DELAY, Pair, prompt
 
 FILE = "pages.jsonl"
 RIGHT, REVERSED, SWAPPED = range(3)

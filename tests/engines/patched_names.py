@@ -10,7 +10,7 @@ from pkgutil import resolve_name
 
 from packaging.version import Version
 
-from kvpoll.staging import servers
+from kvpoll.harness import servers
 
 FOLDERS = (Path(__file__).parent, Path(servers.__file__).parent)
 

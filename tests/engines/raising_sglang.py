@@ -22,12 +22,12 @@ from sglang.srt.runtime_context import get_disagg, get_parallel
 
 from kvpoll.engines.sglang import backend as sglang
 from kvpoll.engines.sglang import caches, quarantine, recompute, releases, reporting, stages
+from kvpoll.harness.servers.server import DELAY
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.api.transfer import Transfer
-from kvpoll.staging.servers.server import DELAY
 
 THREADS = ("MainThread", "kvpoll metrics", "kvpoll recompute")
 

@@ -3,8 +3,8 @@
 import requests
 from support.waiting import until
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Server, flag, run_python
+from kvpoll.harness.servers.server import Server, flag, run_python
+from kvpoll.harness.workers.ports import free_port
 
 MODULES = {"sglang": "sglang_router.launch_router", "vllm": "vllm_router.launch_router"}
 DISAGGREGATION = {"sglang": "--pd-disaggregation", "vllm": "--vllm-pd-disaggregation"}

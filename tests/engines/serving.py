@@ -20,7 +20,7 @@ from guides import MODEL
 from huggingface_hub import try_to_load_from_cache
 from support.equal_cores import require_all_cores
 
-from kvpoll.staging.servers.server import Command
+from kvpoll.harness.servers.server import Command
 
 LOAD = ["--request-rate", "2", "--max-concurrency", "4", "--disable-tqdm"]
 """Random arrivals and lengths keep the four clients out of step, so that a request finds decode

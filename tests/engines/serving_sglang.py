@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 from day.sglang_fleet import SGLangFleet
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Command
-from kvpoll.staging.servers.sglang import CPU, MODES, serve
+from kvpoll.harness.servers.server import Command
+from kvpoll.harness.servers.sglang import CPU, MODES, serve
+from kvpoll.harness.workers.ports import free_port
 
 CLIENT = [
     "--backend", "sglang", "--dataset-name", "random-ids", "--random-input-len", "96", "--random-output-len", "18",

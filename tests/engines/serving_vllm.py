@@ -4,8 +4,8 @@ from day.vllm_fleet import CONNECTORS, PRELOADED, Replica, VLLMFleet
 from sglang_legs import metric
 from support.waiting import until
 
-from kvpoll.staging.servers.server import IMPORTER
-from kvpoll.staging.servers.vllm import EXTRA, ROLES
+from kvpoll.harness.servers.server import IMPORTER
+from kvpoll.harness.servers.vllm import EXTRA, ROLES
 
 IMPORTER.set_forkserver_preload(
     [*PRELOADED, "vllm.model_executor.models.qwen3_moe", "vllm.benchmarks.serve"]

@@ -15,7 +15,7 @@ import psutil
 import requests
 from support.waiting import until
 
-from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
+from kvpoll.harness.servers.server import Pair, Refused, Server, Tokens
 
 ADMIN_KEY = ["--admin-api-key", "sesame"]
 """SGLang 1.0 pauses only with a key."""

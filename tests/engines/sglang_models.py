@@ -11,7 +11,7 @@ import torch
 from deployments import MLA, MODELS, Models
 from safetensors.torch import load_file, save_file
 
-from kvpoll.staging.servers.model import SIZES, make
+from kvpoll.harness.servers.model import SIZES, make
 
 HIDDEN, LAYERS = SIZES["hidden_size"], SIZES["num_hidden_layers"]
 

@@ -18,13 +18,13 @@ from sglang.srt.disaggregation import utils
 from sglang.srt.plugins import hook_registry
 
 from kvpoll.engines.sglang import caches, releases
+from kvpoll.harness.servers.server import DELAY
+from kvpoll.harness.workers.ports import free_port
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import transports
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.spec import protocol
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.harness.worker import Worker
-from kvpoll.staging.servers.server import DELAY
 from kvpoll.testing import sglang_rank
 from kvpoll.testing.backend_cluster import NAMES, until
 from kvpoll.testing.sglang_backends import BUILT_IN

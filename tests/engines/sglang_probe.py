@@ -21,9 +21,9 @@ import numpy as np
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines.sglang.backend import Receiver, Sender
+from kvpoll.harness.servers.server import DELAY
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.writes import Writes
-from kvpoll.staging.servers.server import DELAY
 from kvpoll.statemachine.prefill.chunks import Chunks
 
 HEAD_BYTES = 256

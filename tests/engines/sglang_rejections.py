@@ -10,7 +10,7 @@ import requests
 from sglang_legs import has_traced
 from support.waiting import until
 
-from kvpoll.staging.servers.server import prompt
+from kvpoll.harness.servers.server import prompt
 
 SOON_S = 2.0
 BAD_REQUEST, NOT_SERVED = (400, "bad_request"), (500, "not_served")

@@ -30,8 +30,8 @@ from support.equal_cores import require_all_cores
 from support.equal_transports import require_tcp
 
 from kvpoll.commands.engine import pair_class
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Pair, Server, prompt
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Pair, Server, prompt
 
 ROOMY = {
     "vllm": ["--max-model-len", "8192"],

@@ -4,7 +4,7 @@ stubs for a CPU again.
 
 from importlib import import_module
 
-import kvpoll.staging.servers.sglang  # noqa: F401
+import kvpoll.harness.servers.sglang  # noqa: F401
 
 app = import_module("sglang.srt.entrypoints.http_server").app
 app.add_api_route("/own", lambda: "own")

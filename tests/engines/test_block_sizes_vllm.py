@@ -26,8 +26,8 @@ from vllm_without_model import Pair
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import block_sizes, releases
 from kvpoll.engines.vllm.scheduler import Scheduler
+from kvpoll.harness.servers.server import prompt
 from kvpoll.runtime.pools.matching import mismatch
-from kvpoll.staging.servers.server import prompt
 
 
 class Case(NamedTuple):

@@ -35,12 +35,12 @@ from vllm_without_model import UNWRITTEN, Engine, Pair
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import internals, releases
+from kvpoll.harness.servers.server import prompt
 from kvpoll.runtime import Layout
 from kvpoll.runtime.operations.metrics_export import Exporter
 from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.servers.server import prompt
 
 TURN = prompt(769, "turn")
 PROMPTS = {

@@ -19,10 +19,10 @@ from deployments import COUNT, PROMPTS, Models, served
 from support.waiting import until
 
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.staging.engine_run import serving, stage
-from kvpoll.staging.incident import Result
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair
+from kvpoll.harness.engine_run import serving, stage
+from kvpoll.harness.incident import Result
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLang, SGLangPair
 
 TP2, PP2, DP2 = (["--" + name + "-size", "2"] for name in ("tp", "pp", "dp"))
 NODES = [*TP2, "--nnodes", "2"]

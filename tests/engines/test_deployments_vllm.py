@@ -23,10 +23,10 @@ from page_probe import recorded
 from repackaging import repackaged
 from vllm_models import write_adapter
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Refused, prompt, running
-from kvpoll.staging.servers.vllm import VLLM, VLLMPair
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Refused, prompt, running
+from kvpoll.harness.servers.vllm import VLLM, VLLMPair
+from kvpoll.harness.workers.ports import free_port
 
 TP2, DP2 = (["--" + name + "-parallel-size", "2"] for name in ("tensor", "data"))
 NODES = [*TP2, "--nnodes", "2"]

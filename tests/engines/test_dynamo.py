@@ -23,7 +23,7 @@ from dynamo_cluster import IS_VLLM, Frontend, Worker, single_answers, words
 from sglang_legs import metric, traced
 from support.waiting import until
 
-from kvpoll.staging.servers.server import ServerGroup, prompt, running
+from kvpoll.harness.servers.server import ServerGroup, prompt, running
 
 SERVED = [prompt(length) for length in (5, 33, 64, 127, 200, 301)]
 INTERRUPTED, LATER = prompt(120, "interrupted"), prompt(150, "later")

@@ -5,12 +5,12 @@ from support.fault_cases import fault_entry, kinds_of, topology_for
 
 from kvpoll.fuzzing.api import replay_all
 from kvpoll.fuzzing.case import Case, Fault, Request, Wait
+from kvpoll.harness.engine_run import serving, stage
+from kvpoll.harness.incident import SERVED, Result
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.inputs.faults import table
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.spec.trace import FaultBegan, FaultEnded
-from kvpoll.staging.engine_run import serving, stage
-from kvpoll.staging.incident import SERVED, Result
 
 HIDDEN = ("bootstrap_", "message_duplicate", "message_reorder", "room_reuse")
 """Clients need not notice these: routes are cached, and the protocol absorbs the rest."""

@@ -26,9 +26,9 @@ from vllm_models import eagle, write_adapter
 
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import releases
-from kvpoll.staging.servers.model import exact, make
-from kvpoll.staging.servers.server import Launch, ServerGroup, prompt, running
-from kvpoll.staging.servers.vllm import EXTRA, VLLM, VLLMPair
+from kvpoll.harness.servers.model import exact, make
+from kvpoll.harness.servers.server import Launch, ServerGroup, prompt, running
+from kvpoll.harness.servers.vllm import EXTRA, VLLM, VLLMPair
 
 EOS = 2
 HAS_V1 = release_of(releases.version()) < (0, 33)

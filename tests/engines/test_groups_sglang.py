@@ -18,8 +18,8 @@ from sglang_models import SGLangModels
 from sglang_probe import compared, pieces_of
 from support.waiting import until
 
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLang, SGLangPair
 
 TP2, PP2 = "--tp-size 2", "--pp-size 2"
 CACHE = "--disaggregation-decode-enable-radix-cache"

@@ -9,9 +9,9 @@ from routers import MODULES, Router
 from sglang_legs import metric
 from support.waiting import until
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Command, ServerGroup, running
-from kvpoll.staging.servers.sglang import CPU, MODES, serve
+from kvpoll.harness.servers.server import Command, ServerGroup, running
+from kvpoll.harness.servers.sglang import CPU, MODES, serve
+from kvpoll.harness.workers.ports import free_port
 
 
 def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> None:

@@ -10,9 +10,9 @@ from routers import Router
 from sglang_legs import metric
 from support.waiting import until
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Command, ServerGroup, running
-from kvpoll.staging.servers.vllm import serve
+from kvpoll.harness.servers.server import Command, ServerGroup, running
+from kvpoll.harness.servers.vllm import serve
+from kvpoll.harness.workers.ports import free_port
 
 CPU = [
     "--host",

@@ -18,8 +18,8 @@ from asking import answered
 from load_formats import mistral, plain, sharded
 from safetensors.torch import load_file
 
-from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt, running
+from kvpoll.harness.servers.model import ROUNDING, shortfall
+from kvpoll.harness.servers.server import prompt, running
 
 FORMATS = {
     "safetensors": plain,
@@ -31,14 +31,14 @@ FORMATS = {
     "mistral": partial(mistral, is_vllm=IS_VLLM),
 }
 if IS_VLLM:
-    from kvpoll.staging.servers.vllm import VLLMPair
+    from kvpoll.harness.servers.vllm import VLLMPair
 
     make_pair = partial(
         VLLMPair, policy="fail", arguments={"prefill": ["--pipeline-parallel-size", "2"]}
     )
     FORMATS |= {"hf": plain, "runai_streamer_sharded": FORMATS["sharded_state"]}
 else:
-    from kvpoll.staging.servers.sglang import SGLangPair
+    from kvpoll.harness.servers.sglang import SGLangPair
 
     make_pair = partial(
         SGLangPair,

@@ -24,9 +24,9 @@ from page_probe import recorded
 from support.waiting import until
 from vllm_models import eagle, speculation
 
-from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import Refused, prompt, running
-from kvpoll.staging.servers.vllm import VLLM, VLLMPair
+from kvpoll.harness.servers.model import ROUNDING, shortfall
+from kvpoll.harness.servers.server import Refused, prompt, running
+from kvpoll.harness.servers.vllm import VLLM, VLLMPair
 
 TP2 = ["--tensor-parallel-size", "2"]
 UNCACHED = ["--no-enable-prefix-caching"]

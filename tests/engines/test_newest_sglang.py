@@ -11,8 +11,8 @@ from deployments import COUNT, PROMPTS
 from sglang_legs import traced
 from support.waiting import until
 
-from kvpoll.staging.servers.server import running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.server import running
+from kvpoll.harness.servers.sglang import SGLangPair
 
 
 def test_a_plain_model_serves_and_no_feature_is_off(model: Path, tmp_path: Path) -> None:

@@ -24,11 +24,11 @@ from support.markers import in_ci
 from support.waiting import until
 
 from kvpoll.engines.vllm import releases
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import START_S, Launch, Refused, running
+from kvpoll.harness.servers.vllm import VLLM, VLLMPair
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import START_S, Launch, Refused, running
-from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 KINDS = {
     "attention": "llama",

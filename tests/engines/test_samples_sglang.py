@@ -14,9 +14,9 @@ from sglang_legs import ADMIN_KEY, administer, half_sent, has_traced, traced
 from support.waiting import until
 
 from kvpoll.engines.sglang import refusals, samples
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Launch, prompt, running
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair
+from kvpoll.harness.servers.server import Launch, prompt, running
+from kvpoll.harness.servers.sglang import SGLang, SGLangPair
+from kvpoll.harness.workers.ports import free_port
 
 COUNT = 6
 GREEDY = {"temperature": 0, "max_new_tokens": COUNT, "ignore_eos": True}

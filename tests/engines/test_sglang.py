@@ -26,13 +26,13 @@ from support.waiting import until
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
+from kvpoll.harness.incident import Result
+from kvpoll.harness.servers.model import ROUNDING, shortfall
+from kvpoll.harness.servers.server import ANSWER_S, Rejected, prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair as Pair
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpoint, Settings
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.incident import Result
-from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import ANSWER_S, Rejected, prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair as Pair
 
 COUNT = 16
 

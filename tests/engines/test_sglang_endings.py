@@ -36,8 +36,8 @@ from sglang_rejections import (
 )
 from support.waiting import until
 
-from kvpoll.staging.servers.server import running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.server import running
+from kvpoll.harness.servers.sglang import SGLangPair
 
 
 @contextmanager

@@ -27,9 +27,9 @@ from asking import answered, is_free
 from sglang_legs import ADMIN_KEY, administer, leg, metric
 from support.waiting import until
 
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.runtime import Layout
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 4
 ASKED = prompt(40)

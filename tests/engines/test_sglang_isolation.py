@@ -29,9 +29,9 @@ from asking import is_free
 from sglang_legs import has_traced, leg, listening, metric
 from support.waiting import until
 
-from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.model import ROUNDING, shortfall
+from kvpoll.harness.servers.server import prompt
+from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.statemachine.prefill.backlog import UNOPENED_MAX
 
 COUNT = 4

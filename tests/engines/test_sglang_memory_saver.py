@@ -18,9 +18,9 @@ from asking import alone, answered, is_free
 from sglang_legs import ADMIN_KEY, administer, half_sent, leg, load
 from support.waiting import until
 
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.spec.adapters import ADAPTERS
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
 
 HOLDS_REQUESTS = not version("sglang").startswith("0.")
 LOOKUPS_S = ADAPTERS["sglang"].numbers["topology_attempts"]

@@ -24,8 +24,8 @@ from asking import alone, answered, is_free
 from sglang_legs import ADMIN_KEY, administer, leg, load, traced
 from support.waiting import until
 
-from kvpoll.staging.servers.server import Tokens, prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.server import Tokens, prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 
 COUNT = 8
 TIMEOUT_S = 6

@@ -24,8 +24,8 @@ from asking import alone, answered, is_free
 from sglang_legs import leg, slow_down
 from support.waiting import until
 
-from kvpoll.staging.servers.server import Server, Tokens, prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.server import Server, Tokens, prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 
 COUNT = 8
 AT_ONCE_S = 10.0

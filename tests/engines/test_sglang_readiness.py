@@ -26,11 +26,11 @@ from asking import answered, is_free
 from sglang_legs import ADMIN_KEY, administer, listening, traced
 from support.waiting import until
 
+from kvpoll.harness.servers.bootstrap import Remote
+from kvpoll.harness.servers.server import Server, prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.runtime.operations.readiness import FATAL_S
 from kvpoll.runtime.system.addresses import listen
-from kvpoll.staging.servers.bootstrap import Remote
-from kvpoll.staging.servers.server import Server, prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
 
 ARGUMENTS = {
     "prefill": ["--dp-size", "2", "--load-balance-method", "total_requests"],

@@ -32,11 +32,11 @@ from sglang_legs import ADMIN_KEY, administer
 
 from kvpoll.engines.sglang import hooks, plugin, releases
 from kvpoll.engines.sglang.streams import Streams
+from kvpoll.harness.servers.model import ROUNDING, shortfall
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLang, SGLangPair
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 pytestmark = pytest.mark.ci
 

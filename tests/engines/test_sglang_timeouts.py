@@ -25,11 +25,11 @@ from sglang_legs import leg, slow_down
 from sglang_models import gpt_oss
 from support.waiting import until
 
+from kvpoll.harness.servers.server import Rejected, prompt, running
+from kvpoll.harness.servers.sglang import PAGE_TOKENS, SGLangPair
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.servers.server import Rejected, prompt, running
-from kvpoll.staging.servers.sglang import PAGE_TOKENS, SGLangPair
 
 COUNT = 8
 PREFIX = "SGLANG_DISAGGREGATION_"

@@ -36,10 +36,10 @@ from support.waiting import until
 
 from kvpoll.engines.weights.stamps import Weights
 from kvpoll.engines.weights.tensors import Loaded
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import ROUNDING, make, shortfall
-from kvpoll.staging.servers.server import Server, prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.model import ROUNDING, make, shortfall
+from kvpoll.harness.servers.server import Server, prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
+from kvpoll.harness.workers.ports import free_port
 
 COUNT = 6
 SEEDS = count()

@@ -15,10 +15,10 @@ from asking import answered
 from sglang_rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses
 from support.waiting import until
 
-from kvpoll.staging.servers.bootstrap import Remote
-from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.sglang import SGLangPair
+from kvpoll.harness.servers.bootstrap import Remote
+from kvpoll.harness.servers.model import ROUNDING, shortfall
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 
 WORKERS = ["--tokenizer-worker-num", "2"]
 VARIABLES = {

@@ -20,12 +20,12 @@ from page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
+from kvpoll.harness.incident import RIGHT, Result
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.vllm import VLLMPair as Pair
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.incident import RIGHT, Result
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import prompt, running
-from kvpoll.staging.servers.vllm import VLLMPair as Pair
 
 COUNT = 16
 SHORT_HOLD = {"bootstrap_timeout_s": 30, "admission_timeout_s": 29}

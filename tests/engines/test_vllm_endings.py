@@ -12,7 +12,7 @@ import requests
 from asking import counting, is_free
 from support.waiting import until
 
-from kvpoll.staging.servers.server import prompt
+from kvpoll.harness.servers.server import prompt
 
 pytestmark = pytest.mark.ci
 

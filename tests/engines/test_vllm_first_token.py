@@ -20,9 +20,9 @@ from vllm_without_model import Pair
 
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import releases, snapshots, token_decode
+from kvpoll.harness.servers.server import prompt
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.servers.server import prompt
 
 pytestmark = pytest.mark.ci
 

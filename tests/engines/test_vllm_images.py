@@ -22,8 +22,8 @@ from support.waiting import until
 
 from kvpoll.engines.vllm import prompts
 from kvpoll.engines.vllm.params import MediaItem
-from kvpoll.staging.servers.server import WORDS, Refused, Tokens, prompt, running
-from kvpoll.staging.servers.vllm import VLLMPair
+from kvpoll.harness.servers.server import WORDS, Refused, Tokens, prompt, running
+from kvpoll.harness.servers.vllm import VLLMPair
 
 COUNT = 8
 THERE = {"do_remote_decode": True}

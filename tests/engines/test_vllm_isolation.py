@@ -22,11 +22,11 @@ from support.waiting import until
 from test_vllm_timeouts import ask_decode, fault, paused
 
 from kvpoll.fuzzing.vllm.connectors import PARTNER
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Server, Tokens, prompt, running
+from kvpoll.harness.servers.vllm import EXTRA, VLLM, VLLMPair
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime.operations.readiness import FATAL_S
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Server, Tokens, prompt, running
-from kvpoll.staging.servers.vllm import EXTRA, VLLM, VLLMPair
 
 COUNT = 8
 NUMBERS = {"heartbeat_interval_s": 0.5, "heartbeat_max_silent": 12, "engine_stall_s": 4}

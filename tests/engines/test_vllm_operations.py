@@ -20,8 +20,8 @@ from sidecar import NUMBERS, sidecar
 from support import processes
 from support.waiting import until
 
-from kvpoll.staging.servers.server import Launch, Server, Tokens, prompt, running
-from kvpoll.staging.servers.vllm import VLLM, VLLMPair
+from kvpoll.harness.servers.server import Launch, Server, Tokens, prompt, running
+from kvpoll.harness.servers.vllm import VLLM, VLLMPair
 
 COUNT = 8
 HOLD_S = 10

@@ -27,7 +27,7 @@ from vllm_without_model import LIMIT_S, Engine
 
 from kvpoll.engines import identity
 from kvpoll.fuzzing.vllm.connectors import PARTNER
-from kvpoll.staging.servers.server import Tokens, prompt
+from kvpoll.harness.servers.server import Tokens, prompt
 
 pytestmark = pytest.mark.ci
 

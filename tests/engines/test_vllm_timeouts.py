@@ -20,9 +20,9 @@ import requests
 from asking import alone, answered, counting, is_free
 
 import kvpoll
-from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt
-from kvpoll.staging.servers.vllm import BLOCK
-from kvpoll.staging.servers.vllm import VLLMPair as Pair
+from kvpoll.harness.servers.server import Refused, Server, Tokens, prompt
+from kvpoll.harness.servers.vllm import BLOCK
+from kvpoll.harness.servers.vllm import VLLMPair as Pair
 
 COUNT = 8
 TIMEOUT_S = 3.0

@@ -20,9 +20,9 @@ from repackaging import repackaged
 from safetensors.torch import load_file, save_file
 from support.waiting import until
 
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt, running
-from kvpoll.staging.servers.vllm import VLLMPair
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Refused, Server, Tokens, prompt, running
+from kvpoll.harness.servers.vllm import VLLMPair
 
 COUNT = 8
 FLAGS = [

@@ -7,9 +7,9 @@ from asking import alone, metric
 from compat.release_source import unpacked
 from dropped_keys import drops, without
 
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Launch, prompt, running
-from kvpoll.staging.servers.vllm import EXTRA, VLLM, VLLMPair
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Launch, prompt, running
+from kvpoll.harness.servers.vllm import EXTRA, VLLM, VLLMPair
 
 COUNT = 4
 FLAGS = ["--enable-prefix-caching"]

@@ -22,8 +22,8 @@ from guides import MODEL
 from routers import start_router
 from transformers import AutoTokenizer
 
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import running
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import running
 
 LENGTHS = (8000, 32000)
 REQUESTS = 8

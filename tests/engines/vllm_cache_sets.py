@@ -22,7 +22,7 @@ from vllm.v1.attention.backends.mla.flashmla_sparse import FlashMLASparseBackend
 from vllm.v1.attention.backends.mla.triton_mla import TritonMLABackend
 from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
 
-from kvpoll.staging.servers.vllm_on_cpu import import_text_model
+from kvpoll.harness.servers.vllm_on_cpu import import_text_model
 
 LAYERS = 4
 """Of the target model. The next one is the draft's."""

@@ -10,7 +10,7 @@ import torch
 from deployments import MODELS as SHARED
 from safetensors.torch import load_file, save_file
 
-from kvpoll.staging.servers.model import SIZES, make
+from kvpoll.harness.servers.model import SIZES, make
 
 MODELS: dict[str, dict[str, Any]] = SHARED | {
     "gpt-oss": {

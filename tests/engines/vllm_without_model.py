@@ -42,8 +42,8 @@ from vllm.v1.request import Request
 from vllm.v1.worker.gpu import kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Tokens
+from kvpoll.harness.servers.server import Tokens
+from kvpoll.harness.workers.ports import free_port
 
 CACHE_BYTES = 48 << 20
 UNWRITTEN = 0xA5

@@ -27,6 +27,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from kvpoll.harness.qualification import allocators
+from kvpoll.harness.qualification.rank import Setup
+from kvpoll.harness.qualification.server import Server
+from kvpoll.harness.qualification.session import Session
+from kvpoll.harness.qualification.side import Side
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -44,11 +49,6 @@ from kvpoll.runtime.transports.capabilities import FALLBACKS
 from kvpoll.runtime.transports.mooncake.transport import NVLINK, open_interfaces
 from kvpoll.runtime.transports.nixl.ipc_cache import MODULES
 from kvpoll.spec.protocol import load
-from kvpoll.staging.qualification import allocators
-from kvpoll.staging.qualification.rank import Setup
-from kvpoll.staging.qualification.server import Server
-from kvpoll.staging.qualification.session import Session
-from kvpoll.staging.qualification.side import Side
 
 ROUNDS, LIMIT_S = 4, 120.0
 SLOW_KERNEL_CYCLES = 200_000_000

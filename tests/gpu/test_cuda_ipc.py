@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvpoll.staging.cluster.child import Child
+from kvpoll.harness.cluster.child import Child
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 if not torch.cuda.is_available():

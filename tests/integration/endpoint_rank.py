@@ -8,6 +8,7 @@ from typing import Any
 
 from support.slow_transports import SLOW
 
+from kvpoll.harness.workers.worker import Report, Worker
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -16,7 +17,6 @@ from kvpoll.runtime import (
     PrefillEndpoint,
     Settings,
 )
-from kvpoll.staging.harness.worker import Report, Worker
 
 PAGES = 64
 LAYOUT = Layout((0,), pages=64, page_tokens=16, heads=8, head_dim=256, dtype="bfloat16", rows=4)

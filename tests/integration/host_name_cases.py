@@ -13,13 +13,13 @@ from contextlib import closing, contextmanager
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage
 
+from kvpoll.harness.peer_check import PeerCheck
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, PrefillEndpoint, Settings
 from kvpoll.runtime.control.messages import Ping
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.system.addresses import Address, advertised
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.tcp import TcpTransport
-from kvpoll.staging.peer_check import PeerCheck
 
 SECRET = b"secret"
 PLACES = [

@@ -24,6 +24,9 @@ import numpy as np
 from support import waiting
 from support.slow_transports import SLOW
 
+from kvpoll.harness.cluster import pattern
+from kvpoll.harness.cluster.config import Lengths, Plan
+from kvpoll.harness.cluster.launcher import Engine, Launcher, Member
 from kvpoll.judge.merged import Tail, merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
@@ -42,9 +45,6 @@ from kvpoll.spec.trace import (
     Resulted,
     Stepped,
 )
-from kvpoll.staging.cluster import pattern
-from kvpoll.staging.cluster.config import Lengths, Plan
-from kvpoll.staging.cluster.launcher import Engine, Launcher, Member
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 

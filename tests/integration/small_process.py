@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing import api
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.worker import Worker
 
 LIMIT_S = 600.0
 

@@ -15,10 +15,10 @@ from typing import Any
 from support import processes
 from support.bootstrap_stage import Client
 
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Endpoint, RankInfo
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.ports import free_port
 
 WAIT_S = 60.0
 PROFILE = load().profile("reference")

@@ -35,10 +35,10 @@ from support.manual_clock import ManualClock
 from support.slow_transports import SLOW as SLOWED
 from support.waiting import until
 
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.hosting import host
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.worker import Worker
 from kvpoll.statemachine.ranks.host import Path as DataPath
 
 HERE = Path(__file__).parent

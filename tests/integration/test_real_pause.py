@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from real_cluster import FAST, LAYOUT, MOMENTS, PAGE_TOKENS, Play
 
+from kvpoll.harness.cluster.pattern import is_corrupt
 from kvpoll.spec.trace import Fenced, Marked, PageTag, Released, WritePosted, WriteSettled
-from kvpoll.staging.cluster.pattern import is_corrupt
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 

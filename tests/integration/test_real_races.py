@@ -11,9 +11,9 @@ import pytest
 from real_cluster import protocol
 from support.real_runs import keeping_up
 
+from kvpoll.harness.real_run import Staging
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.trace import Admitted, Assigned
-from kvpoll.staging.real_run import Staging
 
 RACES: Final = [("sglang-24772", 0), ("sglang-24772", 1), ("sglang-25125", 0)]
 """A scenario and the number of its expectation. The second one of sglang-24772 crashes decode's

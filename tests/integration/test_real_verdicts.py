@@ -11,12 +11,12 @@ from support.real_runs import run_real
 
 from kvpoll import sim
 from kvpoll.cli import main
+from kvpoll.harness.cluster.lag import Lags
+from kvpoll.harness.cluster.launcher import Launcher, Server
+from kvpoll.harness.cluster.server import StagedServer
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.sim.outcomes.results import deviations
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.cluster.lag import Lags
-from kvpoll.staging.cluster.launcher import Launcher, Server
-from kvpoll.staging.cluster.server import StagedServer
 
 FOUNDING = {
     "bootstrap-crash": "sglang-1.0.1",

@@ -10,6 +10,7 @@ from support import libfabric
 from support.fleet import Fleet
 from support.host_soak import settled, until
 
+from kvpoll.harness.cluster.child import PRELOAD
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -21,7 +22,6 @@ from kvpoll.runtime import (
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.agents import agent_peer
 from kvpoll.runtime.transports.nixl.libfabric import FabricAgent
-from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing import TransportConformance
 
 pytestmark = [

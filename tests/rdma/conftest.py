@@ -54,7 +54,7 @@ def fork_server() -> Iterator[None]:
     from fabric import LOGS
     from support.host_network import Namespace
 
-    from kvpoll.staging.cluster.child import PRELOAD, Child
+    from kvpoll.harness.cluster.child import PRELOAD, Child
 
     loopback = Namespace("unshare", "-rn")
     loopback.sh("ip link set lo up")

@@ -14,6 +14,7 @@ from fabric import LOGS, NICS, switch
 from support import host_engine, waiting
 from support.host_network import Host, Network
 
+from kvpoll.harness.workers.worker import Report
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -25,7 +26,6 @@ from kvpoll.runtime import (
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.transports.nixl import agent as nixl
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.worker import Report
 from kvpoll.statemachine.mapping import Sizes
 
 NUMBERS = {

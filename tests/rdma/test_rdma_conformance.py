@@ -9,13 +9,13 @@ from fabric import LOGS, NEEDS_SWITCH, NICS, packets, switch
 from rdma_hosts import tune_nixl
 from support import host_engine
 
+from kvpoll.harness.workers.worker import Place, Report, Worker, WorkerEnded, enter_namespace
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
 from kvpoll.runtime.transports.mooncake import MooncakeAgent
 from kvpoll.runtime.transports.mooncake.agent import _columns
 from kvpoll.runtime.transports.writing.writer_thread import Broken
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.harness.worker import Place, Report, Worker, WorkerEnded, enter_namespace
 from kvpoll.testing import TransportConformance
 from kvpoll.testing.conformance import OWNER, WRITER
 from kvpoll.testing.party import Party

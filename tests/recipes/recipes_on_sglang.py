@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import patch
 
-import kvpoll.staging.servers.cpu_stubs  # noqa: F401
+import kvpoll.harness.servers.cpu_stubs  # noqa: F401
 
 # isort: split
 import recipe_flags

@@ -37,6 +37,9 @@ from typing import Any, Final
 from hostile import damaged, deliver, whole
 from soak_engine import REQUEST_BYTES, Ready, SoakEngine, SoakServer, Survey, fate, weight
 
+from kvpoll.harness.workers.engine import Ended, Over, Overwritten
+from kvpoll.harness.workers.ports import free_port
+from kvpoll.harness.workers.worker import Place, Worker
 from kvpoll.judge.merged import LiveJudge
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.protocol import load
@@ -52,9 +55,6 @@ from kvpoll.spec.trace import (
     Surveyed,
 )
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.harness.engine import Ended, Over, Overwritten
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.harness.worker import Place, Worker
 
 ROUTER, OUTAGE, CUT = "R", "bootstrap_amnesia", "message_drop"
 WINDOW, REUSED_SHARE, PROBES = 96, 0.05, 16

@@ -15,11 +15,11 @@ import socket
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvpoll.harness.workers.engine import Engine, Moment, Script
+from kvpoll.harness.workers.worker import Report
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.engine import Engine, Moment, Script
-from kvpoll.staging.harness.worker import Report
 
 SLOTS, PAGES_EACH, PAGE_BYTES = 192, 4, 256
 LAYOUT: Final = Layout(

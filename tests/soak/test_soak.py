@@ -12,8 +12,8 @@ import pytest
 import soak
 from soak_engine import LAYOUT, PAGES_EACH, fate
 
+from kvpoll.harness.workers.engine import Pages
 from kvpoll.runtime import KVPool
-from kvpoll.staging.harness.engine import Pages
 
 HOUSE = Path(__file__).resolve().parents[2]
 

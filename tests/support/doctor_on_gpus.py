@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import torch
 
-from kvpoll.staging.qualification.rank import Rank
+from kvpoll.harness.qualification.rank import Rank
 from support.emulated_cuda import driver
 
 NODE = int(os.environ["MOCK_NODE"])

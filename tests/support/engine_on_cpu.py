@@ -19,7 +19,7 @@ import sys
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
-from kvpoll.staging.harness.ports import free_port
+from kvpoll.harness.workers.ports import free_port
 from support.waiting import until
 
 os.environ |= {

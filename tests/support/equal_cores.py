@@ -4,7 +4,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from kvpoll.staging.servers.process_tree import family_of
+from kvpoll.harness.servers.process_tree import family_of
 
 
 def require_all_cores(servers):

@@ -4,7 +4,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from kvpoll.staging.servers.server import prompt
+from kvpoll.harness.servers.server import prompt
 
 TOKENS = 1024
 ELEMENT_BYTES = 2

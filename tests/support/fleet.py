@@ -14,6 +14,8 @@ import subprocess
 from collections import Counter
 from pathlib import Path
 
+from kvpoll.harness.workers import engine
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import KVPool
 from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.pools.pool import bytes_of
@@ -22,8 +24,6 @@ from kvpoll.runtime.transports.agents import agent_peer
 from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.runtime.transports.writing.posting import Write
 from kvpoll.runtime.transports.writing.writer_thread import Peer
-from kvpoll.staging.harness import engine
-from kvpoll.staging.harness.worker import Worker
 from support import libfabric
 from support.host_engine import LAYOUT, HostEngine
 from support.host_network import LIMIT_S, Host, Network

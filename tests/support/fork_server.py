@@ -39,7 +39,7 @@ PRELOAD = [
     "kvpoll.runtime.endpoint",
     "kvpoll.runtime.transports.shm",
     "kvpoll.runtime.transports.tcp",
-    "kvpoll.staging.cluster.preload",
+    "kvpoll.harness.cluster.preload",
 ]
 
 STARTUP_VARIABLES = ("LC_ALL", "PYTHONUTF8", "PYTHONCOERCECLOCALE", "PYTHONHASHSEED")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
+from kvpoll.harness.workers.engine import Ended, Engine, Script
 from kvpoll.runtime import Layout
-from kvpoll.staging.harness.engine import Ended, Engine, Script
 from support import libfabric
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "deployment.md").read_text(encoding="utf-8")

@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 
 import kvpoll
+from kvpoll.harness.workers.worker import Place, Worker
 from kvpoll.runtime.control.plane import CONNECT_LIMIT_MS, RECONNECT_MAX_MS
-from kvpoll.staging.harness.worker import Place, Worker
 from support import processes
 from support.host_engine import HostEngine
 

@@ -1,8 +1,8 @@
 """Runs a scenario on real processes, as `kvpoll run --real` does."""
 
+from kvpoll.harness.real_run import real_run
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.inputs.scenario_text import write
-from kvpoll.staging.real_run import real_run
 
 
 def keeping_up(run):

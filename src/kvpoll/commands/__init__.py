@@ -1,4 +1,4 @@
-"""The command line. It parses options and prints results; the work is done in ``sim``, ``staging``
+"""The command line. It parses options and prints results; the work is done in ``sim``, ``harness``
 and ``judge``.
 
 Each subcommand is a module of its name. ``verbs`` lists them and turns errors into exit statuses.

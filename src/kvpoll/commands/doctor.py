@@ -14,6 +14,12 @@ from typing import Any, Final
 
 from kvpoll.commands.options import lasting
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
+from kvpoll.harness.peer_check import PeerCheck
+from kvpoll.harness.qualification.allocators import KINDS
+from kvpoll.harness.qualification.rank import PORTS, Setup
+from kvpoll.harness.qualification.server import read_server
+from kvpoll.harness.qualification.session import GPU_MIB, HOST_MIB, Session
+from kvpoll.harness.transport_check import try_one
 from kvpoll.moved import forward
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_address, parse_host, resolve
 from kvpoll.runtime.system.own_host import own_secret
@@ -22,12 +28,6 @@ from kvpoll.runtime.transports.agents import setup_checks
 from kvpoll.spec import file_limits
 from kvpoll.spec.causes import known_causes
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.staging.peer_check import PeerCheck
-from kvpoll.staging.qualification.allocators import KINDS
-from kvpoll.staging.qualification.rank import PORTS, Setup
-from kvpoll.staging.qualification.server import read_server
-from kvpoll.staging.qualification.session import GPU_MIB, HOST_MIB, Session
-from kvpoll.staging.transport_check import try_one
 
 DEFAULTS: Final = ("shm", "tcp")
 """Transports that need nothing but kvpoll; without them nothing runs."""

@@ -18,15 +18,15 @@ from typing import Final
 
 from kvpoll.commands.screen import VIOLATED, Screen, seconds
 from kvpoll.commands.verdict import report_untested, show_view_command
+from kvpoll.harness.engine_run import check, pair_class, serving, stage
+from kvpoll.harness.incident import LOOKS_S, SIDES, Result
+from kvpoll.harness.signals import hearing
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.outcomes.unapplied import unapplied
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.engine_run import check, pair_class, serving, stage
-from kvpoll.staging.incident import LOOKS_S, SIDES, Result
-from kvpoll.staging.signals import hearing
 
 SHOWN: Final = 30
 """The most requests that are listed individually; more are grouped by result."""

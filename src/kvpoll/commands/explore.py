@@ -26,6 +26,7 @@ from kvpoll.commands.options import (
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import report_untested, show_coverage, show_view_command
+from kvpoll.harness.signals import hearing
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
@@ -34,7 +35,6 @@ from kvpoll.sim.explorer.search import Broken, Progress
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.staging.signals import hearing
 
 
 def add(parser: argparse.ArgumentParser) -> None:

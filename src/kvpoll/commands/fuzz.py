@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.harness.signals import hearing
 from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.staging.signals import hearing
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.findings.finding import Finding
@@ -188,7 +188,7 @@ def _backend(given: str) -> Any:
         raise BadInput(f"{given}: name the backend's class too, as in {given}:MyBackend")
     if not where or given.lstrip().startswith("{"):
         return given
-    import_module("kvpoll.staging.servers.cpu_stubs")  # the module may import SGLang
+    import_module("kvpoll.harness.servers.cpu_stubs")  # the module may import SGLang
     found = run_file("backend", given)[0] if where.endswith(".py") else _module(where)
     if name not in found:
         raise BadInput(

@@ -21,6 +21,9 @@ from kvpoll.commands import run
 from kvpoll.commands.options import open_to_write
 from kvpoll.commands.real import staged
 from kvpoll.commands.screen import Screen
+from kvpoll.harness.cluster.launcher import Launcher, Member
+from kvpoll.harness.cluster_metrics import ClusterMetrics
+from kvpoll.harness.supervised import Supervised
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.outcomes.results import as_object, by_count
@@ -29,9 +32,6 @@ from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS
-from kvpoll.staging.cluster.launcher import Launcher, Member
-from kvpoll.staging.cluster_metrics import ClusterMetrics
-from kvpoll.staging.supervised import Supervised
 
 REFRESH_S, LINE_S = 0.25, 3.0
 """Seconds between redraws of the table and, without a terminal, between summary lines."""

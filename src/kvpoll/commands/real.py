@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 
+from kvpoll.harness.real_run import Staging, real_run
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.staging.real_run import Staging, real_run
 
 
 def staged(prepared: Prepared, arguments: argparse.Namespace) -> Staging:

@@ -11,9 +11,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.harness.workers.ports import free_port
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.spec.vocabulary import POLL_NUMBERS
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.harness.worker import Worker
 
 NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 ORDER: Final = ("Bootstrapping", "WaitingForInput", "Transferring", "Success", "Failed")

@@ -18,12 +18,12 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
+from kvpoll.harness.cluster.child import PRELOAD
 from kvpoll.runtime import transports
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing.party import Numbers, Party, SpawnedParty
 
 PRELOAD.append(__name__)

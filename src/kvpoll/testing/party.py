@@ -24,6 +24,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.harness.workers.worker import Place, Report, Worker
 from kvpoll.runtime.pools.pool import bytes_of, to_host
 from kvpoll.runtime.transports.interface import (
     Caps,
@@ -35,7 +36,6 @@ from kvpoll.runtime.transports.interface import (
     TransportError,
 )
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.harness.worker import Place, Report, Worker
 from kvpoll.testing.serving import Serving
 
 Bytes = NDArray[np.uint8]

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-import kvpoll.staging.servers.cpu_stubs  # noqa: F401
+import kvpoll.harness.servers.cpu_stubs  # noqa: F401
 
 # isort: split
 import numpy as np

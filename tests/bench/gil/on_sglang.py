@@ -17,8 +17,8 @@ import numpy as np
 
 from gil import nic, steady
 from gil.meter import Meter
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.harness.worker import Worker
+from kvpoll.harness.workers.ports import free_port
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.testing import sglang_rank
 from kvpoll.testing.sglang_backends import BUILT_IN
 

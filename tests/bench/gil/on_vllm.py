@@ -16,9 +16,9 @@ import vllm_without_model
 from vllm.v1.request import RequestStatus
 
 from gil import nic, steady
+from kvpoll.harness.servers.vllm_on_cpu import keep_nixl_unpinned
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime.transports.plans import parts
-from kvpoll.staging.harness.worker import Worker
-from kvpoll.staging.servers.vllm_on_cpu import keep_nixl_unpinned
 
 PAGE_TOKENS, PAGE_BYTES, LAYERS, CONTEXT, WORDS = 32, 16 << 10, 80, 16384, 128256
 ROLES = {"prefill": "kv_producer", "decode": "kv_consumer"}

@@ -5,6 +5,7 @@ tombstones expire.
 import gc
 from contextlib import ExitStack
 
+from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -14,7 +15,6 @@ from kvpoll.runtime import (
     Settings,
 )
 from kvpoll.spec.protocol import load
-from kvpoll.staging.harness.worker import Worker
 
 LAYOUT = Layout((0,), pages=4, page_tokens=16, heads=1, head_dim=8, rows=4)
 LIMIT_S = 60

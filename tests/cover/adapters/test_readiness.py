@@ -15,6 +15,7 @@ from support.manual_clock import ManualClock
 from support.waiting import until
 
 from kvpoll.engines import options, readiness
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, PrefillEndpoint
 from kvpoll.runtime.operations.readiness import (
     FATAL_S,
@@ -27,7 +28,6 @@ from kvpoll.runtime.operations.readiness import (
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.ports import free_port
 from kvpoll.statemachine.mapping import Sizes
 
 

@@ -12,13 +12,13 @@ import pytest
 from support.endpoint_stage import LAYOUT
 
 from kvpoll.engines import options
+from kvpoll.harness.cluster.child import PRELOAD
+from kvpoll.harness.cluster.config import LAUNCHER
+from kvpoll.harness.servers.server import IMPORTER, Server
 from kvpoll.runtime import DecodeEndpoint, Settings, Sizes
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.cluster.child import PRELOAD
-from kvpoll.staging.cluster.config import LAUNCHER
-from kvpoll.staging.servers.server import IMPORTER, Server
 
 START_LIMIT_S = 120
 

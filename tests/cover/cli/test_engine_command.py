@@ -13,12 +13,12 @@ import pytest
 
 from kvpoll.cli import main
 from kvpoll.commands.engine import scratch_folder
+from kvpoll.harness import engine_run as engine
+from kvpoll.harness.engine_run import check
+from kvpoll.harness.servers.server import Pair
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from kvpoll.staging import engine_run as engine
-from kvpoll.staging.engine_run import check
-from kvpoll.staging.servers.server import Pair
 
 PROTOCOL = load()
 

@@ -14,9 +14,9 @@ import pytest
 
 from kvpoll.commands import verbs
 from kvpoll.commands.screen import BAD_INPUT, HOLDS, VIOLATED
+from kvpoll.harness import transport_check
+from kvpoll.harness.transport_check import Finding, try_one
 from kvpoll.spec.source import BadInput
-from kvpoll.staging import transport_check
-from kvpoll.staging.transport_check import Finding, try_one
 
 LIMIT_S = 60.0
 

@@ -13,7 +13,7 @@ from kvpoll.cli import main
 from kvpoll.commands import up, verbs
 from kvpoll.commands.plan import plan_of, prepare
 from kvpoll.commands.real import staged
-from kvpoll.staging.cluster.child import Child
+from kvpoll.harness.cluster.child import Child
 
 
 @pytest.fixture(autouse=True)

@@ -16,6 +16,7 @@ import pytest
 from support.endpoint_stage import LAYOUT
 from support.memory_transport import Fabric, MemoryTransport
 
+from kvpoll.harness.cluster.launcher import Launcher
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.hosting.host import Host
@@ -27,7 +28,6 @@ from kvpoll.runtime.transports.interface import Progress
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.launcher import Launcher
 from kvpoll.statemachine.prefill.chunks import Chunks
 from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.host import Destination, Listing

@@ -4,12 +4,12 @@ import pytest
 
 from kvpoll import sim
 from kvpoll.cli import main
+from kvpoll.harness.real_limits import caveats, default_transport
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.outcomes.unapplied import FEATURE_OF, IGNORED, READ_UNDER_PULL, unapplied
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultEnded
-from kvpoll.staging.real_limits import caveats, default_transport
 
 pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 

@@ -4,7 +4,7 @@ import multiprocessing
 
 import pytest
 
-from kvpoll.staging.cluster.child import PRELOAD
+from kvpoll.harness.cluster.child import PRELOAD
 
 
 @pytest.fixture(autouse=True)

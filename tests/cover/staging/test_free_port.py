@@ -1,6 +1,6 @@
 """Ports for the servers of a staged cluster."""
 
-from kvpoll.staging.harness.ports import free_port
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.testing.backend_cluster import Cluster
 
 

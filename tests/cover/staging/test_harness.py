@@ -10,8 +10,8 @@ import pytest
 from support.endpoint_stage import Stage
 from support.waiting import until
 
-from kvpoll.staging.harness.engine import ABORT_CAUSE, Ended, Engine, Over, Overwritten, Script
-from kvpoll.staging.harness.worker import Place, Worker, WorkerEnded
+from kvpoll.harness.workers.engine import ABORT_CAUSE, Ended, Engine, Over, Overwritten, Script
+from kvpoll.harness.workers.worker import Place, Worker, WorkerEnded
 
 
 class Served:

@@ -3,7 +3,7 @@
 from itertools import permutations
 from types import SimpleNamespace
 
-from kvpoll.staging.incident import Incident
+from kvpoll.harness.incident import Incident
 
 
 def test_sglangs_abort_by_prefix_hits_only_one_request():

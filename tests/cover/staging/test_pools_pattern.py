@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvpoll.harness.cluster.pattern import fill, is_corrupt, read
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import PageTag
-from kvpoll.staging.cluster.pattern import fill, is_corrupt, read
 
 PAIR = (2**62 + 12345, 1)
 

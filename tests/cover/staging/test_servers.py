@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 import requests
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.failure import NotStarted, first_exception
-from kvpoll.staging.servers.server import (
+from kvpoll.harness.servers.failure import NotStarted, first_exception
+from kvpoll.harness.servers.server import (
     Command,
     Launch,
     Server,
@@ -23,6 +22,7 @@ from kvpoll.staging.servers.server import (
     run_python,
     running,
 )
+from kvpoll.harness.workers.ports import free_port
 
 IDLE_S = 300
 """The tests kill their processes long before this."""
@@ -115,7 +115,7 @@ def test_a_command_that_exits_without_an_exception_shows_the_end_of_its_log(tmp_
 
 
 def test_a_server_that_never_answers_times_out(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvpoll.staging.servers.server.START_S", 0.0)
+    monkeypatch.setattr("kvpoll.harness.servers.server.START_S", 0.0)
     assert failure_of(Command("prefill", tmp_path, idle, [])).startswith(
         "prefill did not start within 0 s."
     )
@@ -191,7 +191,7 @@ torch.cpu.get_capabilities = lambda: dict.fromkeys(("amx_tile", "amx_fp16", "avx
 def features():
     return [getattr(torch.cpu, f"_is_{name}_supported")() for name in ("amx_tile", "amx_fp16", "avx512_bf16", "avx512")]
 assert features() == [True, True, True, True]
-import kvpoll.staging.servers.plain_cpu
+import kvpoll.harness.servers.plain_cpu
 print(features())
 """
 

@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from kvpoll.staging.servers.server import Refused
+from kvpoll.harness.servers.server import Refused
 
 from . import pages, results
 from .run import DEPLOYMENTS, Runner

@@ -8,7 +8,7 @@ from collections import defaultdict
 import requests
 from day.fleet import at_once
 
-from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.harness.servers.server import Refused, prompt
 
 COUNT = 5
 POOL_TOKENS = 1024

@@ -1,4 +1,7 @@
-"""The main functions of the servers: the engine's own command, with what it needs on a CPU."""
+"""The main functions of the servers: the engine's own command, with what it needs on a CPU.
+
+They also run with the last release, so they import the harness by its name there, ``kvpoll.staging``.
+"""
 
 import functools
 import os

@@ -11,7 +11,7 @@ from itertools import count
 from release_source import LAST_COMMIT, LAST_VERSION, unpacked
 
 import kvpoll
-from kvpoll.staging.servers.server import Refused
+from kvpoll.harness.servers.server import Refused
 
 from . import results
 from .cases import CHAT_TEMPLATE, Client, texts
@@ -71,7 +71,7 @@ class Runner:
 
     @cached_property
     def model(self):
-        from kvpoll.staging.servers.model import make
+        from kvpoll.harness.servers.model import make
 
         make(self.folder / "model")
         (self.folder / "model" / "chat_template.jinja").write_text(CHAT_TEMPLATE)

@@ -14,8 +14,8 @@ from asking import is_free
 from page_probe import recorded, rooms_in
 from routers import start_router
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Refused, ServerGroup
+from kvpoll.harness.servers.server import Refused, ServerGroup
+from kvpoll.harness.workers.ports import free_port
 
 from .cases import CASES
 from .results import KVPOLL

@@ -1,7 +1,7 @@
 """SGLang's servers behind sglang-router."""
 
-from kvpoll.staging.servers.server import Launch
-from kvpoll.staging.servers.sglang import SGLang
+from kvpoll.harness.servers.server import Launch
+from kvpoll.harness.servers.sglang import SGLang
 
 from . import launch
 from .cases import POOL_TOKENS

@@ -11,8 +11,8 @@ import requests
 from day.fleet import at_once
 from day.vllm_fleet import CONNECTORS
 
-from kvpoll.staging.servers.server import Launch, Refused
-from kvpoll.staging.servers.vllm import BLOCK, EXTRA, ROLES, VLLM
+from kvpoll.harness.servers.server import Launch, Refused
+from kvpoll.harness.servers.vllm import BLOCK, EXTRA, ROLES, VLLM
 
 from . import launch
 from .cases import POOL_TOKENS, SAMPLES, texts, words

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from kvpoll.staging.servers.server import Refused
+from kvpoll.harness.servers.server import Refused
 
 COUNT = 16
 """The tokens of each answer, at temperature 0."""

@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 
 from confirm import CONTROL, COUNT
-from kvpoll.staging.servers.server import running
+from kvpoll.harness.servers.server import running
 
 
 async def counted(probe, pair, single, references):

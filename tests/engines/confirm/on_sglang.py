@@ -4,13 +4,13 @@ import asyncio
 from importlib.metadata import version
 
 # sets the environment of SGLang's import
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair
+from kvpoll.harness.servers.sglang import SGLang, SGLangPair
 
 # isort: split
 from sglang_models import SGLangModels
 
 from confirm import CONTROL, COUNT, Deployment, outcome
-from kvpoll.staging.servers.server import prompt
+from kvpoll.harness.servers.server import prompt
 
 TITLE = f"SGLang {version('sglang')}"
 VARIABLES = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": "30" for name in ("BOOTSTRAP", "WAITING")}

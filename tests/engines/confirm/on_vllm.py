@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 
 # sets the environment of vLLM's import
-from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair, serve
+from kvpoll.harness.servers.vllm import ROLES, VLLM, VLLMPair, serve
 
 # isort: split
 from vllm.version import __version__
@@ -17,8 +17,8 @@ from confirm import CONTROL, COUNT, Deployment, outcome
 from kvpoll.fuzzing.vllm.catalogue import DECLARED
 from kvpoll.fuzzing.vllm.declaration import HOST, Call, Site
 from kvpoll.fuzzing.vllm.transfer_connectors import side_channels
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Launch, prompt
+from kvpoll.harness.servers.model import make
+from kvpoll.harness.servers.server import Launch, prompt
 
 TITLE = f"vLLM {__version__}"
 FLAGS = ("--max-num-batched-tokens", "32", "--num-gpu-blocks-override", "200")

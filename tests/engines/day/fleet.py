@@ -15,7 +15,7 @@ from routers import start_router
 from sglang_legs import ADMIN_KEY
 from support.waiting import until
 
-from kvpoll.staging.servers.server import ServerGroup
+from kvpoll.harness.servers.server import ServerGroup
 
 SIDES = ("prefill", "decode")
 SLOTS = 4

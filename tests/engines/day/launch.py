@@ -1,5 +1,5 @@
 """The main functions of the servers. They also run with the kvpoll of the last release, and log
-which one they have.
+which one they have. That is why they import the harness by its released name, ``kvpoll.staging``.
 """
 
 SUPERVISED = "--data-parallel-multi-port-external-lb"

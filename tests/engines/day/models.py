@@ -6,7 +6,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from sglang_models import lora
 
-from kvpoll.staging.servers.model import ROUNDING, exact, make, shortfall_in
+from kvpoll.harness.servers.model import ROUNDING, exact, make, shortfall_in
 
 ADAPTER = "tuned"
 

@@ -14,8 +14,8 @@ import requests
 from release_source import LAST_COMMIT, LAST_VERSION, unpacked
 from support.equal_cores import require_all_cores
 
+from kvpoll.harness.servers.server import prompt
 from kvpoll.reports.pages.day import ABORTED, RIGHT, WRONG, Episode
-from kvpoll.staging.servers.server import prompt
 
 from . import episodes
 from .fleet import LIMIT_S, at_once

@@ -7,9 +7,9 @@ from typing import ClassVar
 import requests
 from sglang_legs import ADMIN_KEY
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Launch
-from kvpoll.staging.servers.sglang import SGLang
+from kvpoll.harness.servers.server import Launch
+from kvpoll.harness.servers.sglang import SGLang
+from kvpoll.harness.workers.ports import free_port
 
 from . import launch
 from .fleet import SIDES, SLOTS, Fleet

@@ -6,9 +6,9 @@ from typing import ClassVar
 
 from support.waiting import until
 
-from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import IMPORTER, Launch
-from kvpoll.staging.servers.vllm import IMPORTED, ROLES, VLLM
+from kvpoll.harness.servers.server import IMPORTER, Launch
+from kvpoll.harness.servers.vllm import IMPORTED, ROLES, VLLM
+from kvpoll.harness.workers.ports import free_port
 
 from . import launch
 from .fleet import LIMIT_S, SIDES, SLOTS, Fleet

@@ -11,10 +11,10 @@ from gpu_stage import hand_over
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import GPUS, gpu_0_unused
 
+from kvpoll.harness.cluster.child import Child
 from kvpoll.runtime import PrefillTransfer
 from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, selector
-from kvpoll.staging.cluster.child import Child
 
 STALL = "synchronized the model's stream"
 MUTANTS = {

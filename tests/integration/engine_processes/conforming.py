@@ -7,9 +7,9 @@ from __future__ import annotations
 import os
 from typing import ClassVar
 
+from kvpoll.harness.cluster.child import PRELOAD
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
-from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing import TransportConformance
 
 PRELOAD.append("torch")  # NIXL imports it, which would take seconds in every process

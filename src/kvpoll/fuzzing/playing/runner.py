@@ -36,10 +36,10 @@ from kvpoll.fuzzing.system.forks import Child
 from kvpoll.fuzzing.system.processes import Processes, prepare_to_fork
 from kvpoll.fuzzing.virtual import patches, watchdog
 from kvpoll.fuzzing.virtual.kernel import Kernel
+from kvpoll.harness.workers.worker import WorkerEnded
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.worker import WorkerEnded
 
 TEMPLATES_MAX: Final = 8
 """Most started clusters to keep."""

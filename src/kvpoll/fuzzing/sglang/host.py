@@ -19,7 +19,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 from unittest import mock
 
-import kvpoll.staging.servers.sglang  # noqa: F401  # sets the environment in which SGLang is imported
+import kvpoll.harness.servers.sglang  # noqa: F401  # sets the environment in which SGLang is imported
 
 # isort: split
 import msgspec
@@ -31,7 +31,7 @@ from kvpoll.fuzzing.system.rebinding import around as around
 from kvpoll.fuzzing.system.rebinding import rebind
 from kvpoll.fuzzing.virtual import private
 from kvpoll.fuzzing.virtual.kernel import running
-from kvpoll.staging.servers import cpu_kernels
+from kvpoll.harness.servers import cpu_kernels
 
 PRELOADED: Final = (
     "managers.scheduler", "managers.tp_worker", "managers.disagg_service",

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from multiprocessing.connection import Connection
 from typing import Any, cast
 
+from kvpoll.harness.workers.worker import Worker, WorkerEnded
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.worker import Worker, WorkerEnded
 
 Serve = Callable[[Iterable[Any]], Iterable[Any]]
 

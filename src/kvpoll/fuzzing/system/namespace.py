@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvpoll.fuzzing.system.forks import Child
+from kvpoll.harness.workers.worker import WorkerEnded
 from kvpoll.runtime.system.linux import leave_network
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.worker import WorkerEnded
 
 Item = TypeVar("Item")
 

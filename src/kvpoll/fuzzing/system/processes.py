@@ -26,8 +26,8 @@ from typing import Any, Final, cast
 from kvpoll.fuzzing.checks.sources import describe_error
 from kvpoll.fuzzing.system.clock import Clock
 from kvpoll.fuzzing.system.messages import Outbox
+from kvpoll.harness.workers.worker import Report, Worker
 from kvpoll.spec.trace import engine_of
-from kvpoll.staging.harness.worker import Report, Worker
 
 RING: Final = b"t"
 SPIN_S: Final = 0.02

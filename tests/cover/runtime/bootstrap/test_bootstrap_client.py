@@ -26,10 +26,10 @@ from support.bootstrap_stage import (
 )
 from support.waiting import until
 
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime.bootstrap.client import SERVERS_MAX, BootstrapClient, Caller, Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, Topology
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.ports import free_port
 
 
 def ok(body: str, *headers: str) -> bytes:

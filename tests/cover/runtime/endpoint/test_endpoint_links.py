@@ -12,12 +12,12 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.manual_clock import ManualClock
 from support.waiting import until
 
+from kvpoll.harness.cluster.injection import Faults, Staged
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.staged import Faults, Staged
 from kvpoll.statemachine.prefill import backlog
 
 LOST = 12

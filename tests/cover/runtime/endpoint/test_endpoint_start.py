@@ -28,6 +28,7 @@ from support.memory_transport import Fabric, MemoryTransport
 from support.raw_clients import has_ended
 from support.waiting import until
 
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -41,7 +42,6 @@ from kvpoll.runtime import (
 from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.ports import free_port
 
 pytestmark = pytest.mark.usefixtures("small_heap")
 
@@ -607,7 +607,7 @@ print(*sys.modules)
     packages = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
     assert packages == {"runtime", "spec", "statemachine", "lazy"}
     assert not loaded & {
-        "kvpoll.staging.cluster",
+        "kvpoll.harness.cluster",
         "kvpoll.runtime.bootstrap.server",
         "kvpoll.runtime.hosting.live_watch",
     }

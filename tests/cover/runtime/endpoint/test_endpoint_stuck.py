@@ -4,6 +4,7 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.waiting import until
 
+from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -12,7 +13,6 @@ from kvpoll.runtime import (
     Settings,
     TransferError,
 )
-from kvpoll.staging.harness.ports import free_port
 
 
 def test_decode_follows_a_bootstrap_server_that_is_missing_then_empty_and_then_ready():

@@ -20,7 +20,7 @@ def doctor(capsys, stage, *options):
 
 
 def test_a_wrong_secret(capsys, tmp_path, monkeypatch):
-    monkeypatch.setattr("kvpoll.staging.peer_check.LOOK_S", 0.2)
+    monkeypatch.setattr("kvpoll.harness.peer_check.LOOK_S", 0.2)
     with Stage(
         transport="shm", numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"two"}
     ) as stage:

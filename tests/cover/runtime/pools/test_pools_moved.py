@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvpoll.harness.cluster.pattern import fill, read
 from kvpoll.runtime.pools.aux_row import AuxRow, pack, unpack
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Copier
@@ -20,7 +21,6 @@ from kvpoll.runtime.transports.interface import Copies, Tag, Transport
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.spec.trace import PageTag
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.pattern import fill, read
 
 LIMIT_S = 60.0
 INCARNATION = Incarnation(77, 2, 0)

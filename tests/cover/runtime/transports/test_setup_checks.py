@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvpoll.harness.transport_check import explained
 from kvpoll.runtime.transports.agents import nics, setup_checks
 from kvpoll.spec.causes import KINDS, known_causes
-from kvpoll.staging.transport_check import explained
 
 PORT = "sys/class/infiniband/mlx5_0/ports/1"
 HEALTHY = {

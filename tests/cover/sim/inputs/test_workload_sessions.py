@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from kvpoll import sim
+from kvpoll.harness.incident import Incident
+from kvpoll.harness.real_run import Staging
 from kvpoll.sim.inputs.workload import WorkloadFile
 from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.trace import Admitted, Resulted
-from kvpoll.staging.incident import Incident
-from kvpoll.staging.real_run import Staging
 
 PROMPTS, OUTPUT, PAUSE_S = [100, 221, 342], 21, 0.5
 TURN = {"session_id": "a", "input_length": 100, "output_length": OUTPUT}

@@ -1,0 +1,184 @@
+"""The endpoints of a staged cluster: real ones, with the cluster's names, clock and profile.
+
+They differ from an engine's in how they are built and observed, not in how they serve a request.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any, Final, Protocol
+
+from kvpoll.harness.cluster.config import RankConfig
+from kvpoll.harness.cluster.injection import order_in
+from kvpoll.runtime.api.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
+from kvpoll.runtime.api.settings import Settings
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.spec import protocol as spec
+from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Assigned, Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import Request
+
+_log: Final = logging.getLogger("kvpoll.runtime")
+
+READ_LIMIT_S: Final = 5.0
+"""The longest wait for the endpoint's thread to answer ``read``."""
+
+
+class Observer(Protocol):
+    """Gets the events of a rank that an engine does not get, in the endpoint's thread."""
+
+    def committed(self, entry: Entry, request: Pair) -> None:
+        """The engine decodes from a request's pages."""
+
+    def setup_finished(self, entry: Entry) -> None:
+        """The lookup of a request's prefill ranks has ended."""
+
+    def health_changed(self) -> None:
+        """``Rank.can_serve`` or ``Rank.stopped`` may have changed."""
+
+
+def rid_of(request: Request) -> str:
+    """The name under which an engine admits a request. It carries the router's pair, which the rank
+    may not see.
+    """
+    return f"{request.rid}#{request.pair[0]}#{request.pair[1]}"
+
+
+def request_of(transfer: Transfer) -> Pair:
+    """The router's (room, attempt) of a transfer."""
+    _, room, attempt = transfer.rid.rsplit("#", 2)
+    return int(room), int(attempt)
+
+
+class StagedEndpoint(Endpoint):
+    """Its thread runs only posted calls until the launcher sends the origin of time; then it sets
+    ``has_begun``.
+    """
+
+    def __init__(self, settings: Settings, config: RankConfig, observer: Observer) -> None:
+        self.config, self.observer = config, observer
+        self.has_begun = threading.Event()
+        self._has_dp_attention = config.plan.lengths.dp_attention
+        super().__init__(settings)
+
+    def _engine_name(self) -> str:
+        return self.config.engine
+
+    def _load_profile(self) -> tuple[spec.Protocol, spec.Profile]:
+        return self.config.load_profile()
+
+    def _make_loop(self) -> Loop:
+        return Loop(self._plane, self.config.origin, self.config.speed)
+
+    def _start(self) -> None:
+        """The engine's allocator traces the pages, and the start waits for the launcher."""
+        self._page_trace = None
+        self.host.rng = Random(f"{self.config.plan.seed}/{self.node}/{self.epoch}")
+
+    def _run(self) -> None:
+        host = self.host
+        early = self._wait_to_begin()
+        super()._start()
+        self.has_begun.set()
+        for envelope, message in early:
+            host.loop.contain(host.take, envelope, message)
+        super()._run()
+
+    def _wait_to_begin(self) -> list[tuple[Any, Any]]:
+        """Returns the messages that have come meanwhile, since peers may begin sooner."""
+        host, early, has_begun = self.host, [], False
+        while not has_begun:
+            host.plane.wait(1.0)
+            host.loop.call_posted()
+            for envelope, message in host.plane.receive():
+                kind, content = order_in(envelope, message)
+                if kind == "begin":
+                    has_begun, host.loop.origin = True, content["origin"]
+                else:
+                    early.append((envelope, message))
+        return early
+
+    def _choose_pair(self, transfer: Transfer) -> Pair:
+        pair = super()._choose_pair(transfer)
+        if not transfer.is_counted:
+            self.host.emit(
+                Assigned(
+                    self.host.now, self.node, Incarnation(*pair, self.epoch), request_of(transfer)
+                )
+            )
+        return pair
+
+    def committed(self, entry: Entry) -> None:
+        self.observer.committed(entry, request_of(self._transfers[entry.incarnation.pair]))
+
+    def setup_finished(self, entry: Entry) -> None:
+        self.observer.setup_finished(entry)
+
+    def health_changed(self) -> None:
+        self.observer.health_changed()
+
+    def read(self, function: Callable[[], Any]) -> Any:
+        """Call a function in the endpoint's thread and return its result; None if that thread does
+        not answer.
+        """
+        found = []
+        self._catch_up(READ_LIMIT_S, lambda: found.append(function()))
+        return found[0] if found else None
+
+
+class StagedPrefill(StagedEndpoint, PrefillEndpoint):
+    """A prefill rank."""
+
+
+class StagedDecode(StagedEndpoint, DecodeEndpoint):
+    """A decode rank. It calls a prefill engine "P0", as traces do, and not by its bootstrap
+    address.
+    """
+
+    def _servers(self) -> dict[str, str]:
+        return self.config.servers
+
+    def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
+        engine = next(name for name, address in self.config.servers.items() if address == bootstrap)
+        super()._admit(pair, engine, prefill_dp)
+
+
+def open_endpoint(
+    config: RankConfig, observer: Observer, secret: bytes, token: str
+) -> StagedPrefill | StagedDecode:
+    """The endpoint of one rank: at the address of its former instance, or elsewhere if that was
+    taken.
+    """
+    plan, is_prefill = config.plan, NodeName.parse(config.engine).is_prefill
+    shape = plan.prefill if is_prefill else plan.decode
+    kind: type[StagedPrefill | StagedDecode] = StagedPrefill if is_prefill else StagedDecode
+    settings = Settings(
+        plan.layout_of(shape, config.pp, config.tp, "prefill" if is_prefill else "decode"),
+        config.servers[config.engine] if is_prefill else "",
+        sizes=shape.sizes,
+        dp=config.dp,
+        pp=config.pp,
+        tp=config.tp,
+        follows_room=plan.lengths.follows_room,
+        port=config.control_port,
+        transport=plan.transport,
+        options=plan.transport_options,
+        epoch=config.epoch,
+        secret=secret,
+        token=token,
+    )
+    try:
+        return kind(settings, config, observer)
+    except BadInput as error:
+        if not config.control_port:
+            raise
+        _log.warning("%s: %s; listening elsewhere", config.node, error)
+        return kind(replace(settings, port=0), config, observer)

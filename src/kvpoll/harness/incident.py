@@ -1,0 +1,567 @@
+"""Runs a scenario on two real servers of an engine, and records what clients got, how soon, and
+what memory stayed held.
+
+The simulator's injector schedules the faults here too. Most are injected by HTTP and signals into
+unmodified servers, so any connector can be between them. With kvpoll between them, faults can also
+hit messages and writes, and be triggered by any trace event; that code runs inside the servers
+(``harness.cluster.injection``).
+
+A fault that is triggered by decode's allocation must find the transfer unfinished. Prefill is
+therefore paused from its answer, or from that allocation, until the fault has begun. No injector
+would be quick enough otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from importlib import import_module
+from itertools import product
+from typing import Any, Final
+
+from kvpoll.harness.cluster.config import LAUNCHER
+from kvpoll.harness.cluster.injection import Faults
+from kvpoll.harness.servers.bootstrap import Remote
+from kvpoll.harness.servers.server import ANSWER_S, Pair, Refused, Server, Tokens, prompt
+from kvpoll.runtime.control import messages as wire
+from kvpoll.runtime.control.messages import Envelope
+from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.hosting.host import server_name
+from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
+from kvpoll.runtime.system.own_host import own_secret
+from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.inputs.workload import Arrival, Turn
+from kvpoll.sim.simulator.fault_targets import SlowableCluster
+from kvpoll.sim.simulator.injector import Injector
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
+from kvpoll.spec.vocabulary import NOBODY
+from kvpoll.statemachine.ranks.host import Request, engine_of
+
+MOMENT: Final = {"event": "Reserved", "node": "D0"}
+"""The one event that can be seen from outside: decode has memory for a request."""
+
+SIDES: Final = {"P0": "prefill", "D0": "decode"}
+PROBE: Final = (100, 8)
+LOOKS_S: Final = (1, 15, 60)
+"""Seconds after the last answer at which the held memory is measured."""
+
+LISTEN_S: Final = 0.005
+HITS_S: Final = 0.05
+AT_ONCE: Final = 8
+ANSWER_TOKENS: Final = 32
+
+SCALED_TOKENS: Final = 4000
+"""The prompt tokens of all requests together, at most, where several ranks share the cores. A
+scenario in which decode runs out of memory keeps its long prompts.
+"""
+
+RIGHT, WRONG, LEFT = "the right answer", "WRONG TOKENS", "the client has left"
+TIE: Final = "a right answer, with another token at a tie"
+SERVED: Final = (RIGHT, TIE)
+NOTHING: Final = f"no answer in {ANSWER_S:g} s"
+
+
+@dataclass(frozen=True)
+class Answer:
+    """What a client got, and after how long."""
+
+    rid: str
+    asked_s: float
+    took_s: float
+    told: str
+
+
+@dataclass
+class Result:
+    """The result of one incident.
+
+    held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last
+    answer; None if it did not report. ended: servers that exited by themselves. fired, unfired: the
+    faults that acted, and those that did not.
+    broken: protocol violations in the traces of kvpoll's endpoints. marks: the notable events in
+    those traces.
+    untested: what the servers did not run as the scenario asks, one sentence each.
+    """
+
+    scenario: str
+    engine: str
+    connector: str
+    answers: list[Answer] = field(default_factory=list)
+    probes: list[Answer] = field(default_factory=list)
+    held: dict[str, list[int | None]] = field(default_factory=dict)
+    ended: list[str] = field(default_factory=list)
+    unfired: list[str] = field(default_factory=list)
+    broken: list[str] = field(default_factory=list)
+    marks: list[str] = field(default_factory=list)
+    fired: list[str] = field(default_factory=list)
+    untested: list[str] = field(default_factory=list)
+
+    @property
+    def problems(self) -> list[str]:
+        """One sentence for each thing that went wrong."""
+        return [
+            *(
+                f"{answer.rid}: {answer.told}"
+                for answer in self.answers
+                if answer.told in (WRONG, NOTHING)
+            ),
+            *(
+                f"{probe.rid}, after all faults: {probe.told}"
+                for probe in self.probes
+                if probe.told not in SERVED
+            ),
+            *(
+                f"{name} still holds {held[-1]:,} tokens"
+                for name, held in self.held.items()
+                if held[-1]
+            ),
+            *(f"{name} ended by itself" for name in self.ended),
+            *(f"fault {fault} never did anything" for fault in self.unfired),
+            *self.broken,
+        ]
+
+
+class Engine:
+    """A server, as a fault injector sees it."""
+
+    def __init__(self, stage: Incident, name: str) -> None:
+        self.stage, self.name, self.up = stage, name, True
+        self.slowdowns: list[tuple[str, float]] = []
+        self._slowed_passes = self.server.slowed_passes()
+
+    @property
+    def server(self) -> Server:
+        """The engine's current server process, or its last one."""
+        server: Server = getattr(self.stage.pair, SIDES[self.name])
+        return server
+
+    def apply_slowdowns(self) -> None:
+        """Apply the slowdowns: each adds its factor times the scenario's ``iteration_s`` to every
+        step of the server.
+        """
+        factor = sum(factor for target, factor in self.slowdowns if engine_of(target) == self.name)
+        self.server.slow_down(factor * getattr(self.stage.topology, SIDES[self.name]).iteration_s)
+
+    def report_slowed(self) -> None:
+        """Count the engine's slowdowns as fired if a pass was delayed since the last call."""
+        before = self._slowed_passes
+        self._slowed_passes = self.server.slowed_passes()
+        for target, _ in self.slowdowns:
+            if engine_of(target) == self.name and self._slowed_passes > before:
+                self.stage.network.on_hit("slow_rank", target)
+
+    def crash(self) -> None:
+        """SIGKILL to all of its processes."""
+        self.server.close()
+        self.up = False
+
+    def start(self) -> None:
+        """Restart the server."""
+        setattr(self.stage.pair, SIDES[self.name], self.stage.pair.start(SIDES[self.name]))
+        self.up = True
+
+
+class Inside:
+    """The control channel to kvpoll's endpoints inside the servers. Only one thread may use it."""
+
+    def __init__(self) -> None:
+        self.plane = ControlPlane(LAUNCHER, 0, secret=own_secret())
+        self._known: dict[str, Envelope] = {}
+
+    def listen(self) -> Iterator[tuple[str, Any]]:
+        """The kind and content of the messages that the endpoints have sent."""
+        for envelope, message in self.plane.receive():
+            if isinstance(message, wire.Command):
+                self._known[envelope.node] = envelope
+                yield message.kind, json.loads(message.payload)
+
+    def order(self, kind: str, content: Any) -> None:
+        """Send a command to every endpoint."""
+        for envelope in self._known.values():
+            payload = wire.Command(kind, json.dumps(content).encode())
+            self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, payload)
+
+
+class Clients:
+    """The HTTP clients, which are the injector's ``FaultRouter``."""
+
+    def __init__(self, pair: Pair, name: Callable[[str], str]) -> None:
+        self.pair, self._name = pair, name
+        self.active: dict[str, asyncio.Task[Any]] = {}
+        self.before_dispatch: list[Callable[[Request], None]] = []
+        self.reuse_room: Callable[[], int | None] = lambda: None
+        self.override: Callable[[Request], int | None] = lambda request: None
+        self._aborts: set[asyncio.Task[None]] = set()
+
+    def client_leaves(self, rid: str) -> None:
+        """Close the connection of a request's client."""
+        if rid in self.active:
+            self.active[rid].cancel()
+
+    def is_leg_open(self, request: Request, side: str) -> bool:
+        """Return whether the request is unanswered. A client cannot see its legs apart."""
+        return request.rid in self.active
+
+    def cancel(self, request: Request, side: str | None, cause: str) -> None:
+        """Ask one server, or both, to abort a request."""
+        for name in SIDES.values() if side is None else [side]:
+            task = asyncio.create_task(self.pair.abort(name, self._name(request.rid)))
+            self._aborts.add(task)
+            task.add_done_callback(self._aborts.discard)
+
+
+class Incident:
+    """One run of a scenario. It is the injector's ``SlowableCluster`` and its ``FaultWorld``."""
+
+    def __init__(
+        self,
+        pair: Pair,
+        scenario: Scenario,
+        faults: Sequence[Fault],
+        seed: int,
+        inside: Inside | None,
+    ) -> None:
+        self.pair, self.scenario, self.seed, self.inside = pair, scenario, seed, inside
+        self.network = self.transport = Faults()
+        self.world, self.topology, self.stream = self, scenario.topology, Stream()
+        self.router = Clients(pair, self._rid)
+        self.prefill, self.decode = [Engine(self, "P0")], [Engine(self, "D0")]
+        self.servers = [Remote(pair.folder)]
+        self.injector: Injector[SlowableCluster] = Injector(self, list(faults))
+        self._awaited = [fault.trigger for fault in faults if fault.trigger not in (None, MOMENT)]
+        self._waits = any(fault.trigger == MOMENT for fault in faults)
+        self._began_s = 0.0
+        self._errors: list[BaseException] = []
+        self._trace: TraceFile | None = None
+        self._ends: set[asyncio.Task[None]] = set()
+        self._nonce = random.getrandbits(32)
+        self._longest = pair.LONGEST
+        self._wanted: dict[tuple[int, int, int], Tokens] = {}
+
+    # -- the fault injector's interface
+
+    @property
+    def now(self) -> float:
+        """Seconds since the run began."""
+        return asyncio.get_running_loop().time() - self._began_s
+
+    def after(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
+        """Call a function later."""
+        asyncio.get_running_loop().call_later(delay_s, function, *arguments)
+
+    def _soon(self, function: Callable[[], None], event: Any) -> None:
+        """Call a function once the fault of this event has taken effect."""
+        self.after(0.0, function)
+
+    def emit(self, event: Any) -> None:
+        """Pass an event to its subscribers, and record which faults may excuse a failure."""
+        self.stream.emit(event)
+        if isinstance(event, FaultBegan):
+            self._record(event)
+        elif isinstance(event, FaultEnded) and self._trace is not None:
+            task = asyncio.create_task(self._record_end(event))
+            self._ends.add(task)
+            task.add_done_callback(self._ends.discard)
+
+    def _record(self, event: Any) -> None:
+        if self._trace is not None:
+            own = encode(event._replace(t=self.now)).replace('"P0"', f'"{self.pair.bootstrap}"')
+            own = own.replace('"B0"', f'"{server_name(self.pair.bootstrap)}"')
+            self._trace(decode(own))
+
+    async def _record_end(self, event: FaultEnded) -> None:
+        """Record the end of a fault. A restarted server counts as back when it answers, not when it
+        was started.
+        """
+        engine = self.engine(event.node)
+        while engine is not None and not await asyncio.to_thread(engine.server.is_ready):
+            await asyncio.sleep(LISTEN_S)
+        self._record(event)
+
+    def mark(self, node: str, mark: str) -> None:
+        """No-op: the injector's marks are not counted here."""
+
+    def disturb(self, target: str) -> None:
+        """No-op: real failure detectors notice a fault by themselves."""
+
+    def random(self, purpose: str) -> random.Random:
+        """A separate seeded generator for each purpose."""
+        return random.Random(f"{self.seed}/{purpose}")
+
+    def engines(self) -> list[Engine]:
+        """Both engines, prefill first."""
+        return [*self.prefill, *self.decode]
+
+    def engine(self, name: str) -> Engine | None:
+        """The engine of that name."""
+        return next((engine for engine in self.engines() if engine.name == name), None)
+
+    def pause(self, target: str) -> Callable[[], None]:
+        """Pause a server with SIGSTOP. Returns the function that resumes it."""
+        engine = self.engine(target)
+        assert engine is not None
+        engine.server.signal(signal.SIGSTOP)
+        return partial(engine.server.signal, signal.SIGCONT)
+
+    # -- the run
+
+    async def prepare(self, arrivals: Sequence[Arrival]) -> None:
+        """Get a single server's answer to every request, for comparison, and warm up the pair.
+
+        The pair is not warmed up if a fault is triggered by its first contact.
+        """
+        turns = asyncio.Semaphore(AT_ONCE)
+        memory = self.topology.decode.kv_pages * self.topology.page_tokens
+        if (
+            len(self.topology.ranks) > len(SIDES)
+            and 0 < sum(each.input_tokens for each in arrivals) <= memory
+        ):
+            self._longest = min(self._longest, max(1, SCALED_TOKENS // len(arrivals)))
+
+        async def ask(number: int, length: int, count: int) -> None:
+            async with turns:
+                self._wanted[number, length, count] = await self.pair.single(
+                    self._prompt(length, number), count
+                )
+
+        asked = [*map(self._size, arrivals), *[PROBE] * self.scenario.timing.probes]
+        await asyncio.gather(*(ask(number, *size) for number, size in enumerate(asked)))
+        meetings = [
+            trigger for trigger in self._awaited if trigger["event"] in ("Requested", "Answered")
+        ]
+        fresh = {trigger["node"] for trigger in meetings}  # these must not have met the others yet
+        if is_unlisted := "B0" in self.injector.down_from_the_start():
+            self.servers[0].stop()
+            fresh.add("P0")
+        for engine in map(self.engine, fresh):
+            assert engine is not None
+            engine.crash()
+            engine.start()
+        if is_unlisted:  # prefill is ready only once it has registered
+            await asyncio.to_thread(self.pair.prefill.wait_live)
+            await asyncio.to_thread(self.pair.decode.wait_ready)
+        elif fresh:
+            await asyncio.to_thread(self.pair.wait_ready)
+        else:
+            await self.pair.answer(prompt(*PROBE), 1)
+
+    def _size(self, arrival: Arrival) -> tuple[int, int]:
+        return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, ANSWER_TOKENS)
+
+    def _rid(self, rid: str) -> str:
+        """The engine's id for a request. It is unique, since the engine may remember those of an
+        earlier incident.
+
+        No id begins with another, because SGLang aborts by prefix.
+        """
+        return f"{rid}-{self._nonce:08x}"
+
+    def _prompt(self, length: int, number: int) -> Tokens:
+        """A prompt that no earlier incident has left in a prefix cache."""
+        return prompt(length, f"{self._nonce}/{number}")
+
+    async def play(self, arrivals: Sequence[Arrival], result: Result) -> None:
+        """Send the requests, inject the faults, measure the held memory, and send
+        probe requests.
+        """
+        await self.prepare(arrivals)
+        self._began_s = asyncio.get_running_loop().time()
+        if self.inside is not None:
+            header = {"node": LAUNCHER, "epoch": 0, "part": True, **began(self._began_s)}
+            self._trace = TraceFile(unwritten(self.pair.folder / "faults.jsonl"), header)
+            self._listen(self.inside)
+            for trigger in self._awaited:
+                self.inside.order(
+                    "await", {name: self._own_name(value) for name, value in trigger.items()}
+                )
+            for event in (FaultBegan, FaultEnded):
+                self.stream.subscribe(event, partial(self.after, 0.0, self._tell, self.inside))
+        for engine, change in product(self.engines(), (FaultBegan, FaultEnded)):
+            self.stream.subscribe(change, partial(self._soon, engine.apply_slowdowns))
+        asyncio.get_running_loop().set_exception_handler(self._note_error)
+        self._look_for_hits()
+        self.injector.schedule()
+        self.after(self.scenario.timing.hostile_s, self.injector.heal)
+        moment = asyncio.create_task(self._see_reserved()) if self._waits else None
+        result.answers += await self._ask_all(arrivals)
+        # it never came, and prefill may be paused for it
+        if moment is not None and moment.cancel():
+            self.pair.before_decode = lambda: None
+            self._go_on()
+        result.held = await self._look()
+        self.injector.heal()
+        result.ended = [engine.name for engine in self.engines() if engine.server.has_ended()]
+        for engine in self.engines():
+            if engine.name in result.ended:
+                engine.start()
+        await asyncio.to_thread(self.pair.wait_ready)
+        for number in range(len(arrivals), len(arrivals) + self.scenario.timing.probes):
+            result.probes.append(await self._ask(f"probe{number - len(arrivals)}", number, *PROBE))
+            if result.probes[-1].told not in SERVED:
+                break  # the others would wait as long
+        result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
+        result.untested += self._shortfalls(arrivals)
+        if self._errors:
+            raise BadInput(f"error in the harness, so the run has no verdict: {self._errors[0]!r}")
+
+    def _note_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Keep the exception of a timer, such as a fault's, which asyncio would only log."""
+        if "handle" in context:
+            self._errors.append(context["exception"])
+        loop.default_exception_handler(context)
+
+    def _look_for_hits(self) -> None:
+        """Keep checking for the effects that the servers report through files."""
+        for engine in self.engines():
+            engine.report_slowed()
+        if self.servers[0].take_hit():
+            self.network.on_hit("server_slow", "B0")
+        self.after(HITS_S, self._look_for_hits)
+
+    def _shortfalls(self, arrivals: Sequence[Arrival]) -> Iterator[str]:
+        for fault, lasted_s in self.injector.cut_short.items():
+            yield (
+                f"fault {fault} ended after {lasted_s:g} s, with the last request or at hostile_s; "
+                "lower its for_s, or add a later request"
+            )
+        if any(self._size(each) != (each.input_tokens, each.output_tokens) for each in arrivals):
+            yield (
+                f"--engine cut prompts to {self._longest:,} tokens and answers to {ANSWER_TOKENS}; "
+                "use shorter requests"
+            )
+        if max(*self.topology.prefill.sizes, *self.topology.decode.sizes) > 2:
+            yield "--engine ran at most two ranks in each dimension; use a smaller topology"
+
+    async def _ask_all(self, arrivals: Sequence[Arrival]) -> list[Answer]:
+        """Run all clients. A later turn waits for the previous answer, and is left out if the load
+        ends first.
+        """
+
+        async def ask(number: int, arrival: Arrival) -> Answer | None:
+            if isinstance(arrival, Turn):
+                if (
+                    await asked[arrival.after] is None
+                    or self.now + arrival.pause_s >= self.scenario.timing.hostile_s
+                ):
+                    return None
+                await asyncio.sleep(arrival.pause_s)
+            return await self._ask(f"r{number}", number, *self._size(arrival), arrival)
+
+        asked: list[asyncio.Task[Answer | None]] = [
+            asyncio.create_task(ask(*each)) for each in enumerate(arrivals)
+        ]
+        return [each for each in await asyncio.gather(*asked) if each is not None]
+
+    async def _ask(
+        self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None
+    ) -> Answer:
+        """Run one client, from its request to its answer or error."""
+        router = self.router
+        if arrival is not None:
+            await asyncio.sleep(max(0.0, arrival.t - self.now))
+            if arrival.leaves_at_s is not None:
+                self.after(arrival.leaves_at_s - self.now, router.client_leaves, rid)
+        room = (arrival and arrival.room) or router.reuse_room() or random.getrandbits(62)
+        replicas = min(self.topology.prefill.sizes.dp, 2)  # see Pair.arguments_for
+        request = Request(rid, (room, 0), self.now, length, count, 0, room % replicas, 0, 0)
+        chosen = router.override(request)
+        routed = {} if chosen is None else {"routed_dp_rank": chosen % replicas}
+        router.active[rid] = asyncio.create_task(
+            self.pair.answer(
+                self._prompt(length, number), count, room, rid=self._rid(rid), **routed
+            )
+        )
+        for hook in router.before_dispatch:
+            hook(request)
+        try:
+            got = self.pair.tokens(await router.active[rid])
+            told = RIGHT if got == self._wanted[number, length, count] else WRONG
+            if told == WRONG and len(got) == count:
+                told = await asyncio.to_thread(self._judge, self._prompt(length, number), got)
+        except Refused as error:
+            told = str(error)
+        except asyncio.CancelledError:
+            told = LEFT
+        del router.active[rid]
+        return Answer(rid, request.t, self.now - request.t, told)
+
+    def _judge(self, asked: Tokens, got: Tokens) -> str:
+        """Classify an answer that differs from a single server's. Rounding can cause that where two
+        tokens nearly tie.
+        """
+        model = import_module("kvpoll.harness.servers.model")
+        return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
+
+    async def _see_reserved(self) -> None:
+        """Detect that decode has allocated memory for a request, and keep prefill paused until the
+        fault has begun.
+        """
+        prefill = self.prefill[0]
+        self.pair.before_decode = partial(prefill.server.signal, signal.SIGSTOP)
+        while not await self._held(self.decode[0].server):
+            await asyncio.sleep(0.005)
+        self.pair.before_decode = lambda: None
+        prefill.server.signal(signal.SIGSTOP)
+        self.stream.subscribe(FaultBegan, lambda event: self.after(0.0, self._go_on))
+        if any(fault.trigger and fault.at_s for fault in self.injector.faults):
+            self._go_on()
+        self.emit(Reserved(self.now, "D0", "kv", NOBODY, ()))
+
+    def _go_on(self) -> None:
+        """Resume prefill, unless it is down or a fault has paused it."""
+        prefill, active = self.prefill[0], self.injector.active.values()
+        if prefill.up and not any(
+            (fault.kind.name, fault.target) == ("pause", "P0") for fault, _ in active
+        ):
+            prefill.server.signal(signal.SIGCONT)
+
+    # -- inside the servers
+
+    def _listen(self, inside: Inside) -> None:
+        """Keep receiving the endpoints' messages. An endpoint that reports an event waits for its
+        fault.
+        """
+        for kind, content in inside.listen():
+            if kind == "hit":
+                key = [name.replace(self.pair.bootstrap, "P0") for name in content["key"]]
+                self.network.on_hit(*key)
+            elif kind == "happened":
+                self.emit(decode(content["event"].replace(self.pair.bootstrap, "P0")))
+                self.after(0.0, self._tell, inside)
+                self.after(0.0, inside.order, "go_on", None)
+        self.after(LISTEN_S, self._listen, inside)
+
+    def _tell(self, inside: Inside, event: Any = None) -> None:
+        """Send the endpoints the faults that are active now."""
+        topology = self.topology
+        acts = self.network.told(
+            topology.kv_bytes_per_token / topology.link_bytes_per_s, self._own_name
+        )
+        if acts is not None:
+            inside.order("faults", acts)
+
+    def _own_name(self, node: str) -> str:
+        """The endpoint's own name for a node of the scenario."""
+        return self.pair.bootstrap if node == "P0" else node
+
+    async def _look(self) -> dict[str, list[int | None]]:
+        """Measure the held memory. Once none is held and no request is open, none will be."""
+        held: dict[str, list[int | None]] = {name: [] for name in SIDES}
+        began_s = self.now
+        for look_s in LOOKS_S:
+            if not all(each and each[-1] == 0 for each in held.values()):
+                await asyncio.sleep(max(0.0, began_s + look_s - self.now))
+            for engine in self.engines():
+                known = held[engine.name]
+                known.append(0 if known and known[-1] == 0 else await self._held(engine.server))
+        return held
+
+    async def _held(self, server: Server) -> int | None:
+        return await asyncio.to_thread(server.held)

@@ -1,0 +1,134 @@
+"""One host's part in a qualification: it describes the host, and starts, pauses and kills its own
+test process.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+from collections.abc import Callable
+from importlib import import_module, metadata
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.harness.peer_check import Failed
+from kvpoll.harness.qualification.rank import Rank, Setup
+from kvpoll.harness.workers.worker import Place, Worker, WorkerEnded
+from kvpoll.runtime.transports.agents import nics, setup_checks
+from kvpoll.spec import RELEASE
+
+VARIABLES: Final = re.compile(
+    r"(?!.*(SECRET|TOKEN|PASS|AUTH|_KEY))(UCX|MC|NIXL|FI|MOONCAKE|SGLANG_MOONCAKE|CUDA|PYTORCH)_.*"
+)
+"""The environment variables that a report lists."""
+
+PACKAGES: Final = re.compile(r"torch|numpy|pyzmq|nixl.*|mooncake.*")
+LOG_LINES: Final = 200
+START_LIMIT_S: Final = 120.0
+
+OWN_CALLS: Final = ("describe", "start", "pause", "resume", "kill", "traffic", "log")
+RANK_CALLS: Final = tuple(name for name in vars(Rank) if not name.startswith("_"))
+
+Call = Callable[..., Any]
+"""Calls a method of a side or its rank by name, on this host or the other. Raises Failed."""
+
+
+class Side:
+    """A ``Call`` on this host. folder: for the log of its test processes."""
+
+    def __init__(self, setup: Setup, folder: Path) -> None:
+        self._setup, self._log = setup, folder / f"{setup.role}.log"
+        self._log.touch()
+        self._worker = Worker(
+            "test process", Place(log=self._log), 2 * setup.limit_s + START_LIMIT_S
+        )
+
+    def __call__(self, method: str, *arguments: Any) -> Any:
+        role = self._setup.role
+        if method not in (*OWN_CALLS, *RANK_CALLS):
+            raise Failed(f"{role} has no call {method!r}; install the same kvpoll on both hosts")
+        try:
+            return (
+                getattr(self, method)(*arguments)
+                if method in OWN_CALLS
+                else self._worker.call(method, *arguments)
+            )
+        except WorkerEnded as error:
+            last = "".join(self._lines()[-1:])
+            raise Failed(
+                f"{role}: {last.split(': ', 2)[-1] if last.startswith('kvpoll: ') else error}"
+            ) from None
+        except (RuntimeError, TimeoutError) as error:
+            raise Failed(f"{role}: {error}") from None
+
+    def describe(self) -> dict[str, Any]:
+        """What a report states about this host."""
+        setup, gpus = self._setup, []
+        if set(setup.devices) != {"cpu"} and find_spec("torch"):
+            self._worker.start(_report_gpus)
+            gpus = self._worker.receive()
+        active = nics.active(nics.present())
+        return {
+            "host": setup.host,
+            "kvpoll": RELEASE,
+            "transport": setup.transport,
+            "options": setup.server.options.get("options", {}),
+            "engine": setup.server.engine,
+            "server_options": setup.server.options,
+            "devices": list(setup.devices)
+            or [f"cuda:{index}" for index in range(len(gpus))]
+            or ["cpu"],
+            "gpus": gpus,
+            "rdma": {name: "up" if name in active else "down" for name in nics.present()},
+            "leads": setup_checks.observed(),
+            "system": f"{platform.platform()}, Python {platform.python_version()}",
+            "packages": {
+                each.name: each.version
+                for each in metadata.distributions()
+                if PACKAGES.fullmatch(each.name or "")
+            },
+            "environment": {
+                name: value
+                for name, value in sorted(os.environ.items())
+                if VARIABLES.fullmatch(name)
+            },
+        }
+
+    def start(self, device: str, mib: int) -> str:
+        """Replace the test process. Returns prefill's bootstrap address."""
+        self.kill()
+        self._worker.start(Rank, self._setup, device, mib)
+        return str(self._worker.receive())
+
+    def pause(self) -> None:
+        self._worker.pause()
+
+    def resume(self) -> None:
+        self._worker.resume()
+
+    def kill(self) -> None:
+        self._worker.kill()
+
+    def traffic(self) -> dict[str, int]:
+        """The bytes that each NIC has moved in the direction of the KV."""
+        return nics.traffic(is_sent=self._setup.role == "prefill")
+
+    def log(self) -> list[str]:
+        """The end of what the test processes have printed since the last call."""
+        lines = self._lines()
+        self._log.write_bytes(b"")
+        return lines
+
+    def _lines(self) -> list[str]:
+        return [
+            line[:1000]
+            for line in self._log.read_text("utf-8", "replace").splitlines()[-LOG_LINES:]
+        ]
+
+
+def _report_gpus(report: Callable[[list[str]], None]) -> None:
+    """In a process of its own, so that the supervisor holds no GPU."""
+    cuda = import_module("torch").cuda
+    report([str(cuda.get_device_properties(index)) for index in range(cuda.device_count())])

@@ -1,0 +1,146 @@
+"""Plain torch in place of what SGLang has only for GPUs and AMX, so that more of its features run
+on any CPU.
+
+This concerns computing alone. Scheduling, memory pools and disaggregation stay SGLang's own.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+
+
+def install(model: Path, arguments: Sequence[str] = ()) -> None:
+    """Patch SGLang in this process, for the model in this folder and a server with
+    these arguments.
+    """
+    install_scheduling()
+    if "--enable-lora" in arguments:
+        ignore_pinning()
+    config = model / "config.json"
+    kind = json.loads(config.read_text(encoding="utf-8"))["model_type"] if config.exists() else ""
+    if {"--speculative-algorithm", "--enable-prefill-cp"} & {*arguments} or kind in (
+        "gemma2",
+        "gpt_oss",
+        "deepseek_v32",
+    ):
+        from kvpoll.harness.servers import cpu_attention, cpu_drafts
+
+        cpu_attention.install(is_sparse=kind == "deepseek_v32")
+        cpu_drafts.install()
+    if kind in ("deepseek_v3", "deepseek_v32"):
+        from sglang.srt.models import deepseek_v2
+
+        deepseek_v2.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_: (
+            deepseek_v2.AttnForwardMethod.MLA
+        )
+    if kind == "lfm2":
+        declare_missing_operators()
+        from sglang.srt.models import lfm2
+
+        lfm2.causal_conv1d_fn, lfm2.causal_conv1d_update = _convolve_prompts, _convolve_tokens
+
+
+def install_scheduling() -> None:
+    """The part of ``install`` that SGLang's scheduler needs with any model."""
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+    for graph in ("cpu", "cuda"):  # DP attention pads idle ranks with this value
+        setattr(TorchNativeAttnBackend, f"get_{graph}_graph_seq_len_fill_value", lambda self: 1)
+    torch.cuda.Event = _Event  # type: ignore[misc,assignment]
+    _replace_allocation_kernels()
+
+
+class _Event:
+    """A CPU has finished its work when the call returns."""
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        self.record = self.synchronize = self.wait = lambda *_: None
+        self.query = lambda: True
+
+
+def ignore_pinning() -> None:
+    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which needs
+    a GPU.
+    """
+
+    def unpinned(make: Any) -> Any:
+        return lambda *arguments, pin_memory=False, **more: make(*arguments, **more)
+
+    vars(torch).update(tensor=unpinned(torch.tensor), zeros=unpinned(torch.zeros))
+    setattr(torch.Tensor, "pin_memory", lambda self, device=None: self)  # noqa: B010
+
+
+def _replace_allocation_kernels() -> None:
+    """Up to 0.5.21, SGLang allocates pages only with Triton kernels, which are called as
+    ``kernel[grid](...)``.
+    """
+    from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator
+
+    paged: Any = sys.modules[PagedTokenToKVPoolAllocator.__module__]
+    if hasattr(paged, "alloc_decode_naive"):
+        return
+
+    def extend(
+        prefix_lens: Any, seq_lens: Any, last: Any, free: Any, out: Any, _: int, page_size: int
+    ) -> None:
+        paged.alloc_extend_naive(prefix_lens, seq_lens, last, free, out, page_size, "cpu")
+
+    def decode(seq_lens: Any, *rest: Any) -> None:
+        extend(seq_lens - 1, seq_lens, *rest)
+
+    paged.alloc_extend_kernel, paged.alloc_decode_kernel = (
+        defaultdict(lambda: extend),
+        defaultdict(lambda: decode),
+    )
+
+
+def declare_missing_operators() -> None:
+    """SGLang's linear attention and Qwen3.5 look these up when they are imported. The tiny models
+    never call them.
+    """
+    for name in (
+        "causal_conv1d_fwd",
+        "causal_conv1d_update",
+        "chunk_gated_delta_rule",
+        "fused_gdn_gating",
+        "fused_sigmoid_gating_delta_rule_update",
+        "fused_qkvzba_split_reshape_cat",
+        "fused_sigmoid_mul",
+        "fused_qk_gemma_rmsnorm",
+        "fused_qk_gemma_rmsnorm_with_gate",
+        "fused_qkvzba_split_reshape_cat_contiguous",
+    ):
+        setattr(torch.ops.sgl_kernel, f"{name}_cpu", None)
+
+
+def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
+    """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``. x:
+    [dim, tokens].
+    """
+    whole = torch.cat([states[slot].to(x.dtype), x], dim=1)
+    states[slot] = whole[:, -states.shape[2] :]
+    return torch.conv1d(whole[None], weight[:, None], bias, groups=len(x))[0]
+
+
+def _convolve_prompts(x: Any, weight: Any, bias: Any, **batch: Any) -> Any:
+    states, slots, outputs = batch["conv_states"], batch["cache_indices"].tolist(), []
+    for at, (begin, end) in enumerate(pairwise(batch["query_start_loc"].tolist())):
+        if not batch["has_initial_state"][at]:
+            states[slots[at]] = 0
+        outputs.append(_convolve(x[:, begin:end], states, slots[at], weight, bias))
+    return torch.cat(outputs, dim=1)
+
+
+def _convolve_tokens(x: Any, states: Any, weight: Any, bias: Any, **batch: Any) -> Any:
+    rows = zip(x, batch["conv_state_indices"].tolist(), strict=True)
+    return torch.stack(
+        [_convolve(row[:, None], states, slot, weight, bias)[:, 0] for row, slot in rows]
+    )
