@@ -66,8 +66,13 @@ def _shortfalls(prepared: Prepared, record: Mapping[str, Any]) -> list[str]:
     # A drawn fault was never asked to last for any particular time.
     if prepared.plan.fault_mode == "scenario":
         for fault in prepared.scenario.faults:
+            name = _fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
+            if fault.id in record.get("short_counts", ()):
+                messages.append(
+                    f"{name} struck less often than its count of {fault.parameters['count']}; "
+                    "lower that, or add requests that meet it"
+                )
             if fault.id in record.get("cut_short", ()):
-                name = _fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
                 messages.append(
                     f"{name} did not last its {fault.for_s:g} s, because all faults end at "
                     f"hostile_s = {prepared.scenario.timing.hostile_s:g}; raise that in [timing], "

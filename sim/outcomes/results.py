@@ -107,6 +107,7 @@ def shortfalls_json(outcome: Outcome) -> dict[str, Any]:
     """Return the keys that a run's JSON has only if the run fell short of its scenario."""
     shortfalls = {
         "cut_short": outcome.cut_short,
+        "short_counts": outcome.short_counts,
         "unsent": outcome.unsent,
         "stayed": outcome.stayed,
         "caveats": outcome.caveats,

@@ -171,17 +171,9 @@ def _refuse_connections(injection: Injection[Cluster], fault: Fault) -> Iterator
 
 
 def _lose_messages(injection: Injection[Cluster], fault: Fault) -> Iterator[None]:
-    lost: list[str] = []
-
     def strikes(node: str, message: str) -> bool:
         matches = covers(fault.target, node) and message.startswith(fault.parameters["message"])
-        if matches and len(lost) < fault.parameters["count"]:
-            lost.append(message)
-            injection.fired(fault)
-            if len(lost) >= fault.parameters["count"]:
-                injection.spent(fault)
-            return True
-        return False
+        return matches and injection.strike(fault)
 
     injection.cluster.world.network.losing.append(strikes)
     yield
@@ -266,13 +258,12 @@ def _strike_writes(injection: Injection[FaultCluster], fault: Fault) -> Iterator
 def _fail_allocations(injection: Injection[Cluster], fault: Fault) -> Iterator[None]:
     workers = _targeted_workers(injection.cluster, fault)
     count = int(fault.parameters["count"])
-    failures_left = count * len(workers)
 
     def fail() -> None:
-        nonlocal failures_left
         injection.fired(fault)
-        failures_left -= 1
-        if not failures_left:
+        injection.strikes[fault.id] += 1
+        # Each rank of the target has the whole count.
+        if injection.strikes[fault.id] == count * len(workers):
             injection.spent(fault)
 
     for worker in workers:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
@@ -25,6 +26,7 @@ class Injection(Generic[Cluster_co]):
 
     active: each active fault and its suspended handler, by fault id.
     acted: the ids of the faults that have had an effect.
+    strikes: how often each fault with a ``count`` has struck, by fault id.
     deferred: the calls that wait for the end of a pause, by fault id.
     """
 
@@ -33,6 +35,7 @@ class Injection(Generic[Cluster_co]):
         self.world = cluster.world
         self.active: dict[str, tuple[Fault, Iterator[None]]] = {}
         self.acted: set[str] = set()
+        self.strikes: Counter[str] = Counter()
         self.deferred: dict[str, list[Callable[[], None]]] = {}
         self.rng = self.world.random("faults")
         self._awaiting: dict[tuple[str, ...], list[Fault]] = {}
@@ -69,6 +72,17 @@ class Injection(Generic[Cluster_co]):
         """Record that an effect has met a message, a write or a request."""
         for fault in self._awaiting.pop((effect, *subject), ()):
             self.fired(fault)
+
+    def strike(self, fault: Fault) -> bool:
+        """Fire a fault that has a ``count`` once more. Returns False if that is used up."""
+        count = fault.parameters["count"]
+        if self.strikes[fault.id] >= count:
+            return False
+        self.strikes[fault.id] += 1
+        self.fired(fault)
+        if self.strikes[fault.id] >= count:
+            self.spent(fault)
+        return True
 
     def spent(self, fault: Fault) -> None:
         """End a fault that has used up its count, so that it excuses no later request."""

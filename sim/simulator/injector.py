@@ -97,6 +97,15 @@ class Injector(Injection[Cluster_co]):
         """Return the ids of the faults that have had no effect."""
         return [fault.id for fault in self.faults if fault.id not in self.acted]
 
+    @property
+    def short_counts(self) -> dict[str, int]:
+        """Return how often each fault struck that has fired, but less often than its ``count``."""
+        return {
+            fault.id: self.strikes[fault.id]
+            for fault in self.faults
+            if 0 < self.strikes[fault.id] < fault.parameters.get("count", 0)
+        }
+
     def down_from_the_start(self) -> set[str]:
         """Return the processes that a fault keeps down from time 0. They start when it ends."""
         return {

@@ -73,6 +73,7 @@ class Outcome:
     caveats: what real processes could not do as the scenario asks, one sentence each.
     has_fallen_behind: the machine could not keep up with the clock of real processes.
     inconclusive: invariant id -> its first missed time bound, if that came after such a lag.
+    short_counts: fault id -> how often it struck, if that was less often than its ``count``.
     with_slack: the invariants whose time bounds were longer than in a simulation.
     """
 
@@ -103,6 +104,7 @@ class Outcome:
     caveats: list[str] = field(default_factory=list)
     has_fallen_behind: bool = False
     inconclusive: dict[str, Violated] = field(default_factory=dict)
+    short_counts: dict[str, int] = field(default_factory=dict)
     with_slack: frozenset[str] = frozenset()
 
     @property
@@ -222,6 +224,7 @@ class Run:
             coverage=world.watch.coverage,
             names=world.watch.names,
             cut_short=injector.cut_short,
+            short_counts=injector.short_counts,
             unsent=0 if self.scenario.order else count_unsent(arrivals, world.now),
             stayed=cluster.router.stayed,
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -40,7 +39,6 @@ class MechanismContext:
         self.world = world
         self.model = model
         self.stopped_threads: set[tuple[str, str, int]] = set()
-        self._times_fired: Counter[str] = Counter()
         self._waits: dict[str, Waits] = {}
 
     def chooses(self, decision: str, answer: str) -> bool:
@@ -57,19 +55,9 @@ class MechanismContext:
         """Fire the first active fault that applies here and has a count left, and return it."""
         for fault in self.active(kind, node):
             matches = message.startswith(fault.parameters.get("message", ""))
-            if matches and self._try_fire(fault):
+            if matches and self.injector.strike(fault):
                 return fault
         return None
-
-    def _try_fire(self, fault: Fault) -> bool:
-        """Count one more occasion of a fault, if it has any left."""
-        if self._times_fired[fault.id] >= fault.parameters["count"]:
-            return False
-        self._times_fired[fault.id] += 1
-        self.injector.fired(fault)
-        if self._times_fired[fault.id] >= fault.parameters["count"]:
-            self.injector.spent(fault)
-        return True
 
     def altered(self, node: str, message: str, parts: Any) -> Any:
         """Apply the faults that change a field of a message or aux row, and return its parts."""
@@ -81,7 +69,7 @@ class MechanismContext:
             if not path or not matches:
                 continue
             would_change = message_fields.read(parts, path) != value
-            if would_change and self._try_fire(fault):
+            if would_change and self.injector.strike(fault):
                 parts = message_fields.changed(parts, path, value)
         return parts
 

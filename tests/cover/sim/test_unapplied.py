@@ -16,6 +16,9 @@ pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning
 REQUEST = {"at_s": 6, "input_tokens": 512, "output_tokens": 2}
 PAUSE = {"kind": "scheduler_pause", "target": "P0", "at_s": 5}
 ABORT = {"kind": "client_abort", "share": 1, "after_s": 0}
+LOSS = {"kind": "message_loss", "target": "P0", "message": "Status"}
+NO_PAGES = {"kind": "allocation_failure", "target": "D0"}
+REJECTION = {"kind": "rejection", "target": "D0"}
 POISSON = {"kind": "poisson", "rate_per_s": 0.5, "input_tokens": 512, "output_tokens": 2}
 
 
@@ -26,6 +29,9 @@ def scenario(requests=(REQUEST,), **keys):
 
 LEFT_OUT = {
     "did not last its 600 s": scenario(fault=[PAUSE | {"for_s": 600}]),
+    "its count of 500": scenario(fault=[LOSS | {"count": 500, "at_s": 5, "for_s": 3}]),
+    "its count of 400": scenario(fault=[NO_PAGES | {"count": 400, "at_s": 5, "for_s": 1.1}]),
+    "its count of 2": scenario(fault=[REJECTION | {"count": 2}]),
     "ended before 1 of its requests": scenario([REQUEST, REQUEST | {"at_s": 900}]),
     "before its leaves_at_s": scenario([REQUEST | {"leaves_at_s": 9}]),
     "before until_s = 60": scenario(workload=POISSON | {"until_s": 60}),
@@ -55,6 +61,9 @@ def test_a_run_names_what_it_leaves_out(warning):
     "applied",
     [
         scenario(fault=[PAUSE]),
+        scenario(fault=[LOSS]),
+        scenario([REQUEST, REQUEST], fault=[NO_PAGES | {"count": 2}]),
+        scenario([REQUEST, REQUEST], fault=[REJECTION | {"count": 2}]),
         scenario(fault=[PAUSE | {"for_s": 25}]),
         scenario(fault=[ABORT | {"target": "D0"}]),
         scenario([REQUEST | {"leaves_at_s": 6.001}, REQUEST | {"at_s": 40}]),
