@@ -2,37 +2,20 @@
 
 A file is either read whole or line by line. Pipes, devices and packed data have no size, so the
 limit applies to what is read. docs/limits.md lists the numbers, and a test compares the two.
-The variable ``KVPOLL_FILE_LIMIT_SCALE`` multiplies all of them.
+A user can raise all of them; see ``limit_scale``.
 """
 
 from __future__ import annotations
 
-import math
-import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, AnyStr, Final, NamedTuple
 
 from kvpoll.spec.bad_input import BadInput
+from kvpoll.spec.limit_scale import how_to_raise, scale
 
 MIB: Final = 1 << 20
-SCALE_VARIABLE: Final = "KVPOLL_FILE_LIMIT_SCALE"
-
-
-def scale() -> int:
-    """Return the factor by which the user has raised every limit. Raises BadInput."""
-    given = os.environ.get(SCALE_VARIABLE, "").strip() or "1"
-    if not re.fullmatch(r"[1-9][0-9]{0,5}", given):
-        raise BadInput(f"{SCALE_VARIABLE} must be a whole number from 1 to 999999, got {given!r}")
-    return int(given)
-
-
-def how_to_raise(needed: float = 0) -> str:
-    """Return the advice for an input of at least ``needed`` times a default limit."""
-    # A stream is refused at its first byte too many, so its whole size is not known.
-    factor = max(math.ceil(needed), 2 * scale())
-    return f"raise the limit with {SCALE_VARIABLE}={factor}"
 
 
 class Limit(NamedTuple):

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
-from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
+from kvpoll.runtime.bootstrap.client import NOT_AN_ANSWER, BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, Topology
 from kvpoll.runtime.control.messages import CHECKS_FIT, FitQuery, Ping, as_command
 from kvpoll.runtime.hosting.host import Host
@@ -64,6 +64,8 @@ def _pipelines(sizes: Sizes, config: RankConfig) -> Iterator[list[Coordinate]]:
 
 def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefills) -> ListedRank:
     status, listed = ask(client, partial(BootstrapClient.endpoint, **place._asdict()))
+    if status == NOT_AN_ANSWER:
+        raise BadInput(f"{client.address}: {listed}")
     if status != 200:
         raise BadInput(f"{client.address}: no address of {place.name} ({status}); is that rank up?")
     problem = allowed.rank_problem(client.address, listed.rank_ip)

@@ -36,6 +36,7 @@ from kvpoll.runtime.bootstrap.rows import (
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.runtime.system.logs import is_due
+from kvpoll.spec.limit_scale import how_to_raise, scale
 from kvpoll.spec.protocol import Profile
 
 ANSWER_BYTES_MAX: Final = 128 << 10
@@ -213,7 +214,7 @@ class BootstrapClient:
                     headers=self._token,
                 ) as response,
             ):
-                body = await _read(response, bytes_max)
+                body = await _read(response, bytes_max * scale())
             epoch = self._read_headers(response)
             if response.status != 200 and (response.status, path) != (404, "/health"):
                 return Reply(response.status, _reason(body))
@@ -437,7 +438,7 @@ async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     async for part in response.content.iter_any():
         body += part
         if len(body) > bytes_max:
-            raise ValueError(f"a response of more than {bytes_max} bytes")
+            raise ValueError(f"over {bytes_max} bytes; check the address, or {how_to_raise()}")
     return bytes(body)
 
 

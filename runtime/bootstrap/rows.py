@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from kvpoll.runtime.system.decoding import decodable
+from kvpoll.spec.limit_scale import how_to_raise, scale
 from kvpoll.spec.vocabulary import ROOM_MAX
 
 EPOCH_HEADER: Final = "X-Kvpoll-Epoch"
@@ -106,13 +107,15 @@ class Topology(Struct, frozen=True):
 
     @property
     def size_problem(self) -> str | None:
-        """Why no client accepts an engine of this size, or None."""
+        """Why this client does not accept an engine of this size, or None."""
         replica_ranks = self.attn_tp_size * self.pp_size
-        if self.rank_count <= RANKS_MAX and replica_ranks <= REPLICA_RANKS_MAX:
+        needed_scale = max(self.rank_count / RANKS_MAX, replica_ranks / REPLICA_RANKS_MAX)
+        if needed_scale <= scale():
             return None
         return (
             f"the server reports {self.rank_count} ranks, with PP x TP = {replica_ranks}, and the "
-            f"limits are {RANKS_MAX} and {REPLICA_RANKS_MAX}; check the bootstrap address"
+            f"limits are {RANKS_MAX * scale()} and {REPLICA_RANKS_MAX * scale()}; check the "
+            f"bootstrap address, or {how_to_raise(needed_scale)}"
         )
 
     def as_json(self) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.limit_scale import how_to_raise, scale
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
@@ -139,6 +140,7 @@ class Lookups:
         self._info = info
         self._fits = fits
         self._allowed = allowed
+        self._aliases_max = ALIASES_MAX * scale()
         self._unanswered = unanswered
         self._token = token
         self._prover: Prover | None = None
@@ -313,10 +315,13 @@ class Lookups:
         if coordinate(own_name) != coordinate(node):
             return f"it lists {own_name} as {coordinate(node).name}; check the bootstrap address"
         aliases = self._rank.peers.names_of(own_name)
-        if len(aliases) >= ALIASES_MAX and node not in (own_name, *aliases):
-            self._forget_idle([engine_of(alias) for alias in aliases], count=ALIASES_MAX)
-            if len(self._rank.peers.names_of(own_name)) >= ALIASES_MAX:
-                return f"requests name {own_name} by {ALIASES_MAX} other addresses; use one of them"
+        if len(aliases) >= self._aliases_max and node not in (own_name, *aliases):
+            self._forget_idle([engine_of(alias) for alias in aliases], count=self._aliases_max)
+            if len(self._rank.peers.names_of(own_name)) >= self._aliases_max:
+                return (
+                    f"requests name {own_name} by {self._aliases_max} other addresses; "
+                    f"use one of them, or {how_to_raise()}"
+                )
         instance = (node, listed.process_epoch or 0)
         put_newest(self.features, instance, tuple(listed.features or ()), ENTRIES_MAX)
         return None

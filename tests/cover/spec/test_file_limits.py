@@ -121,8 +121,8 @@ def test_the_proposed_setting_raises_the_limit(limit, monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("value", ["0", "-1", "64MiB", "nan"])
 def test_a_wrong_setting_is_named(value, monkeypatch):
-    monkeypatch.setenv("KVPOLL_FILE_LIMIT_SCALE", value)
-    with pytest.raises(BadInput, match="KVPOLL_FILE_LIMIT_SCALE must be a whole number"):
+    monkeypatch.setenv("KVPOLL_LIMIT_SCALE", value)
+    with pytest.raises(BadInput, match="KVPOLL_LIMIT_SCALE must be a whole number"):
         Source("small.toml", "x = 1")
 
 

@@ -22,6 +22,7 @@ from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.player import Run, bounds_of
 from kvpoll.spec import file_limits
 from kvpoll.spec.invariants import INVARIANTS, Bounds
+from kvpoll.spec.limit_scale import how_to_raise
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_CALLS, FaultBegan, Violated, encode
 
@@ -238,7 +239,7 @@ def _header(path: Path) -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         remedy = "give a file of `kvpoll fuzz`"
         if len(data) == size_max:
-            remedy += f", or {file_limits.how_to_raise()}"
+            remedy += f", or {how_to_raise()}"
         raise BadInput(
             f"{path}: does not start with a JSON object of at most "
             f"{size_max // file_limits.MIB} MiB ({error}); {remedy}"

@@ -1,5 +1,6 @@
 """Whatever listens at the address that a request names does decode no harm."""
 
+import re
 import socket
 from contextlib import ExitStack
 from dataclasses import replace
@@ -94,6 +95,47 @@ def test_a_made_up_topology_fails_only_its_request(topology, expected):
         assert failure(stage.decode, false.address).startswith(expected)
         stage.served()
         assert not stage.decode.health()["defects"]
+
+
+def follow(advice, monkeypatch):
+    monkeypatch.setenv(*re.search(r"raise the limit with (\w+)=(\d+)", advice).groups())
+
+
+@pytest.mark.parametrize("topology", [{"dp_size": 9000}, {"pp_size": 1025}])
+def test_the_proposed_setting_admits_a_larger_engine(topology, monkeypatch):
+    with Stage() as stage, FalseServer(stage.server, **topology) as false:
+        follow(failure(stage.decode, false.address), monkeypatch)
+        assert Client(false.address).topology().body.size_problem is None
+
+
+def test_the_proposed_setting_admits_a_larger_answer(monkeypatch):
+    padding = {"unknown": " " * client.ANSWER_BYTES_MAX}
+    with Stage() as stage, FalseServer(stage.server, lambda place: padding) as false:
+        with pytest.raises(BadInput) as refused:
+            stage.decode.check(false.address)
+        follow(str(refused.value), monkeypatch)
+        stage.address = false.address
+        stage.served()
+
+
+def test_the_proposed_setting_admits_more_addresses_of_a_rank(monkeypatch):
+    monkeypatch.setattr(lookups, "ALIASES_MAX", 1)
+
+    def second_address_fails_with():
+        with Stage() as stage, FalseServer(stage.server) as alias:
+            stage.ready()  # It keeps the first address busy.
+            with stage.decode.admit(99, alias.address) as transfer:
+                transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+                return transfer.failure
+
+    follow(second_address_fails_with(), monkeypatch)
+    assert second_address_fails_with() is None
+
+
+def test_a_wrong_setting_of_the_limits_is_refused_at_startup(monkeypatch):
+    monkeypatch.setenv("KVPOLL_LIMIT_SCALE", "twice")
+    with pytest.raises(BadInput, match="KVPOLL_LIMIT_SCALE must be a whole number"):
+        DecodeEndpoint(Settings(LAYOUT))
 
 
 def test_parallel_sizes_that_cannot_be_mapped_are_a_mismatch():
