@@ -26,6 +26,8 @@ BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/pla
 
 # -P keeps this directory off sys.path; otherwise spec, sim and the others could be imported under a second name.
 RUN := $(VENV_PYTHON) -P -m
+# Runs a module of docs/builders, which is not installed.
+BUILD := PYTHONPATH=docs $(RUN)
 PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
@@ -85,18 +87,18 @@ help-all:: help
 	@echo '  make scripted         run all scripted simulations, of which make test runs a seventh'
 	@echo '  make reductions       compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo '  make tlc              check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
-	@echo '  make sameness         the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
-	@echo '  make recall           fuzz for fixed bugs of both engines, into reports/recall.md (hours; ARGS="7 vllm": seed, selection)'
-	@echo '  make upstream         fuzz five races in the SGLang releases that had them, into reports/upstream.md (test-upstream: one race)'
+	@echo '  make sameness         the branches of statemachine/ that only real engines execute, into reports/results/sameness.md (an hour)'
+	@echo '  make recall           fuzz for fixed bugs of both engines, into reports/results/recall.md (hours; ARGS="7 vllm": seed, selection)'
+	@echo '  make upstream         fuzz five races in the SGLang releases that had them, into reports/results/upstream.md (test-upstream: one race)'
 	@echo '  make log-messages     check the log messages that kvpoll list races knows against the sources of both engines'
 	@echo
 	@echo 'Write results:'
-	@echo '  make figures          draw every race before and after its fix, into reports/figures (needs chromium)'
-	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (an hour of CPU time)'
+	@echo '  make figures          draw every race before and after its fix, into reports/results/figures (needs chromium)'
+	@echo '  make matrix           check every invariant under every profile, into reports/results/matrix.md (an hour of CPU time)'
 	@echo '  make bench            benchmark kvpoll against other tools (ARGS="steps" selects parts)'
 	@echo '  make incidents        every incident on both engines, with kvpoll and built-in connectors (over an hour)'
-	@echo '  make day              an ordinary day on both engines, beside the built-in connectors, into reports/day.md'
-	@echo '  make backends         the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/backends.md'
+	@echo '  make day              an ordinary day on both engines, beside the built-in connectors, into reports/results/day.md'
+	@echo '  make backends         the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/results/backends.md'
 	@echo
 	@echo 'PYTHON=python3.12 creates .venv with that interpreter instead of python3'
 
@@ -138,21 +140,21 @@ differential: $(FULL_STAMP)
 	@PYTHONPATH=tests/conformance $(VENV_PYTHON) -P -c 'import differential, sys; sys.exit(differential.main(*sys.argv[1:]))' $(SEEDS) $(ARGS)
 
 figures: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.drawing.races reports/figures
-	@$(RUN) kvpoll.commands.picture reports/figures
+	@$(RUN) kvpoll.reports.drawing.races reports/results/figures
+	@$(BUILD) builders.up_picture reports/results/figures
 	@$(RUN) kvpoll view sglang-24772 --out out/race.html
-	@$(RUN) kvpoll.reports.viewer.screenshot out/race.html reports/figures/view.png
+	@$(BUILD) builders.screenshot out/race.html reports/results/figures/view.png
 
 docs: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.pages.diagrams
-	@$(RUN) kvpoll.commands.reference docs/commands.md
-	@$(RUN) kvpoll.reports.pages.race_list docs/races.md
-	@$(RUN) kvpoll.reports.pages.defect_pages docs
-	@$(VENV_PYTHON) -P docs/site/api_pages.py
+	@$(BUILD) builders.protocol_pages
+	@$(BUILD) builders.command_reference docs/commands.md
+	@$(BUILD) builders.race_list docs/races.md
+	@$(BUILD) builders.defect_pages docs
+	@$(BUILD) builders.api_pages
 	@$(VENV_PYTHON) tests/release/check_release.py --table
 
 matrix: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.pages.matrix reports $(ARGS)
+	@$(RUN) kvpoll.reports.pages.matrix reports/results $(ARGS)
 
 check-matrix: $(FULL_STAMP)
 	@$(RUN) pytest tests/quality/test_matrix.py
@@ -205,7 +207,7 @@ failed=''; \
 echo '+ ruff check .'; $(RUN) ruff check . || failed="$$failed ruff-check"; \
 echo '+ ruff format --check .'; $(RUN) ruff format --check . || failed="$$failed ruff-format"; \
 echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache --no-logo || failed="$$failed import-linter"; \
-echo '+ mypy -p kvpoll'; $(RUN) mypy -p kvpoll || failed="$$failed mypy"; \
+echo '+ mypy -p kvpoll -p builders'; $(RUN) mypy -p kvpoll -p builders || failed="$$failed mypy"; \
 test -z "$$failed" || { echo "lint failed:$$failed"; exit 1; }
 endef
 
@@ -236,7 +238,7 @@ format: $(FULL_STAMP)
 clean:
 	@rm -rf build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	@rm -f $(VENV)/.kvpoll-*
-	@find spec statemachine sim runtime reports src tests -name __pycache__ -type d -prune -exec rm -rf {} +
+	@find spec statemachine sim runtime reports src tests docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Each install is tried three times, because package indexes are sometimes briefly unavailable.
 define INSTALL_TORCH

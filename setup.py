@@ -1,5 +1,4 @@
-"""Where the rooms of the package are, which pyproject.toml cannot say for every checkout, and what
-a wheel leaves out.
+"""Finds the packages and the C extensions, which pyproject.toml cannot do for every checkout.
 
 src/kvpoll has a symbolic link to each room. Git writes a link as a small file where it may not make
 links (core.symlinks=false, downloads as zip), and a source distribution made there has not even
@@ -10,25 +9,6 @@ import sysconfig
 from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
-from setuptools.command.build_py import build_py
-
-# They only build this repository's pages and pictures. An editable install, which the Makefile
-# uses, still has them.
-DOC_TOOLS = {
-    "kvpoll.commands": ("picture", "reference"),
-    "kvpoll.reports.pages": ("day", "defect_pages", "engines", "race_list"),
-    "kvpoll.reports.viewer": ("screenshot",),
-}
-
-
-class BuildWithoutDocTools(build_py):
-    """Leaves out single modules; setuptools' options exclude only whole packages."""
-
-    def find_package_modules(self, package: str, package_dir: str) -> list[tuple[str, str, str]]:
-        """The package, name and file of each module to ship."""
-        found = super().find_package_modules(package, package_dir)
-        return [each for each in found if each[1] not in DOC_TOOLS.get(package, ())]
-
 
 packages = find_packages("src")
 folders = {"": "src"}
@@ -66,6 +46,5 @@ setup(
     packages=packages,
     package_dir=folders,
     ext_modules=extensions,
-    cmdclass={"build_py": BuildWithoutDocTools},
     options=options,
 )

@@ -259,5 +259,5 @@ def _succeeds_when_late(
 
 
 if __name__ == "__main__":
-    folder = Path(sys.argv[1] if len(sys.argv) > 1 else "reports/figures")
+    folder = Path(sys.argv[1] if len(sys.argv) > 1 else "reports/results/figures")
     print(*draw_all(folder, lambda line: print(line, file=sys.stderr, flush=True)), sep="\n")

@@ -2,8 +2,8 @@
 come.
 
 ``python -m kvpoll.reports.drawing.workload_fit TRACE`` reads a trace in the Mooncake format, writes
-the model, draws the figure and prints the tables that reports/workload.md repeats. The same trace
-gives the same model, byte for byte.
+the model, draws the figure and prints the tables that reports/results/workload.md repeats. The same
+trace gives the same model, byte for byte.
 """
 
 from __future__ import annotations
@@ -208,7 +208,7 @@ def to_toml(model: dict[str, Any], requests: int) -> str:
         f"# Fitted to {requests:,} requests in {arrivals['ramp_s']:.0f} s by",
         "#     python -m kvpoll.reports.drawing.workload_fit TRACE",
         "# Quantiles are stored, not requests. "
-        "reports/workload.md names the trace and shows the match.",
+        "reports/results/workload.md names the trace and shows the match.",
         "",
         "[arrivals]",
         f"start_rate_per_s = {arrivals['start_rate_per_s']}  # the mean goes in a straight line "

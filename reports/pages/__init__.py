@@ -1,1 +1,1 @@
-"""Generates the pages of ``docs/`` and the results that are committed in ``reports/``."""
+"""The invariant matrix and the state diagrams, which released subcommands also print."""

@@ -22,7 +22,7 @@ LIKELY_STRENGTH: Final = 4.0
 LIKELY_SHARE: Final = 0.6
 """A race is likely if its score times its coverage reaches the first, and this share of the best.
 
-reports/diagnosis.md says how they were chosen.
+reports/results/diagnosis.md says how they were chosen.
 """
 
 _REPORT: Final = re.compile(r"\S*\d{4,}\S*")

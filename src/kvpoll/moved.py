@@ -66,7 +66,7 @@ GROUPED: Final = {
     "reports.drawing": (
         "gauges palette perfetto races reading spacetime style timeline workload_fit"
     ),
-    "reports.pages": "defect_pages diagrams engines matrix presets race_list",
+    "reports.pages": "diagrams matrix presets",
     "reports.model_checking": "tla tlc",
     "fuzzing.generation": "deployments generator shrinker",
     "fuzzing.playing": "cluster engine_cluster injector player router runner",

@@ -68,7 +68,7 @@ MEASURED_ONCE: Final = {"long-prompts"}
 """Parts that take too long for several rounds."""
 
 HOUSE: Final = Path(__file__).resolve().parents[2]
-STORE: Final = HOUSE / "reports" / "bench.json"
+STORE: Final = HOUSE / "reports" / "results" / "bench.json"
 PAGE: Final = HOUSE / "docs" / "benchmarks.md"
 BEGIN, END = "<!-- written by kvpoll bench --save -->", "<!-- end of the figures -->"
 COLUMNS: Final = ("figure", "measured", "target", "note")
@@ -97,7 +97,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format"
     )
     parser.add_argument(
-        "--save", action="store_true", help="save the results in reports/ and docs/benchmarks.md"
+        "--save",
+        action="store_true",
+        help="save the results in reports/results/ and docs/benchmarks.md",
     )
     parser.add_argument(
         "--out", metavar="FILE", help="also write the results to this file, as JSON"
@@ -176,7 +178,7 @@ def with_figures(page: str, kept: dict[str, Part]) -> str:
         plot, rows = PLOTS.get(name), [Row(*row) for row in kept[name]["rows"]]
         tables.append(f"**{title(name, kept[name])}**")
         if plot:
-            tables.append(f"![{plot.caption}](../reports/figures/{name}.png)")
+            tables.append(f"![{plot.caption}](../reports/results/figures/{name}.png)")
         if lines := [
             f"| {row.what} | {row.cells[1]} | {row.note} |"
             for row in rows

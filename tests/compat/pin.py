@@ -237,7 +237,9 @@ def copy_findings() -> list[dict[str, Any]]:
     found = []
     for name in FINDINGS:
         path = Path(
-            shutil.copy(SOURCE / "reports" / f"{name}.jsonl", f"finding-{Path(name).name}.jsonl")
+            shutil.copy(
+                SOURCE / "reports" / "results" / f"{name}.jsonl", f"finding-{Path(name).name}.jsonl"
+            )
         )
         printed = run_json("validate", path.name)[1]
         steps = len(describe(read_case(path))) - 1

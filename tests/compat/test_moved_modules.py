@@ -18,6 +18,8 @@ LINES = (
     .splitlines()
 )
 RELEASED_PATHS = {line.split()[0] for line in LINES} | {"kvpoll.compat.runtime", *MODULES}
+# It only draws a picture for the manual, so it is in docs/builders and is not installed.
+RELEASED_PATHS.remove("kvpoll.commands.picture")
 
 PUBLIC_NAMES = {
     "kvpoll.engines.sglang_plugin": ("register",),

@@ -1,4 +1,4 @@
-"""A sample of the backend conformance suite agrees with reports/backends.md. `make backends` runs
+"""A sample of the backend conformance suite agrees with reports/results/backends.md. `make backends` runs
 all of it.
 """
 

@@ -202,13 +202,13 @@ sameness:
 	@for step in vllm sglang deployments simulations report; do $(MAKE) --no-print-directory sameness-$$step || exit 1; done
 
 sameness-vllm: $(VLLM)/.installed $(COVERAGE)/.unpacked
-	@$(SAMENESS) measure reports/sameness/vllm.json $(VLLM)/bin/python -P -m pytest $(VLLM_TESTS) $(ARGS)
+	@$(SAMENESS) measure reports/results/sameness/vllm.json $(VLLM)/bin/python -P -m pytest $(VLLM_TESTS) $(ARGS)
 
 sameness-sglang: $(SGLANG)/.installed $(COVERAGE)/.unpacked
-	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/sglang.json $(SGLANG)/bin/python -P -m pytest $(SGLANG_TESTS) $(ARGS)
+	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/results/sameness/sglang.json $(SGLANG)/bin/python -P -m pytest $(SGLANG_TESTS) $(ARGS)
 
 sameness-deployments: $(SGLANG)/.installed $(COVERAGE)/.unpacked
-	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/deployments.json $(SGLANG)/bin/python -P -m pytest \
+	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/results/sameness/deployments.json $(SGLANG)/bin/python -P -m pytest \
 	    tests/engines/test_deployments_sglang.py $(ARGS)
 
 sameness-simulations: $(FULL_STAMP) $(COVERAGE)/.unpacked
@@ -266,25 +266,25 @@ test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.un
 # With make -j2, the engines run at the same time. INCIDENTS_OF=vllm selects one, and ARGS names incidents.
 INCIDENTS_OF ?= vllm sglang
 incidents: $(INCIDENTS_OF:%=incidents-%) $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.pages.engines reports
+	@$(BUILD) builders.engines reports/results
 
 incidents-vllm: BUILT_IN = nixl
 incidents-sglang: BUILT_IN = mooncake
 incidents-vllm: $(VLLM)/nixl/.unpacked
 incidents-vllm incidents-sglang: incidents-%: .venv-%/.installed
 	@for connector in kvpoll $(BUILT_IN); do PYTHONPATH="$$PWD/.venv-$*/nixl" \
-	    $(ALONE) .venv-$*/bin/python tests/engines/incidents.py $* $$connector reports/engines.json $(ARGS) || exit 1; done
+	    $(ALONE) .venv-$*/bin/python tests/engines/incidents.py $* $$connector reports/results/engines.json $(ARGS) || exit 1; done
 
 # $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.
 # A second argument is the start of its PYTHONPATH.
 .PHONY: day test-day
 DAY_OF ?= vllm sglang
 DAY_NEEDS := $(SGLANG)/.deployments $(SGLANG)/harmony/.unpacked $(VLLM)/nixl/.unpacked
-IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(2)$(abspath tests/engines):$(abspath tests/compat):$(abspath tests)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
+IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(2)$(abspath tests/engines):$(abspath tests/compat):$(abspath tests):$(abspath docs)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
     $(ALONE) .venv-$(1)/bin/python -P
 day: $(DAY_NEEDS) $(FULL_STAMP)
-	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/day.json || worse=1; done; \
-	    $(RUN) kvpoll.reports.pages.day reports; exit $$worse
+	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/results/day.json || worse=1; done; \
+	    $(BUILD) builders.day reports/results; exit $$worse
 
 test-day: $(DAY_NEEDS)
 	@for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m pytest tests/engines/day/test_day.py \
@@ -309,7 +309,7 @@ combinations-newest-sglang: $(DAY_NEEDS) $(NEWEST_SGLANG_UNPACKED)
 	@$(call IN_DAY,sglang,$(abspath $(SGLANG))/releases/$(SGLANG_NEWEST):) -m combinations sglang $(ARGS)
 
 help-all::
-	@echo '  make combinations     every pair of deployment features, into reports/combinations.md (resumes; ARGS=--help)'
+	@echo '  make combinations     every pair of deployment features, into reports/results/combinations.md (resumes; ARGS=--help)'
 	@echo '  make combinations-newest  the same on the newest release of each engine'
 
 .PHONY: log-messages

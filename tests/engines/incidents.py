@@ -4,7 +4,7 @@ came of it.
     python tests/engines/incidents.py ENGINE CONNECTOR FILE.json [NAME ...]
 
 ``make incidents`` does it for both engines, with kvpoll and with what they have built in;
-``kvpoll.reports.pages.engines`` makes the page and the picture of the file. An incident that is in
+``builders.engines`` makes the page and the picture of the file. An incident that is in
 the file already is measured anew. Servers that one has harmed are not used for the next. The
 servers' logs are kept in ``out/incidents``.
 """

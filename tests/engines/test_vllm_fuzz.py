@@ -77,7 +77,9 @@ def ours() -> dict[Any, Any]:
     cases["overtaken"] = Case(
         steps=(Request(), Retry("prefill")), setup=Setup(options=("priorities",))
     )
-    cases["stuck write"] = Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl"
+    cases["stuck write"] = (
+        Path(__file__).parents[2] / "reports/results/fuzz/kvpoll-slow-write.jsonl"
+    )
     return dict(zip(cases, replay_all("KvpollConnector", list(cases.values())), strict=True))
 
 

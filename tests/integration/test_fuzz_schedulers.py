@@ -293,7 +293,7 @@ def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_trans
         Case(Topology(decode=sizes), tuple(requests[:count]), setup=mamba)
         for sizes, count in ((Engine(), 3), (Engine(tp=2), 3), (Engine(dp=2), 5))
     ]
-    stored = read_case(Path(__file__).parents[2] / "reports/fuzz/kvpoll-retraction.jsonl")
+    stored = read_case(Path(__file__).parents[2] / "reports/results/fuzz/kvpoll-retraction.jsonl")
     # Only some orders of kvpoll's threads lead to a retraction, and the stored one does not.
     cases += [msgspec.structs.replace(stored, interleaving=seed) for seed in (1, 4)]
     for found in played("kvpoll", cases):

@@ -232,7 +232,7 @@ def test_a_disagreement_opens_on_its_ranks_and_its_request(view):
 
 
 def test_a_finding_marks_the_release_that_causes_it(view):
-    page = view(Path(__file__).parents[2] / "reports/fuzz/vllm-pull-retry.jsonl")
+    page = view(Path(__file__).parents[2] / "reports/results/fuzz/vllm-pull-retry.jsonl")
     expect(page.locator(".lead .label")).to_have_text(
         ["releases the request", "posts the write of chunk 0 to D0"]
     )
@@ -273,7 +273,7 @@ def test_a_hundred_thousand_events_keep_the_document_small(view):
 
 
 def test_a_finding_without_a_request_opens_on_the_events_before_it(view):
-    page = view(Path(__file__).parents[2] / "reports/fuzz/nixl-pipeline.jsonl")
+    page = view(Path(__file__).parents[2] / "reports/results/fuzz/nixl-pipeline.jsonl")
     expect(page.locator(SELECTED)).to_contain_text("S10 violated")
     assert page.locator("#request").input_value() == "-1"
     assert "admits the request" in page.locator(".row .label").all_inner_texts()

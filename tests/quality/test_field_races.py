@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
+from builders import race_list
 
 from kvpoll.cli import main
-from kvpoll.reports.pages import race_list
 from kvpoll.sim.campaigns.races import FIELD, choose
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.sim.outcomes.results import deviations

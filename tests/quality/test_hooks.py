@@ -10,12 +10,12 @@ import shlex
 from pathlib import Path
 
 import pytest
+from builders import defect_pages
 from support import processes
 from support.markers import quick
 
 from kvpoll import sim
 from kvpoll.cli import main
-from kvpoll.reports.pages import defect_pages
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import PARTS, checked, steps_of

@@ -21,7 +21,7 @@ from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 
 REPORTS = Path(matrix.__file__).parents[1]
-COMMITTED = json.loads((REPORTS / "matrix.json").read_text(encoding="utf-8"))
+COMMITTED = json.loads((REPORTS / "results" / "matrix.json").read_text(encoding="utf-8"))
 RESULTS = {matrix.task_of(each): each for each in COMMITTED["found"]}
 
 
@@ -60,7 +60,7 @@ def test_the_matrix_is_complete_and_the_reference_breaks_in_no_cell() -> None:
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], (
         "every counterexample replays"
     )
-    assert matrix.page(COMMITTED) == (REPORTS / "matrix.md").read_text(encoding="utf-8")
+    assert matrix.page(COMMITTED) == (REPORTS / "results" / "matrix.md").read_text(encoding="utf-8")
 
 
 def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies():

@@ -1,4 +1,4 @@
-"""Runs what a release needs beyond CI, and records each result in reports/release.md.
+"""Runs what a release needs beyond CI, and records each result in reports/results/release.md.
 
 That is the required parts, any part whose last run has failed, and the oldest of the others.
 A part that has passed on the same code is skipped, so the command resumes after an interruption.
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 PARTS = Path("tests/release/parts.toml")
-TABLE = Path("reports/release.md")
+TABLE = Path("reports/results/release.md")
 LOGS = Path("out/release")
 
 PASSED = "passed"
@@ -27,10 +27,10 @@ FAILED = "failed"
 INTRODUCTION = """\
 # Release checks
 
-`make check-release` runs [these parts](../tests/release/parts.toml), which hold every suite that CI leaves out, and
+`make check-release` runs [these parts](../../tests/release/parts.toml), which hold every suite that CI leaves out, and
 writes this table. Each row is the last run of its part. The minutes include any installation that the part needed,
 and are higher if parts ran at the same time.
-[A release needs](../tests/README.md#checking-a-release) the parts in bold, and no failure in any other.
+[A release needs](../../tests/README.md#checking-a-release) the parts in bold, and no failure in any other.
 
 | Part | Result | Commit | Minutes |
 |---|---|---|--:|
@@ -131,10 +131,7 @@ def git(root, *words):
 
 def is_code(path):
     """Whether a change of this file calls for a new run. Tests, documents and results do not."""
-    is_report = path.startswith("reports/") and not path.endswith(
-        (".py", ".toml", ".html", ".css", ".js")
-    )
-    return not (is_report or path.endswith(".md") or path.startswith(("tests/", "docs/")))
+    return not (path.endswith(".md") or path.startswith(("tests/", "docs/", "reports/results/")))
 
 
 def code_changed_since(root, commit, files=()):

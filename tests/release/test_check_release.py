@@ -16,7 +16,7 @@ check-release:
 first gpu:
 \t@echo $@ $(ARGS) >>ran
 second:
-\t@echo $@ >>ran; echo 'its last words'; test ! -e broken && echo new >reports/second.json
+\t@echo $@ >>ran; echo 'its last words'; test ! -e broken && echo new >reports/results/second.json
 slow:
 \t@echo $@ >>ran; test ! -e stuck || sleep 100
 """
@@ -39,7 +39,7 @@ class Checkout:
     def __init__(self, root):
         self.root = root
         (root / "tests" / "release").mkdir(parents=True)
-        (root / "reports").mkdir()
+        (root / "reports" / "results").mkdir(parents=True)
         (root / check_release.PARTS).write_text(PARTS)
         (root / "Makefile").write_text(MAKEFILE)
         (root / ".gitignore").write_text("ran\nout\nbroken\nstuck\n")
@@ -181,9 +181,9 @@ def test_ctrl_c_keeps_the_finished_parts_and_records_no_failure(checkout):
         ([], "new.py", "", "uncommitted changes (new.py); commit them"),
         (
             [],
-            "reports/release.md",
+            "reports/results/release.md",
             "| `first` | passed |\n",
-            "reports/release.md:1: this row is damaged",
+            "reports/results/release.md:1: this row is damaged",
         ),
         ([], "tests/release/parts.toml", "oops", "parts.toml: Expected '='"),
         ([], "tests/release/parts.toml", "", "parts.toml lists no part"),

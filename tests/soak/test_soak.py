@@ -102,7 +102,7 @@ def test_a_small_soak_loses_a_process_and_comes_to_a_verdict(
 
 
 def test_the_committed_soak_is_whole_and_the_page_says_what_it_said() -> None:
-    found = json.loads((HOUSE / "reports" / "soak.json").read_text(encoding="utf-8"))
+    found = json.loads((HOUSE / "reports" / "results" / "soak.json").read_text(encoding="utf-8"))
     assert (
         found["requests"] == found["asked_for"] >= 100_000
         and found["holds"]

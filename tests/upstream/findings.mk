@@ -16,11 +16,11 @@ confirm-findings: $(CONFIRM_ON:%=confirm-findings-%)
 
 confirm-findings-vllm: $(firstword $(FOUND_IN)) $(VLLM)/nixl/.unpacked
 	@$(call ON_VLLM,0.36.0):'$(abspath $(VLLM))/nixl:$(abspath tests/engines)' \
-	    $(ALONE) $(VLLM)/bin/python -P -m confirm vllm reports/fuzz/confirmed.json $(ARGS)
+	    $(ALONE) $(VLLM)/bin/python -P -m confirm vllm reports/results/fuzz/confirmed.json $(ARGS)
 
 confirm-findings-sglang: $(lastword $(FOUND_IN))
 	@$(call ON_SGLANG,1.0.1):'$(abspath tests/engines):$(abspath tests)' \
-	    $(ALONE) $(SGLANG)/bin/python -P -m confirm sglang reports/fuzz/confirmed.json $(ARGS)
+	    $(ALONE) $(SGLANG)/bin/python -P -m confirm sglang reports/results/fuzz/confirmed.json $(ARGS)
 
 confirm-race: $(lastword $(FOUND_IN))
 	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/upstream/real_threads.py

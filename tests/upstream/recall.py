@@ -1,4 +1,4 @@
-"""Searches released wheels for the bugs of bugs.toml, and writes reports/recall.md.
+"""Searches released wheels for the bugs of bugs.toml, and writes reports/results/recall.md.
 
     recall.py SEED [WORD...]         # one default search for each release and backend
     recall.py witnesses [WORD...]    # replay each witness on the releases with and without its bug
@@ -20,8 +20,8 @@ from known_bugs import BUGS, ROOT, as_lines, in_release
 
 from kvpoll.fuzzing.case import Case, count_disturbances, describe
 
-STORE = ROOT / "reports" / "recall.json"
-PAGE = ROOT / "reports" / "recall.md"
+STORE = ROOT / "reports" / "results" / "recall.json"
+PAGE = ROOT / "reports" / "results" / "recall.md"
 BEGIN = "<!-- written by make recall -->"
 END = "<!-- end of the tables -->"
 NAMES = {"sglang": "SGLang", "vllm": "vLLM"}

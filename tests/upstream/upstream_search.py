@@ -1,5 +1,5 @@
 """Searches the SGLang release on the import path for races, and stores the time to find each in
-reports/upstream/.
+reports/results/upstream/.
 
     upstream_search.py SEED RACE...
 
@@ -15,7 +15,7 @@ import measured_search
 import msgspec
 from upstream_races import RACES
 
-FOLDER = Path(__file__).parents[2] / "reports" / "upstream"
+FOLDER = Path(__file__).parents[2] / "reports" / "results" / "upstream"
 
 
 def stored(number):

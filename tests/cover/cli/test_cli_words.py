@@ -11,9 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from builders import command_reference
 
 from kvpoll.cli import main
-from kvpoll.commands import demo, reference, reproduce
+from kvpoll.commands import demo, reproduce
 from kvpoll.commands.screen import Screen
 from kvpoll.commands.verbs import EXAMPLES, VERBS, parser_of, read
 from kvpoll.sim.campaigns.plan import MAIN, Plan
@@ -118,6 +119,6 @@ def test_the_lists_are_plain(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_command_reference_is_not_stale() -> None:
     page = Path(__file__).resolve().parents[3] / "docs" / "commands.md"
-    assert page.read_text(encoding="utf-8") == reference.page(), (
+    assert page.read_text(encoding="utf-8") == command_reference.page(), (
         "docs/commands.md is stale: run `make docs`"
     )

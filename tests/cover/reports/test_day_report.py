@@ -5,12 +5,11 @@ none.
 from pathlib import Path
 
 import pytest
+from builders import day
+from builders.day import ABORTED, RIGHT, WRONG, Episode, regressions
 from msgspec.structs import replace
 
-from kvpoll.reports.pages import day
-from kvpoll.reports.pages.day import ABORTED, RIGHT, WRONG, Episode, regressions
-
-REPORTS = Path(__file__).parents[3] / "reports"
+REPORTS = Path(__file__).parents[3] / "reports" / "results"
 THEIRS = Episode(
     "burst", "nixl", {"a": RIGHT, "b": "HTTP 400"}, {"pause": 24.0}, 9, {"/ready": 1}, [], ""
 )

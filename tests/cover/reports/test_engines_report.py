@@ -9,10 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from builders.engines import main, said
 
-from kvpoll.reports.pages.engines import main, said
-
-REPORTS = Path(__file__).resolve().parents[3] / "reports"
+REPORTS = Path(__file__).resolve().parents[3] / "reports" / "results"
 
 
 def cell(*told: str, held: tuple[int, int, int] = (0, 0, 0), **more: Any) -> dict[str, Any]:
@@ -48,7 +47,7 @@ def test_a_cell_says_what_clients_got_and_what_was_held() -> None:
 def test_the_page_is_that_of_the_measurements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvpoll.reports.pages.engines.draw", lambda cells, out: None)
+    monkeypatch.setattr("builders.engines.draw", lambda cells, out: None)
     shutil.copy(REPORTS / "engines.json", tmp_path)
     main(tmp_path)
     assert (tmp_path / "engines.md").read_text() == (REPORTS / "engines.md").read_text()

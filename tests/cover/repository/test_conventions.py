@@ -66,7 +66,7 @@ def _forget_nodes() -> Iterator[None]:
         statements.cache_clear()
 
 
-SOURCES = python_files(*PACKAGES, "src/kvpoll")
+SOURCES = python_files(*PACKAGES, "src/kvpoll", "docs/builders")
 TESTS = python_files("tests")
 TEST_FILES = [path for path in TESTS if path.name.startswith("test_")]
 

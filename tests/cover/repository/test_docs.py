@@ -73,7 +73,7 @@ def test_every_link_to_a_section_resolves() -> None:
     ("index", "folder"),
     [
         ("docs/README.md", "docs"),
-        ("docs/README.md", "reports"),
+        ("docs/README.md", "reports/results"),
         ("docs/decisions/README.md", "docs/decisions"),
     ],
 )
@@ -166,7 +166,7 @@ HEADLINES = (
 def test_each_headline_ratio_is_that_of_its_benchmark() -> None:
     measured = {
         row[0]: row[1]
-        for part in json.loads(read("reports/bench.json")).values()
+        for part in json.loads(read("reports/results/bench.json")).values()
         for row in part["rows"]
     }
     ratios = re.findall(r"\d[\d.,]*x\b", read("README.md").partition("## Headline")[2])

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import runpy
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from builders import api_pages
 from support import processes
 from support.endpoint_stage import LIMIT_S, Stage
 from support.snippets import ROOT, snippets
@@ -32,7 +32,6 @@ RUN_BY = {
     ("docs/traces.md", "python"): "tests/conformance/test_sglang_snippets.py",
     ("docs/verification.md", "python"): "tests/cover/proof/test_prove.py",
 }
-API_PAGES = runpy.run_path(str(ROOT / "docs/site/api_pages.py"))
 EXAMPLE = (ROOT / "examples/transformers_serving/handover.py").read_text(encoding="utf-8")
 
 
@@ -49,13 +48,13 @@ def test_every_page_with_python_has_a_test_that_runs_it() -> None:
 
 @pytest.mark.parametrize("package", ["runtime", "sim", "testing"])
 def test_the_reference_lists_every_export(package: str) -> None:
-    listed = API_PAGES["CONTENTS"][f"{package}.md"][f"kvpoll.{package}"]
+    listed = api_pages.CONTENTS[f"{package}.md"][f"kvpoll.{package}"]
     assert sorted(listed.split()) == sorted(import_module(f"kvpoll.{package}").__all__)
 
 
-@pytest.mark.parametrize("page", API_PAGES["CONTENTS"])
+@pytest.mark.parametrize("page", api_pages.CONTENTS)
 def test_the_reference_has_the_current_docstrings(page):
-    assert (ROOT / "docs/api" / page).read_text(encoding="utf-8") == API_PAGES["refreshed"](page), (
+    assert (ROOT / "docs/api" / page).read_text(encoding="utf-8") == api_pages.refreshed(page), (
         "run make docs"
     )
 

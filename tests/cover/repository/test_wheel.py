@@ -6,21 +6,11 @@ import tarfile
 import zipfile
 from pathlib import Path
 
-import grimp
 import pytest
 from support import processes
 from support.wheel import PACKAGES, ROOT, copy_sources, wheel
 
 pytestmark = pytest.mark.slow
-
-DOC_TOOLS = {
-    "kvpoll.commands.picture",
-    "kvpoll.commands.reference",
-    "kvpoll.reports.viewer.screenshot",
-}
-DOC_TOOLS |= {
-    f"kvpoll.reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")
-}
 
 
 def names_in_wheel():
@@ -42,15 +32,12 @@ def packaged(path):
     ).as_posix()
 
 
-def test_the_wheel_holds_every_module_and_data_file_but_the_doc_tools():
+def test_the_wheel_holds_every_module_and_data_file_and_no_recorded_result():
     """setuptools must follow the package links, and every folder with code needs an __init__.py."""
     names = names_in_wheel()
     absent = {packaged(path) for path in files([*PACKAGES, "src/kvpoll"], ".py")} - names
-    assert absent == {name.replace(".", "/") + ".py" for name in DOC_TOOLS}
-    graph = grimp.build_graph("kvpoll", cache_dir=None)
-    assert {
-        user for name in DOC_TOOLS for user in graph.find_modules_that_directly_import(name)
-    } <= DOC_TOOLS
+    assert absent == set()
+    assert [name for name in names if name.startswith("kvpoll/reports/results/")] == []
     assert "kvpoll/statemachine/__init__.py" in names
     assert "kvpoll/py.typed" in names
     data = {packaged(path) for path in files(["spec", "sim"], ".toml", ".tla", ".cfg")}

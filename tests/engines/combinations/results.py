@@ -7,7 +7,7 @@ details".
 import json
 from pathlib import Path
 
-FILE = Path(__file__).parents[3] / "reports" / "combinations.json"
+FILE = Path(__file__).parents[3] / "reports" / "results" / "combinations.json"
 CONTENDERS = KVPOLL, BUILT_IN, LAST_RELEASE = "kvpoll", "built-in", "last release"
 OTHERS = CONTENDERS[1:]
 RIGHT = "right"

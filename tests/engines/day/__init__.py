@@ -7,6 +7,6 @@ built-in connector.
 * ``play``: traffic and probes during each episode, and the record of what came of them.
 * ``models``: the checkpoints, and which tokens are right.
 
-``kvpoll.reports.pages.day`` compares the two records. ``make day`` plays all episodes, and
+``builders.day`` compares the two records. ``make day`` plays all episodes, and
 ``test_day.py`` some.
 """

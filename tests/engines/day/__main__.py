@@ -10,7 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
-from kvpoll.reports.pages import day
+from builders import day
 
 from .play import fleet_class, play
 

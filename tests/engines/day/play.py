@@ -11,11 +11,11 @@ from itertools import count
 from pathlib import Path
 
 import requests
+from builders.day import ABORTED, RIGHT, WRONG, Episode
 from release_source import LAST_COMMIT, LAST_VERSION, unpacked
 from support.equal_cores import require_all_cores
 
 from kvpoll.harness.servers.server import prompt
-from kvpoll.reports.pages.day import ABORTED, RIGHT, WRONG, Episode
 
 from . import episodes
 from .fleet import LIMIT_S, at_once

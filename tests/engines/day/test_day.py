@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-from kvpoll.reports.pages.day import RIGHT, regressions
+from builders.day import RIGHT, regressions
 
 from .play import fleet_class, play
 

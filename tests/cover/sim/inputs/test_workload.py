@@ -235,5 +235,5 @@ def test_the_drawn_hour_resembles_the_recorded_one_and_the_page_shows_it(
     assert workload_fit.ks_distance(real.input_tokens, synthetic.input_tokens) < 0.015
     assert workload_fit.ks_distance(real.output_tokens, synthetic.output_tokens) < 0.015
     assert workload_fit.ks_distance(real.counts(3.0, 3540.0), synthetic.counts(3.0, 3540.0)) < 0.05
-    page = (PROJECT / "reports" / "workload.md").read_text(encoding="utf-8")
+    page = (PROJECT / "reports" / "results" / "workload.md").read_text(encoding="utf-8")
     assert workload_fit.comparison(real, synthetic, 3540.0) in page

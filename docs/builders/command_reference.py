@@ -1,6 +1,6 @@
 """Generates docs/commands.md, the command reference, from the argument parsers.
 
-``make docs`` runs ``python -m kvpoll.commands.reference docs/commands.md``; a test fails when the
+``make docs`` runs ``python -m builders.command_reference docs/commands.md``; a test fails when the
 page is stale.
 """
 

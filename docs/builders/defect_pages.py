@@ -1,7 +1,7 @@
 """The generated tables of docs/defects.md and docs/hooks.md: the words of a row, the messages, and
 the hooks.
 
-``python -m kvpoll.reports.pages.defect_pages docs`` rewrites them; a test fails when they are
+``python -m builders.defect_pages docs`` rewrites them; a test fails when they are
 stale.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvpoll.reports.pages.diagrams import markdown
+from builders.protocol_pages import markdown
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.loading import PARTS, steps_of

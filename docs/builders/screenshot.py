@@ -1,4 +1,4 @@
-"""Takes the README's screenshot of a page: ``python -m kvpoll.reports.viewer.screenshot PAGE.html
+"""Takes the README's screenshot of a page: ``python -m builders.screenshot PAGE.html
 OUT.png``.
 
 It needs Playwright and a ``chromium`` on the PATH.

@@ -1,7 +1,7 @@
 """The picture of ``kvpoll up`` in docs/testing.md: its table in a terminal, a second after an
 engine was killed.
 
-python -m kvpoll.commands.picture reports/figures
+python -m builders.up_picture reports/results/figures
 """
 
 from __future__ import annotations

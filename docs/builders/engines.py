@@ -1,7 +1,7 @@
 """The results of each incident on real engines: a page and a picture of what ``make incidents`` has
 measured.
 
-    python -m kvpoll.reports.pages.engines REPORTS
+    python -m builders.engines REPORTS
 
 writes engines.md and figures/engines.png into that folder. It checks nothing: a cell shows what
 clients got, after how long, and what memory requests held when all was answered.
@@ -144,7 +144,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "",
         "Every fault is injected, and each cell is one run, so its counts are not rates. "
         "The model has random "
-        "weights, SGLang runs [our CPU kernels](../src/kvpoll/harness/servers/cpu_kernels.py), "
+        "weights, SGLang runs [our CPU kernels](../../src/kvpoll/harness/servers/cpu_kernels.py), "
         "and a test client "
         'replaces the router. "Mooncake" means SGLang\'s scheduler and its backend for that '
         "library, not the library"

@@ -1,6 +1,6 @@
 """Generates the tables of docs/races.md from the scenario files.
 
-``make docs`` runs ``python -m kvpoll.reports.pages.race_list docs/races.md``; a test fails when the
+``make docs`` runs ``python -m builders.race_list docs/races.md``; a test fails when the
 page is stale.
 """
 
