@@ -28,6 +28,9 @@ BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/pla
 RUN := $(VENV_PYTHON) -P -m
 # Runs a module of docs/builders, which is not installed.
 BUILD := PYTHONPATH=docs $(RUN)
+# The tools are packages below tests/.
+WITH_TESTS := PYTHONPATH='$(abspath tests)'
+TOOL := $(WITH_TESTS) $(RUN)
 PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
@@ -121,23 +124,23 @@ bench: $(FULL_STAMP)
 
 # One attack listens on all interfaces: see ALONE.
 attack: $(FULL_STAMP)
-	@PYTHONPATH='$(abspath tests)' $(ALONE) $(VENV_PYTHON) tests/attack/attack.py $(ARGS)
+	@$(WITH_TESTS) $(ALONE) $(RUN) system.attack.attack $(ARGS)
 
 soak: $(FULL_STAMP)
-	@$(VENV_PYTHON) tests/soak/soak.py $(ARGS)
+	@$(TOOL) system.soak.soak $(ARGS)
 
 delays: $(FULL_STAMP)
-	@$(CC) -O2 -U_FORTIFY_SOURCE -shared -fPIC tests/soak/delays.c -o $(VENV)/delays.so -lm
+	@$(CC) -O2 -U_FORTIFY_SOURCE -shared -fPIC tests/system/soak/delays.c -o $(VENV)/delays.so -lm
 	@DELAY_S=$(DELAY_S) LD_PRELOAD='$(abspath $(VENV)/delays.so)' $(MAKE) --no-print-directory $(OF) MARKERS='not engines and not long'
 
 THREAD_SEEDS ?= 0:500
 threads: $(FULL_STAMP)
-	@THREAD_SEEDS=$(THREAD_SEEDS) $(PYTEST) tests/cover/runtime/endpoint/test_endpoint_threads.py $(ARGS)
+	@THREAD_SEEDS=$(THREAD_SEEDS) $(PYTEST) tests/unit/runtime/endpoint/test_endpoint_threads.py $(ARGS)
 
 # Not run as a script, which every process of every cluster would import again.
 SEEDS ?= 0 20
 differential: $(FULL_STAMP)
-	@PYTHONPATH=tests/conformance $(VENV_PYTHON) -P -c 'import differential, sys; sys.exit(differential.main(*sys.argv[1:]))' $(SEEDS) $(ARGS)
+	@$(WITH_TESTS) $(VENV_PYTHON) -P -c 'import sys; from tools import differential; sys.exit(differential.main(*sys.argv[1:]))' $(SEEDS) $(ARGS)
 
 figures: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.drawing.races reports/results/figures
@@ -151,38 +154,38 @@ docs: $(FULL_STAMP)
 	@$(BUILD) builders.race_list docs/races.md
 	@$(BUILD) builders.defect_pages docs
 	@$(BUILD) builders.api_pages
-	@$(VENV_PYTHON) tests/release/check_release.py --table
+	@$(VENV_PYTHON) tests/tools/release/check_release.py --table
 
 matrix: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.pages.matrix reports/results $(ARGS)
 
 check-matrix: $(FULL_STAMP)
-	@$(RUN) pytest tests/quality/test_matrix.py
+	@$(RUN) pytest tests/verification/test_matrix.py
 
 matrix-sample: $(FULL_STAMP)
-	@$(VENV_PYTHON) -P tests/quality/matrix_sample.py
+	@$(TOOL) tools.matrix_sample
 
 mutants: $(FULL_STAMP)
-	@$(RUN) pytest -q -s tests/quality/test_mutants.py
-	@PYTHONPATH=tests OPENBLAS_NUM_THREADS=1 $(VENV_PYTHON) -P -m mutation.sample $(ARGS)
+	@$(RUN) pytest -q -s tests/verification/test_mutants.py
+	@OPENBLAS_NUM_THREADS=1 $(TOOL) tools.mutation.sample $(ARGS)
 
 proof-mutants: $(FULL_STAMP)
-	@PYTHONPATH=tests $(RUN) mutation.proof_mutants
+	@$(TOOL) tools.mutation.proof_mutants
 
 scripted: $(FULL_STAMP)
-	@ALL_SCRIPTS=1 $(RUN) pytest tests/quality/test_scripted.py $(ARGS)
+	@ALL_SCRIPTS=1 $(RUN) pytest tests/verification/test_scripted.py $(ARGS)
 
 generated: $(FULL_STAMP)
-	@PYTHONPATH=tests $(VENV_PYTHON) -P tests/quality/generated.py $(ARGS)
+	@$(TOOL) tools.generated $(ARGS)
 
 reductions: $(FULL_STAMP)
-	@$(VENV_PYTHON) -P tests/quality/unreduced.py $(ARGS)
+	@$(TOOL) tools.unreduced $(ARGS)
 
 tlc: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.model_checking.tlc $(ARGS)
 
 test-pythons: $(FULL_STAMP)
-	@PYTHONPATH=tests $(VENV_PYTHON) -P tests/pythons/check_pythons.py $(PYTHONS)
+	@$(TOOL) tools.pythons.check_pythons $(PYTHONS)
 
 SITE := .venv-site
 $(SITE)/.installed: Makefile
@@ -199,7 +202,7 @@ site: $(SITE)/.installed
 # libibverbs1 (Debian: with libnl-3-200 and libnl-route-3-200).
 ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 
-include tests/engines/engines.mk $(filter-out tests/engines/engines.mk,$(wildcard tests/*/*.mk))
+include tests/engines/engines.mk $(filter-out tests/engines/engines.mk,$(wildcard tests/*/*.mk tests/*/*/*.mk))
 
 # Every check runs even if an earlier one has failed.
 define CHECKS
@@ -227,7 +230,7 @@ test-long: $(FULL_STAMP)
 	@$(PYTEST) -m 'slow and long and not engines' $(ARGS)
 
 check-release:
-	@'$(PYTHON)' tests/release/check_release.py $(ARGS)
+	@'$(PYTHON)' tests/tools/release/check_release.py $(ARGS)
 
 lint: $(FULL_STAMP)
 	@$(CHECKS)

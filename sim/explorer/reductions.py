@@ -1,7 +1,7 @@
 """Reductions: steps and state that the search leaves out because no invariant can observe them.
 
 Each has a name, by which it can be switched off, and a docstring that argues why it is sound. Those
-that concern the delivery of messages are in ``moves.py``. ``tests/quality/test_explore.py``
+that concern the delivery of messages are in ``moves.py``. ``tests/verification/test_explore.py``
 compares the verdicts with and without them.
 """
 

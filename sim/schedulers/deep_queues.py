@@ -2,7 +2,7 @@
 
 A rank then leaves out each report that cannot lead to a decision, and the group merges what is
 left. The decisions and their order are those of a turn that reads every request, as
-``tests/quality/test_fleet.py`` checks.
+``tests/verification/test_fleet.py`` checks.
 """
 
 from __future__ import annotations

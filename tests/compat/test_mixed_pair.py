@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from release_source import COMMITS, unpacked
 from support import processes
+from support.release_source import COMMITS, unpacked
 
 import kvpoll
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Settings

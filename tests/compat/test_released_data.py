@@ -17,8 +17,8 @@ import pytest
 from kvpoll.testing.fuzzing.causes import add_known, read_known
 from kvpoll.testing.fuzzing.finding import read_case
 from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
-from release_source import LAST_COMMIT
 from snapshot import run_json
+from support.release_source import LAST_COMMIT
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace

@@ -4,8 +4,8 @@ import json
 
 import idioms
 import pytest
-from release_source import unpacked
 from support import processes
+from support.release_source import unpacked
 
 from kvpoll.runtime.api.callbacks import warn_of_changed_callback
 from kvpoll.spec.source import BadInput

@@ -9,9 +9,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from release_source import COMMITS
 from snapshot import run_json
 from support import processes
+from support.release_source import COMMITS
 
 from kvpoll.runtime import BootstrapServer
 from kvpoll.spec.protocol import load

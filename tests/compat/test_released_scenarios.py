@@ -7,7 +7,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from release_source import COMMITS, unpacked
+from support.release_source import COMMITS, unpacked
 
 from kvpoll import sim
 from kvpoll.sim.inputs.scenario import SCENARIOS, find, load_scenario, names_available
@@ -46,7 +46,7 @@ def test_every_bundled_scenario_of_a_release_meets_its_expectations(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     """A file that several releases share runs once, and one that is still bundled runs in
-    ``quality/``.
+    ``verification/``.
     """
     distinct = {}
     for commit in COMMITS:

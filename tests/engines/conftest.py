@@ -9,30 +9,30 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.processes import WITH_SUPPORT
 
-collect_ignore_glob = ["test_*vllm*.py"] if find_spec("vllm") is None else []
-collect_ignore_glob += (
-    ["test_sglang.py", "test_*s_sglang.py", "test_guide_sglang.py", "test_newest_sglang.py"]
-    if find_spec("sglang") is None
-    else []
-)
-collect_ignore = (
-    ["day", "combinations/test_first_row.py"]
-    if find_spec("vllm") is None and find_spec("sglang") is None
-    else []
-)
-collect_ignore += ["test_example_search.py"] if find_spec("transformers") is None else []
-# before transformers, which remembers a missing torchvision that SGLang 1.0 needs
-if find_spec("sglang") is not None:
+HAS_VLLM = find_spec("vllm") is not None
+HAS_SGLANG = find_spec("sglang") is not None
+
+collect_ignore = []
+if not HAS_VLLM:
+    collect_ignore += ["vllm"]
+if not HAS_SGLANG:
+    collect_ignore += ["sglang/test_serving.py", "sglang/deployments"]
+if not HAS_VLLM and not HAS_SGLANG:
+    collect_ignore += ["both/test_day.py", "both/test_first_combination.py"]
+if find_spec("transformers") is None:
+    collect_ignore += ["transformers"]
+
+if HAS_SGLANG:
+    # This must precede transformers, which remembers a missing torchvision that SGLang 1.0 needs.
     import kvpoll.harness.servers.cpu_stubs
-if find_spec("vllm") is not None:  # for the tests that run its scheduler in this process
+if HAS_VLLM:
+    # Some tests run vLLM's scheduler in this process.
     import kvpoll.harness.servers.plain_cpu  # noqa: F401
-# Servers import their injected faults from here, and kvpoll and ``support`` from where the tests
-# do.
-HERE = Path(__file__).parent
-os.environ["PYTHONPATH"] = os.pathsep.join(
-    filter(None, [str(HERE), str(HERE.parent), os.environ.get("PYTHONPATH")])
-)
+
+# Servers import their injected faults from the tests' packages.
+os.environ.update(WITH_SUPPORT)
 
 
 @pytest.fixture(scope="session")
@@ -51,18 +51,16 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]
     A test must leave it as it found it. One that kills a server, or needs other flags, starts a
     pair of its own.
     """
-    from asking import answered
-
+    from engines.support.asking import answered
     from kvpoll.harness.servers.server import prompt, running
 
     folder = tmp_path_factory.mktemp("shared")
-    if find_spec("vllm") is not None:
+    if HAS_VLLM:
         from kvpoll.harness.servers.vllm import VLLMPair
 
         started = VLLMPair(model, folder)
     else:
-        from sglang_legs import ADMIN_KEY
-
+        from engines.sglang.support.legs import ADMIN_KEY
         from kvpoll.harness.servers.sglang import SGLangPair
 
         flags = [*ADMIN_KEY, "--abort-on-priority-when-disabled"]

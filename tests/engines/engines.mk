@@ -7,10 +7,10 @@ VLLM_NEWEST := 0.36.0
 SGLANG_NEWEST := 1.0.1
 
 # TESTS replaces the files of test-vllm, test-sglang or a part of test-deployments, so that a suite can run in pieces:
-# make test-vllm TESTS=tests/engines/test_vllm_updates.py
+# make test-vllm TESTS=tests/engines/vllm/test_updates.py
 TESTS ?=
-VLLM_TESTS := tests/engines/test_patched_names.py tests/engines/test_vllm*.py
-SGLANG_TESTS := tests/engines/test_patched_names.py tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py
+VLLM_TESTS := tests/engines/both/test_patched_names.py tests/engines/vllm/test_*.py tests/engines/vllm/fuzzing
+SGLANG_TESTS := tests/engines/both/test_patched_names.py tests/engines/sglang/test_*.py tests/engines/sglang/deployments/test_groups.py
 
 # The engines are installed with --no-compile: compiling all of their modules takes minutes, and few are ever imported.
 
@@ -38,7 +38,7 @@ test-vllm: $(VLLM)/.installed
 # them, and a requirements file lists what it needs on a CPU.
 SGLANG := .venv-sglang
 TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.13.post1 nixl-cu12==1.5.1
-SGLANG_NEEDS := tests/engines/sglang_requirements.txt
+SGLANG_NEEDS := tests/engines/sglang/requirements.txt
 $(SGLANG)/.packages: pyproject.toml $(SGLANG_NEEDS)
 	@echo "Installing SGLang and torch for a CPU into $(SGLANG) (2.4 GB, some minutes the first time) ..."
 	@test -x $(SGLANG)/bin/python || '$(PYTHON)' -m venv $(SGLANG)
@@ -62,14 +62,14 @@ test-sglang: $(SGLANG)/.installed
 VLLM_RELEASES ?= 0.31.0 0.33.0 0.34.0 0.35.0 $(VLLM_NEWEST)
 SGLANG_RELEASES ?= 0.5.21 $(SGLANG_NEWEST)
 BESIDE := -m pip install -qq --disable-pip-version-check --no-compile --no-deps --upgrade --target
-ON_VLLM = EXPECTED_RELEASE=$(1) TRITON_INTERPRET=1 PYTHONPATH='$(abspath $(VLLM))'/releases/$(1)
+ON_VLLM = EXPECTED_RELEASE=$(1) TRITON_INTERPRET=1 $(WITH_TESTS):'$(abspath $(VLLM))'/releases/$(1)
 SGLANG_IMPORTS := kvpoll.harness.servers.cpu_stubs sglang.srt.entrypoints.http_server sglang.srt.managers.scheduler
-ON_SGLANG = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(SGLANG))'/releases/$(1)
+ON_SGLANG = PYTHONWARNINGS=ignore $(WITH_TESTS):'$(abspath $(SGLANG))'/releases/$(1)
 NEWEST_VLLM_UNPACKED := $(VLLM)/releases/$(VLLM_NEWEST)/.unpacked
 NEWEST_SGLANG_UNPACKED := $(SGLANG)/releases/$(SGLANG_NEWEST)/.unpacked
 
-$(VLLM)/releases/%/.unpacked: tests/engines/vllm_release.py | $(VLLM)/.installed
-	@$(VLLM)/bin/python tests/engines/vllm_release.py $* $(@D)
+$(VLLM)/releases/%/.unpacked: tests/tools/install/vllm_release.py | $(VLLM)/.installed
+	@$(WITH_TESTS) $(VLLM)/bin/python -P -m tools.install.vllm_release $* $(@D)
 	@touch $@
 
 $(SGLANG)/releases/%/.unpacked: | $(SGLANG)/.installed
@@ -104,10 +104,10 @@ $(SGLANG)/harmony/.unpacked: | $(SGLANG)/.installed
 test-isolation: test-isolation-vllm test-isolation-sglang
 
 test-isolation-vllm: $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
-	@PYTHONPATH='$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm_isolation.py $(ARGS)
+	@PYTHONPATH='$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/test_isolation.py $(ARGS)
 
 test-isolation-sglang: $(SGLANG)/.installed
-	@PYTHONWARNINGS=ignore $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang_isolation.py $(ARGS)
+	@PYTHONWARNINGS=ignore $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/sglang/test_isolation.py $(ARGS)
 
 # What CI runs on each engine. The two can run at the same time, because each has a network namespace.
 .PHONY: test-pairs test-pair-vllm test-pair-sglang
@@ -116,8 +116,8 @@ test-pairs: test-pair-vllm test-pair-sglang
 IN_CI := -m 'ci and not long'
 test-pair-vllm: $(NEWEST_VLLM_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest $(IN_CI) \
-	    $(VLLM_TESTS) tests/engines/test_releases_vllm.py tests/engines/test_caches_vllm.py tests/engines/test_block_sizes_vllm.py \
-	    tests/engines/test_first_token_vllm.py $(ARGS)
+	    $(VLLM_TESTS) tests/engines/vllm/deployments/test_releases.py tests/engines/vllm/deployments/test_caches.py tests/engines/vllm/deployments/test_block_sizes.py \
+	    tests/engines/vllm/deployments/test_first_token.py $(ARGS)
 
 test-pair-sglang: $(NEWEST_SGLANG_UNPACKED)
 	@PYTHONHASHSEED=0 $(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest $(IN_CI) $(SGLANG_TESTS) $(ARGS)
@@ -130,69 +130,69 @@ DEPLOYMENT_PARTS := $(addprefix test-deployments-,vllm nixl sglang mooncake sgla
 test-deployments: $(DEPLOYMENT_PARTS)
 
 test-deployments-vllm: $(SGLANG)/.deployments
-	@$(VLLM)/bin/python -P -m pytest $(or $(TESTS),tests/engines/test_*_vllm.py) $(ARGS)
+	@$(VLLM)/bin/python -P -m pytest $(or $(TESTS),tests/engines/vllm/deployments) $(ARGS)
 
 # These are the tests that test-deployments-vllm skips for want of NIXL. They need no RDMA, and with UCX's module for
 # it, NIXL 1.5.1 loads its own libnl beside the system's and crashes pytest's exit.
 test-deployments-nixl: $(VLLM)/nixl/.unpacked $(NEWEST_VLLM_UNPACKED)
 	@UCX_MODULES=^ib $(call ON_VLLM,$(VLLM_NEWEST)):'$(abspath $(VLLM))/nixl' \
-	    $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_block_sizes_vllm.py $(ARGS)
-	@UCX_MODULES=^ib PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
+	    $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/deployments/test_block_sizes.py $(ARGS)
+	@UCX_MODULES=^ib PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/deployments/test_caches.py -k nixl $(ARGS)
 
 # The installed release has the V1 model runner on a CPU, and the newest one V2.
 .PHONY: test-first-token
 test-first-token: $(SGLANG)/.deployments $(NEWEST_VLLM_UNPACKED)
-	@$(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_first_token_vllm.py $(ARGS)
-	@$(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_first_token_vllm.py $(ARGS)
+	@$(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/deployments/test_first_token.py $(ARGS)
+	@$(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/deployments/test_first_token.py $(ARGS)
 
 test-deployments-sglang: $(SGLANG)/.deployments
-	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest $(or $(TESTS),tests/engines/test_*_sglang.py) $(ARGS)
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest $(or $(TESTS),tests/engines/sglang/deployments) $(ARGS)
 
 test-deployments-mooncake: $(NEWEST_SGLANG_UNPACKED)
-	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
+	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/sglang/pools/test_beside_mooncake.py
 
-RETRACTION_WITH_TP := 'tests/engines/test_sglang.py::test_requests_that_decode_retracts_are_computed_again[tp2]'
+RETRACTION_WITH_TP := 'tests/engines/sglang/test_serving.py::test_requests_that_decode_retracts_are_computed_again[tp2]'
 test-deployments-sglang-newest: $(SGLANG)/.deployments $(NEWEST_SGLANG_UNPACKED)
 	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(SGLANG)/bin/python -P -m pytest \
-	    $(or $(TESTS),tests/engines/test_*_sglang.py $(RETRACTION_WITH_TP)) $(ARGS)
+	    $(or $(TESTS),tests/engines/sglang/deployments/test_*.py $(RETRACTION_WITH_TP)) $(ARGS)
 
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
-	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm.py \
-	    tests/engines/test_caches_vllm.py tests/engines/test_patched_names.py tests/engines/test_vllm_first_token.py \
-	    tests/engines/test_vllm_token_settings.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
+	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/deployments/test_releases.py tests/engines/vllm/test_serving.py \
+	    tests/engines/vllm/deployments/test_caches.py tests/engines/both/test_patched_names.py tests/engines/vllm/test_first_token.py \
+	    tests/engines/vllm/test_token_settings.py -k 'not test_serving.py or ci_newest' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
-	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
-	    tests/engines/test_sglang_workers.py tests/engines/test_patched_names.py $(ARGS) || exit 1; done
+	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/sglang/test_serving.py tests/engines/sglang/test_releases.py \
+	    tests/engines/sglang/test_workers.py tests/engines/both/test_patched_names.py $(ARGS) || exit 1; done
 
 # Fails if a feature is off, or if a plain model does not serve. NEWEST_OF=vllm selects one engine.
 NEWEST_OF ?= vllm sglang
 check-newest: $(NEWEST_OF:%=check-newest-%)
 
 check-newest-vllm: $(VLLM)/.installed
-	@release=$$($(VLLM)/bin/python tests/engines/wheels.py newest vllm) && echo "+ vLLM $$release" && \
+	@release=$$($(VLLM)/bin/python tests/tools/install/wheels.py newest vllm) && echo "+ vLLM $$release" && \
 	    $(MAKE) --no-print-directory $(VLLM)/releases/$$release/.unpacked && \
-	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm_token_settings.py \
+	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/vllm/deployments/test_releases.py tests/engines/vllm/test_token_settings.py \
 	    -k 'no_feature_is_off or attention or token_settings' $(ARGS)
 
 check-newest-sglang: $(SGLANG)/.installed
-	@release=$$($(SGLANG)/bin/python tests/engines/wheels.py newest sglang) && echo "+ SGLang $$release" && \
+	@release=$$($(SGLANG)/bin/python tests/tools/install/wheels.py newest sglang) && echo "+ SGLang $$release" && \
 	    $(MAKE) --no-print-directory $(SGLANG)/releases/$$release/.unpacked && \
-	    $(SGLANG)/bin/python tests/engines/wheels.py complete sglang $(SGLANG)/releases/$$release $(SGLANG_IMPORTS) && \
-	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_newest_sglang.py $(ARGS)
+	    $(SGLANG)/bin/python tests/tools/install/wheels.py complete sglang $(SGLANG)/releases/$$release $(SGLANG_IMPORTS) && \
+	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/sglang/deployments/test_newest.py $(ARGS)
 
 .PHONY: test-dynamo-sglang test-dynamo-vllm
 test-dynamo: test-dynamo-sglang test-dynamo-vllm
 
 test-dynamo-sglang: $(SGLANG)/releases/0.5.21/.unpacked $(SGLANG)/dynamo/.unpacked
-	@$(call ON_SGLANG,0.5.21):'$(abspath $(SGLANG))/dynamo' $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)
+	@$(call ON_SGLANG,0.5.21):'$(abspath $(SGLANG))/dynamo' $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/both/test_dynamo.py $(ARGS)
 
 test-dynamo-vllm: $(VLLM)/releases/0.31.0/.unpacked $(VLLM)/dynamo/.unpacked
-	@$(call ON_VLLM,0.31.0):'$(abspath $(VLLM))/dynamo' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)
+	@$(call ON_VLLM,0.31.0):'$(abspath $(VLLM))/dynamo' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/both/test_dynamo.py $(ARGS)
 
 # Each step stores what it has measured, so they can run separately. ARGS goes to pytest: make sameness-vllm ARGS='-k killed'.
 COVERAGE := $(VENV)/coverage
-SAMENESS := PYTHONPATH='$(abspath $(COVERAGE)):$(abspath tests)' $(VENV_PYTHON) tests/sameness/sameness.py
+SAMENESS := PYTHONPATH='$(abspath $(COVERAGE)):$(abspath tests)' $(RUN) tools.sameness.sameness
 $(COVERAGE)/.unpacked: | $(VENV)/pyvenv.cfg
 	@$(VENV_PYTHON) $(BESIDE) $(@D) coverage==7.18.0
 	@touch $@
@@ -209,11 +209,11 @@ sameness-sglang: $(SGLANG)/.installed $(COVERAGE)/.unpacked
 
 sameness-deployments: $(SGLANG)/.installed $(COVERAGE)/.unpacked
 	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/results/sameness/deployments.json $(SGLANG)/bin/python -P -m pytest \
-	    tests/engines/test_deployments_sglang.py $(ARGS)
+	    tests/engines/sglang/deployments/test_features.py $(ARGS)
 
 sameness-simulations: $(FULL_STAMP) $(COVERAGE)/.unpacked
-	@PYTHONPATH='$(abspath $(COVERAGE))' $(RUN) pytest tests/sameness/recording_check.py
-	@$(SAMENESS) measure out/sameness.json $(VENV_PYTHON) -P tests/sameness/simulations.py
+	@PYTHONPATH='$(abspath $(COVERAGE))' $(RUN) pytest tests/tools/sameness/recording_check.py
+	@$(SAMENESS) measure out/sameness.json $(RUN) tools.sameness.simulations
 
 sameness-report: $(VENV)/pyvenv.cfg
 	@$(SAMENESS) report out/sameness.json
@@ -221,8 +221,8 @@ sameness-report: $(VENV)/pyvenv.cfg
 ENGINES_MARKERS ?= engines
 engines: $(SGLANG)/.installed
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal -m '$(ENGINES_MARKERS)' $(ARGS) \
-	    tests/hosts tests/integration tests/conformance tests/compat/test_mixed_pair.py
-	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
+	    tests/system/hosts tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py
+	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/sglang/pools/test_beside_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed
 	@for transport in tcp nixl mooncake 'mooncake --reads'; do PYTHONPATH=tests $(SGLANG)/bin/python -P -m support.host_soak $$transport $(ARGS) || exit 1; done
@@ -236,9 +236,9 @@ $(RDMA)/.installed: $(BUILT_FROM)
 	@$(RDMA)/bin/python -m pip install -qq --disable-pip-version-check --no-deps $(TRANSFER_ENGINES)
 	@touch $@
 
-# PART=writes-nixl runs one of the parts that tests/rdma/conftest.py defines.
+# PART=writes-nixl runs one of the parts that tests/system/rdma/conftest.py defines.
 test-rdma: $(RDMA)/.installed
-	@$(if $(RDMA_DEVICES),$(RDMA)/bin/python -P -m pytest,$(RDMA)/bin/python tests/rdma/guest.py) tests/rdma $(PART:%=--part=%) $(ARGS)
+	@$(if $(RDMA_DEVICES),$(RDMA)/bin/python -P -m pytest,$(RDMA)/bin/python tests/system/rdma/guest.py) tests/system/rdma $(PART:%=--part=%) $(ARGS)
 
 # In an environment that sees the packages of PYTHON, so that the engine's own torch, NIXL and Mooncake are tested.
 GPU := .venv-gpu
@@ -247,21 +247,21 @@ test-gpu:
 	@'$(PYTHON)' -c 'import site; print(*(f"import site; site.addsitedir({each!r})" for each in site.getsitepackages()), sep="\n")' \
 	    > "$$($(GPU)/bin/python -c 'import site; print(site.getsitepackages()[0])')/engine.pth"
 	@$(GPU)/bin/python -m pip install -qq --disable-pip-version-check -e '.[test,torch]'
-	@$(GPU)/bin/python tests/gpu/every_transport.py --pytest $(ARGS)
+	@$(GPU)/bin/python tests/system/gpu/every_transport.py --pytest $(ARGS)
 
 backends: $(SGLANG)/.installed $(NEWEST_SGLANG_UNPACKED)
-	@$(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
-	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
+	@$(WITH_TESTS) $(ALONE) $(SGLANG)/bin/python -P tests/tools/sglang_backends.py $(ARGS)
+	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P tests/tools/sglang_backends.py $(ARGS)
 
 UPSTREAM_RELEASES := 0.5.10rc0 0.5.10 0.5.11 0.5.12 0.5.13
 upstream: $(UPSTREAM_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
-	@$(SGLANG)/bin/python tests/upstream/upstream_table.py $(ARGS)
+	@$(WITH_TESTS) $(SGLANG)/bin/python -P -m tools.upstream.upstream_table $(ARGS)
 
 recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
-	@PYTHONPATH=tests $(VENV_PYTHON) tests/upstream/recall.py $(or $(ARGS),1000)
+	@$(TOOL) tools.upstream.recall $(or $(ARGS),1000)
 
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
-	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/system/upstream $(ARGS)
 
 # With make -j2, the engines run at the same time. INCIDENTS_OF=vllm selects one, and ARGS names incidents.
 INCIDENTS_OF ?= vllm sglang
@@ -272,23 +272,23 @@ incidents-vllm: BUILT_IN = nixl
 incidents-sglang: BUILT_IN = mooncake
 incidents-vllm: $(VLLM)/nixl/.unpacked
 incidents-vllm incidents-sglang: incidents-%: .venv-%/.installed
-	@for connector in kvpoll $(BUILT_IN); do PYTHONPATH="$$PWD/.venv-$*/nixl" \
-	    $(ALONE) .venv-$*/bin/python tests/engines/incidents.py $* $$connector reports/results/engines.json $(ARGS) || exit 1; done
+	@for connector in kvpoll $(BUILT_IN); do $(WITH_TESTS):"$$PWD/.venv-$*/nixl" \
+	    $(ALONE) .venv-$*/bin/python -P -m tools.incidents $* $$connector reports/results/engines.json $(ARGS) || exit 1; done
 
 # $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.
 # A second argument is the start of its PYTHONPATH.
 .PHONY: day test-day
 DAY_OF ?= vllm sglang
 DAY_NEEDS := $(SGLANG)/.deployments $(SGLANG)/harmony/.unpacked $(VLLM)/nixl/.unpacked
-IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(2)$(abspath tests/engines):$(abspath tests/compat):$(abspath tests):$(abspath docs)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
+IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(2)$(abspath tests):$(abspath docs)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
     $(ALONE) .venv-$(1)/bin/python -P
 day: $(DAY_NEEDS) $(FULL_STAMP)
-	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/results/day.json || worse=1; done; \
+	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m tools.day $$engine reports/results/day.json || worse=1; done; \
 	    $(BUILD) builders.day reports/results; exit $$worse
 
 test-day: $(DAY_NEEDS)
-	@for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m pytest tests/engines/day/test_day.py \
-	    tests/engines/combinations/test_first_row.py $(ARGS) || exit 1; done
+	@for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m pytest tests/engines/both/test_day.py \
+	    tests/engines/both/test_first_combination.py $(ARGS) || exit 1; done
 
 .PHONY: combinations
 COMBINATIONS_OF ?= vllm sglang
@@ -296,17 +296,17 @@ COMBINATIONS_OF ?= vllm sglang
 FUZZED_ROW = $(VLLM)/bin/kvpoll fuzz --no-sweep --seed 0 --cases 60 --prefill-flags='--pipeline-parallel-size 2 --async-scheduling' \
     '{"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [{"kv_connector": "KvpollConnector"}, {"kv_connector": "OffloadingConnector"}]}}'
 combinations: $(DAY_NEEDS)
-	@failed=0; for engine in $(COMBINATIONS_OF); do $(call IN_DAY,$$engine) -m combinations $$engine $(ARGS) || failed=1; done; \
+	@failed=0; for engine in $(COMBINATIONS_OF); do $(call IN_DAY,$$engine) -m tools.combinations $$engine $(ARGS) || failed=1; done; \
 	    $(if $(filter vllm,$(COMBINATIONS_OF)),test -n '$(ARGS)' || $(FUZZED_ROW) || failed=1;) exit $$failed
 
 .PHONY: combinations-newest combinations-newest-vllm combinations-newest-sglang
 combinations-newest: $(COMBINATIONS_OF:%=combinations-newest-%)
 
 combinations-newest-vllm: $(DAY_NEEDS) $(NEWEST_VLLM_UNPACKED)
-	@TRITON_INTERPRET=1 $(call IN_DAY,vllm,$(abspath $(VLLM))/releases/$(VLLM_NEWEST):) -m combinations vllm $(ARGS)
+	@TRITON_INTERPRET=1 $(call IN_DAY,vllm,$(abspath $(VLLM))/releases/$(VLLM_NEWEST):) -m tools.combinations vllm $(ARGS)
 
 combinations-newest-sglang: $(DAY_NEEDS) $(NEWEST_SGLANG_UNPACKED)
-	@$(call IN_DAY,sglang,$(abspath $(SGLANG))/releases/$(SGLANG_NEWEST):) -m combinations sglang $(ARGS)
+	@$(call IN_DAY,sglang,$(abspath $(SGLANG))/releases/$(SGLANG_NEWEST):) -m tools.combinations sglang $(ARGS)
 
 help-all::
 	@echo '  make combinations     every pair of deployment features, into reports/results/combinations.md (resumes; ARGS=--help)'
@@ -315,4 +315,4 @@ help-all::
 .PHONY: log-messages
 LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 $(SGLANG_NEWEST)) $(addprefix $(VLLM)/releases/,0.29.0 $(VLLM_NEWEST))
 log-messages: $(FULL_STAMP) $(LOGGING:%=%/.unpacked) $(VENV)/cuda-libraries/.unpacked
-	@$(VENV_PYTHON) -P tests/upstream/log_sources.py $(LOGGING) $(VENV)/cuda-libraries
+	@$(TOOL) tools.upstream.log_sources $(LOGGING) $(VENV)/cuda-libraries

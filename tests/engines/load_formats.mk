@@ -12,4 +12,4 @@ test-load-formats: test-load-formats-vllm test-load-formats-sglang
 
 test-load-formats-vllm test-load-formats-sglang: test-load-formats-%: .venv-%/.installed $(VLLM)/loaders/.unpacked
 	@PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(VLLM))/loaders' \
-	    $(ALONE) .venv-$*/bin/python -P -m pytest tests/engines/test_load_formats.py $(ARGS)
+	    $(ALONE) .venv-$*/bin/python -P -m pytest tests/engines/both/test_load_formats.py $(ARGS)

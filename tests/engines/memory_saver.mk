@@ -4,7 +4,7 @@
 help-all::
 	@echo '  make test-memory-saver  real SGLang servers release their memory and resume, over each transport'
 
-MEMORY_SAVER_TESTS = $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang_memory_saver.py $(ARGS)
+MEMORY_SAVER_TESTS = $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/sglang/test_memory_saver.py $(ARGS)
 test-memory-saver: $(NEWEST_SGLANG_UNPACKED)
 	@PYTHONWARNINGS=ignore $(MEMORY_SAVER_TESTS)
 	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(MEMORY_SAVER_TESTS)

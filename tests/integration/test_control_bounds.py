@@ -12,7 +12,10 @@ from typing import Any
 
 import pytest
 import zmq
-from control_stage import (
+from support.raw_clients import RawClients, has_ended
+from support.waiting import until
+
+from integration.control_stage import (
     CALL_BOUND_S,
     PATIENCE_S,
     Clock,
@@ -23,9 +26,6 @@ from control_stage import (
     numbered,
     read,
 )
-from support.raw_clients import RawClients, has_ended
-from support.waiting import until
-
 from kvpoll.runtime.control import socket_calls
 from kvpoll.runtime.control.incoming import (
     HELLO_BYTES,

@@ -11,8 +11,16 @@ from typing import Any
 
 import msgspec
 import pytest
-from control_stage import PATIENCE_S, bodies, drops, making_planes, making_strangers, numbered, read
 
+from integration.control_stage import (
+    PATIENCE_S,
+    bodies,
+    drops,
+    making_planes,
+    making_strangers,
+    numbered,
+    read,
+)
 from kvpoll.runtime.control.messages import (
     MESSAGE_BYTES_MAX,
     VERSION,

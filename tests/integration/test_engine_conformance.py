@@ -1,7 +1,7 @@
 """The suite that every transport must pass (``kvpoll.testing``), for those that
-``tests/conformance`` does not have.
+``tests/integration/conformance`` does not have.
 
-``cuda_ipc`` is in ``tests/gpu``. Of Mooncake and NIXL the real ones are asked, Mooncake in a
+``cuda_ipc`` is in ``tests/system/gpu``. Of Mooncake and NIXL the real ones are asked, Mooncake in a
 network namespace of its own.
 """
 
@@ -12,7 +12,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from engine_processes.staging import SOURCE, Stage
+
+from integration.engine_processes.stage import SOURCE, Stage
 
 SUITE = Path(__file__).parent / "engine_processes" / "conforming.py"
 LIMIT_S = 400.0

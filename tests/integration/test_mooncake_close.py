@@ -34,7 +34,7 @@ def test_no_handshake_can_arrive_once_the_engine_is_being_taken_down() -> None:
 def test_a_handshake_with_a_paused_peer_does_not_hold_up_the_destructor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Only the RDMA workers begin one by themselves (tests/rdma), so here a plain socket stands in
+    """Only the RDMA workers begin one by themselves (tests/system/rdma), so here a plain socket stands in
     for theirs.
     """
     monkeypatch.setattr(mooncake_agent, "HANDSHAKE_LIMIT_S", 0.1)

@@ -1,5 +1,6 @@
-"""``kvpoll bench``: compares kvpoll with other libraries. The benchmarks are in tests/bench, so it
-needs a checkout.
+"""``kvpoll bench``: compares kvpoll with other libraries.
+
+The benchmarks are in tests/tools/bench, so it needs a checkout.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from typing import Any, Final
 from kvpoll.commands.screen import Screen
 from kvpoll.spec.source import BadInput
 
-HOME: Final = Path(__file__).resolve().parents[3] / "tests" / "bench"
+HOME: Final = Path(__file__).resolve().parents[3] / "tests"
 
 
 def benchmarks() -> Any:
     """The module that lists the benchmarks. Raises BadInput outside a checkout."""
-    if not (HOME / "bench.py").is_file():
+    if not (HOME / "tools/bench/bench.py").is_file():
         raise BadInput(
             "the benchmarks are not installed with kvpoll; run `make bench` in a checkout"
         )
     if str(HOME) not in sys.path:
-        sys.path.append(str(HOME))
-    return import_module("bench")
+        sys.path.insert(0, str(HOME))
+    return import_module("tools.bench.bench")
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -1,5 +1,5 @@
 """Runs pytest in a process with emulated GPUs. By hand: ``python
-tests/support/emulated_cuda/launch.py tests/gpu``.
+tests/support/emulated_cuda/launch.py tests/system/gpu``.
 """
 
 from __future__ import annotations

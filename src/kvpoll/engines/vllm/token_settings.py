@@ -2,7 +2,7 @@
 
 Every field of ``ModelConfig`` is compared unless it is listed here. So a setting of a future
 release can cost the early token, but cannot change an answer.
-``tests/engines/test_vllm_token_settings.py`` fails until somebody has classified it.
+``tests/engines/vllm/test_token_settings.py`` fails until somebody has classified it.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ ASSUMPTIONS: Final = (
         "deaths-and-fences",
         "No byte arrives from a rank that is reported as dead or fenced. "
         "Decode ignores an ack while its own read, or the rank's predecessor, may be running.",
-        ("S1", "tests/quality/test_fence.py", "tests/quality/test_read_guards.py"),
+        ("S1", "tests/verification/test_fence.py", "tests/verification/test_read_guards.py"),
     ),
 )
 

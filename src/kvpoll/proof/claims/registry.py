@@ -28,7 +28,7 @@ ONE_ENGINE: Final = Assumption(
     "one-engine",
     "A bootstrap server starts empty. Only the ranks of one engine register with it, "
     "and each reports their number.",
-    (CONCRETE_STEPS, "tests/cover/runtime/bootstrap/test_bootstrap_server.py"),
+    (CONCRETE_STEPS, "tests/unit/runtime/bootstrap/test_bootstrap_server.py"),
 )
 
 

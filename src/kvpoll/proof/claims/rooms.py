@@ -52,7 +52,7 @@ KEPT_PROMISES: Final = Property(
 )
 PROPERTIES: Final = (PAGE_LIFETIME, FREED_ONCE, COMPLETE_SUCCESS, POLL_ORDER, ONE_REQUEST)
 
-CONCRETE_STEPS: Final = "tests/cover/proof/test_concrete_steps.py"
+CONCRETE_STEPS: Final = "tests/unit/proof/test_concrete_steps.py"
 
 ASSUMPTIONS: Final = (
     Assumption(

@@ -1,0 +1,1 @@
+"""Tests that run on whichever engine is installed."""

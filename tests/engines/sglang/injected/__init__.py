@@ -1,0 +1,1 @@
+"""Faults and probes that an SGLang server imports."""

@@ -1,0 +1,12 @@
+"""Puts prometheus_client into the mode in which a spawned SGLang scheduler imports it. Forked ones
+have it already.
+
+Also records the pages of the server.
+"""
+
+from prometheus_client import values
+
+from engines.support import page_probe
+
+values.ValueClass = values.MultiProcessValue()
+page_probe.install()

@@ -1,0 +1,11 @@
+"""Makes SGLang on a CPU copy KV heads to surplus TP ranks, as it does on a GPU. By itself it adds
+empty heads.
+"""
+
+from sglang.srt.model_executor import model_runner
+
+from engines.sglang.injected import probed_sender  # noqa: F401
+from kvpoll.engines.sglang import caches
+
+model_runner.adjust_config_with_unaligned_cpu_tp = lambda config, *_: config
+caches.PADDING_DEVICES = ()

@@ -1,0 +1,1 @@
+"""The vLLM adapter: ``make test-vllm``."""

@@ -1,0 +1,1 @@
+"""Further models, caches and routers: ``make test-deployments-vllm``."""

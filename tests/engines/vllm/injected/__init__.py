@@ -1,0 +1,1 @@
+"""Faults and probes that a vLLM server imports."""

@@ -1,0 +1,1 @@
+"""Long searches for planted mistakes: ``make test-planted``."""

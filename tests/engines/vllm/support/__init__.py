@@ -1,0 +1,1 @@
+"""Helpers that run in a test's own process."""

@@ -1,0 +1,1 @@
+"""Ranks on the real NIXL and Mooncake, each in a process of its own."""

@@ -1,0 +1,1 @@
+"""Two attempts in one room, in every order, on real endpoints."""

@@ -1,0 +1,1 @@
+"""Tests that need several hosts, emulated hardware or a long run."""

@@ -1,0 +1,1 @@
+"""Proxies, unauthenticated clients, full disks and signals."""

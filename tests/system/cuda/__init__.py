@@ -1,0 +1,1 @@
+"""The real NIXL and Mooncake on a mock CUDA driver."""

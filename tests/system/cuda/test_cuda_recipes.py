@@ -1,0 +1,120 @@
+"""The path and the number of mappings for each recipe of docs/recipes.md, on the oldest and the
+newest NIXL.
+
+The mock has no NIC, so the library's own TCP stands in for InfiniBand. The recipe for EFA is not
+run.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import pytest
+from support.emulated_cuda import driver
+from support.waiting import until
+
+from kvpoll.engines import library_settings
+from kvpoll.runtime.transports.agents.libraries import library_of
+from system.cuda.cuda_ranks import (
+    FABRIC,
+    LAYOUT,
+    NEIGHBOUR,
+    Cluster,
+    paths,
+    with_a_nic,
+    with_nvlink_between_nodes,
+)
+
+pytestmark = [
+    pytest.mark.engines,
+    pytest.mark.skipif(not driver.FOLDER, reason="make test-cuda installs the libraries"),
+]
+
+REQUEST_BYTES = 12 * len(LAYOUT.planes) * LAYOUT.page_bytes
+
+
+def start_ucx():
+    from nixl_cu12._api import nixl_agent, nixl_agent_config
+
+    return nixl_agent("expert weights", nixl_agent_config(enable_prog_thread=False))
+
+
+def start_ucx_after_the_plugin():
+    library_settings.before_model_loads({"transport": "nixl"})
+    return start_ucx()
+
+
+class Recipe(NamedTuple):
+    """maps: the KV goes through a mapping. keeps: even the newest library cannot unmap. options:
+    decode's.
+    """
+
+    transport: str
+    variables: dict
+    machines: tuple = ({}, {})
+    way: str = "reads"
+    maps: bool = True
+    keeps: bool = False
+    prepare: Callable = int
+    options: tuple = ()
+
+
+RACK, NODES, MNNVL = (FABRIC, NEIGHBOUR), ({}, {"node": 9}), {"UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
+RECIPES = {
+    "one-node": Recipe("nixl", {}),
+    "infiniband": Recipe(
+        "nixl", {"UCX_TLS": "tcp,cuda_copy"}, NODES, "writes", maps=False, prepare=with_a_nic
+    ),
+    "gb200": Recipe("nixl", MNNVL | {"UCX_TLS": "cuda_copy,cuda_ipc,tcp"}, RACK),
+    "gb200-eplb": Recipe("nixl", MNNVL, RACK, prepare=start_ucx_after_the_plugin),
+    "ucx-started-first": Recipe("nixl", {}, keeps=True, prepare=start_ucx),
+    "no-reads": Recipe("nixl", {}, way="writes", options=(("reads", False),)),
+    "mooncake-one-node": Recipe("mooncake", {"MC_INTRANODE_NVLINK": "1"}),
+    "mooncake-infiniband": Recipe("mooncake", {"MC_FORCE_TCP": "1"}, NODES, "writes", maps=False),
+    "mooncake-gb200": Recipe(
+        "mooncake",
+        {"MC_FORCE_MNNVL": "1"},
+        RACK,
+        maps=False,
+        keeps=True,
+        prepare=with_nvlink_between_nodes,
+    ),
+}
+CASES = [(name, "newest") for name in RECIPES] + [
+    (name, "oldest") for name in RECIPES if "mooncake" not in name
+]
+
+
+@pytest.mark.parametrize(("name", "release"), CASES)
+def test_a_recipe_takes_the_librarys_link_and_maps_the_pool_once(tmp_path, name, release):
+    recipe = RECIPES[name]
+    library, keeps = (
+        library_of(recipe.transport),
+        recipe.keeps or (release == "oldest" and recipe.maps),
+    )
+    with Cluster(tmp_path, recipe.transport, recipe.variables | {"MOCK_NIXL": release}) as cluster:
+        prefill = cluster.prefill(prepare=recipe.prepare, **recipe.machines[0])
+        settings = {"options": dict(recipe.options)}
+        decode = cluster.decode(prepare=recipe.prepare, settings=settings, **recipe.machines[1])
+        mapper, owner = (decode, prefill) if recipe.way == "reads" else (prefill, decode)
+        assert decode.call("library") == (
+            library.sound_from if release == "oldest" else library.tested[-1]
+        )
+        # The first contact maps one allocation more: a tensor that no cache or view holds yet, or
+        # decode's scratch.
+        extra = recipe.transport == "nixl" and (recipe.way == "writes" or not keeps)
+        for served in (1, 2, 3):
+            assert cluster.serve(prefill, decode) == {"ok"} and paths(decode) == [recipe.way]
+            assert mapper.call("count", "peer_bytes") == recipe.maps * served * REQUEST_BYTES
+            assert mapper.call("count", "imports") == recipe.maps * (len(LAYOUT.planes) + extra)
+        assert owner.call("count", "imports") == 0
+        assert [each.call("count", "calls_without_context") for each in (prefill, decode)] == [0, 0]
+        log = decode.place.log.read_text()
+        assert (
+            ("mappings_kept" in log) == keeps
+            and f"way={recipe.way}" in log
+            and "mappings_repeated" not in log
+        )
+        if recipe.maps and not keeps:
+            owner.kill()
+            until(lambda: mapper.call("count", "imported_bytes") == 0, "the end of the mappings")
+            assert mapper.call("count", "device_waits") == 0, "which would break a graph capture"

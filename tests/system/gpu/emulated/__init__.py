@@ -1,0 +1,1 @@
+"""Tests that need the emulated GPUs, because they look inside them."""

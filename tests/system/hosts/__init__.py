@@ -1,0 +1,1 @@
+"""Hosts as network namespaces, with the real NIXL and Mooncake."""

@@ -1,0 +1,1 @@
+"""NIXL's backend for EFA, over libfabric's provider ``tcp``."""

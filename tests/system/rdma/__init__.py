@@ -1,0 +1,1 @@
+"""Two hosts with Soft-RoCE devices, in a QEMU guest."""

@@ -1,0 +1,1 @@
+"""Leaks under long runs and malformed input."""

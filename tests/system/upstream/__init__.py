@@ -1,0 +1,1 @@
+"""The fuzzer's claims about other projects, against their released code."""

@@ -1,0 +1,34 @@
+"""What the fuzzer's model has to get right on particular releases: make test-upstream."""
+
+import pytest
+from tools.upstream.known_bugs import BUGS, close_replayers, violations
+
+from kvpoll.fuzzing.case import Case, Engine, Request, Setup, Topology
+
+pytestmark = pytest.mark.engines
+
+
+@pytest.fixture(scope="module", autouse=True)
+def replayers():
+    yield
+    close_replayers()
+
+
+@pytest.mark.parametrize("bug", [bug for bug in BUGS if bug.tuned], ids=lambda bug: bug.title)
+def test_a_bug_that_the_model_used_to_hide_shows(bug):
+    assert bug.shown_in(violations(bug.engine, bug.present, bug.backend, bug.witness))
+
+
+def test_a_write_to_pages_that_decode_has_just_allocated_is_not_late():
+    setup = Setup(prefill_pages=10, decode_pages=10, slots=4, options=("late_allocation",))
+    steps = (Request(1, tokens=60, answer=24), Request(2, tokens=60, answer=24))
+    assert violations("sglang", "1.0.1", "mooncake", Case(steps=steps, setup=setup)) == []
+
+
+@pytest.mark.parametrize(
+    ("prefill", "options"),
+    [(Engine(tp=2), ("late_allocation", "mla")), (Engine(pp=2), ("mamba", "window"))],
+)
+def test_a_deployment_that_sglang_refuses_is_no_finding(prefill, options):
+    case = Case(Topology(prefill), (Request(),), setup=Setup(options=options))
+    assert violations("sglang", "1.0.1", "mooncake", case) is None

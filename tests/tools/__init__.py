@@ -1,0 +1,1 @@
+"""Programs that measure, search or record. Make runs them with ``tests`` in PYTHONPATH."""

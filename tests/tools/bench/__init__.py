@@ -1,0 +1,1 @@
+"""The parts of ``kvpoll bench``. Start reading at ``bench.py``."""

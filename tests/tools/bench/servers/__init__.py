@@ -1,0 +1,1 @@
+"""Measurements on real servers, which run in an engine's environment."""

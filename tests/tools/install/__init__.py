@@ -1,0 +1,1 @@
+"""Unpacks further releases of the engines beside the installed ones."""

@@ -1,0 +1,1 @@
+"""Checks the installed wheel on other versions of Python."""

@@ -1,0 +1,1 @@
+"""Applies the adapters' startup checks to published deployment commands."""

@@ -1,0 +1,1 @@
+"""The parts and the runner of ``make check-release``."""

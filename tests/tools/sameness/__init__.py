@@ -1,0 +1,1 @@
+"""Lists the branches of ``statemachine/`` that only real engines execute."""

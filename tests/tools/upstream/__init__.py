@@ -1,0 +1,1 @@
+"""Measures what the fuzzer finds in the engines' released code."""

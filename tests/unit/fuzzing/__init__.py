@@ -1,0 +1,1 @@
+"""Tests of ``kvpoll.fuzzing``, most of them on toy engines."""

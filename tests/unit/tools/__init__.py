@@ -1,0 +1,1 @@
+"""Tests of the repository's own tools and helpers."""

@@ -1,0 +1,31 @@
+"""The benchmark ``host-cost`` replaces parts of the transports, so a change to those can
+break it.
+"""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.engines
+
+ONE_CASE = """
+import json, os, sys
+sys.path[:0] = sys.argv[1:]
+import support.engine_on_cpu
+from tools.bench import host_cost
+host_cost.count_instead_of_moving()
+print(json.dumps(host_cost.measure("sglang", "nixl", 64, (8, 8), 1)), flush=True)
+os._exit(0)
+"""
+
+
+def test_every_path_posts_one_descriptor_for_each_page_and_plane():
+    tests = Path(__file__).parents[2]
+    printed = subprocess.check_output([sys.executable, "-P", "-c", ONE_CASE, tests], timeout=600)
+    found = {
+        path: each["descriptors"] for path, each in json.loads(printed.splitlines()[-1]).items()
+    }
+    assert found == dict.fromkeys(("NIC", "NVLink", "built-in"), 8192 // 64 * 80 * 2)

@@ -1,0 +1,26 @@
+"""The simulated router follows a decode leg to the replica that has taken it over."""
+
+import pytest
+from tools.generated import swarm_with_failovers
+
+from kvpoll import sim
+
+# A swarm also draws faults that these tests do not need.
+pytestmark = pytest.mark.filterwarnings("ignore:.*faults that never fired")
+
+
+def violations(seed, fault):
+    result = sim.run(swarm_with_failovers(seed), adapter="sglang")
+    assert result.outcome.marks["failed_over"]
+    assert result.outcome.marks[f"fault:{fault}"]
+    return [each.text for each in result.violations]
+
+
+@pytest.mark.parametrize("seed", [977, 1437])
+def test_an_abort_reaches_the_second_replica(seed):
+    assert violations(seed, fault="decode_abort") == []
+
+
+@pytest.mark.parametrize("seed", [695, 1907])
+def test_the_exit_of_a_drained_prefill_spares_a_request_that_it_has_served(seed):
+    assert violations(seed, fault="drain") == []
