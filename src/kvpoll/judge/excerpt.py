@@ -1,5 +1,6 @@
-"""Reads as much of a trace as can be shown: up to a damaged line, and at most a window around the
-first violation.
+"""Reads as much of a trace as can be shown.
+
+It stops at a damaged line, and keeps at most a window around the first violation.
 """
 
 from __future__ import annotations
@@ -13,14 +14,16 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
 
 EVENTS_MAX: Final = 600_000
-"""The most events that an excerpt keeps. Browsers limit the height of a page, and so the number of
-its rows.
+"""The most events that an excerpt keeps.
+
+Browsers limit the height of a page, and so the number of its rows.
 """
 
 
 class Salvaged(Trace):
-    """A trace that ends at its first unreadable line instead of raising. damage: the error, if
-    there was one.
+    """A trace that ends at its first unreadable line instead of raising.
+
+    damage: the error, if there was one.
     """
 
     damage: str | None = None
@@ -33,8 +36,9 @@ class Salvaged(Trace):
 
 
 class Excerpt:
-    """Keeps the last ``limit`` events. If there are more, it stops collecting soon after the first
-    violation.
+    """Keeps the last ``limit`` events.
+
+    If there are more, it stops collecting soon after the first violation.
     """
 
     def __init__(self, limit: int = EVENTS_MAX) -> None:

@@ -1,5 +1,4 @@
-"""Merges the traces of several processes on one machine, while they are being written or
-afterwards.
+"""Merges the traces of several processes on one machine, as they are written or afterwards.
 
 All processes use the machine's monotonic clock, so events are merged by time. Three fields that no
 single process can know are corrected on the way: the actual epoch of the peer that metadata was
@@ -14,7 +13,7 @@ import heapq
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvpoll.judge.trace import Trace
 from kvpoll.spec import file_limits
@@ -38,86 +37,94 @@ from kvpoll.statemachine.ranks.host import engine_of
 
 
 class Tail:
-    """Follows a growing trace file. An incomplete last line is left for the next read; SIGKILL may
-    have cut it.
+    """Follows a growing trace file.
+
+    An incomplete last line is left for the next read; SIGKILL may have cut it.
     """
 
     def __init__(self, path: Path, origin: float = 0.0) -> None:
         """origin: seconds to add to every time in this trace."""
         self.path = path
         self._origin = origin
-        self._read = 0
-        self._last = float("-inf")
+        self._offset = 0
+        self._last_t = float("-inf")
 
-    def news(self) -> Iterator[Any]:
-        """The events appended since the last call, without the header. Raises BadInput for an
-        invalid line.
-        """
-        if self.path.stat().st_size == self._read:
+    def new_events(self) -> Iterator[Any]:
+        """Yield the events that were appended since the last call. Raises BadInput."""
+        if self.path.stat().st_size == self._offset:
             return
         with self.path.open("rb") as file:
-            file.seek(self._read)
+            file.seek(self._offset)
             for line in file_limits.TRACE_LINE.lines(file, self.path):
                 if not line.endswith(b"\n"):
                     return
-                self._read += len(line)
-                if b'"event":' in line:
-                    event = decode(line.decode(), str(self.path))
-                    # two threads of a server write to one trace
-                    self._last = max(self._last, event.t + self._origin)
-                    yield event._replace(t=self._last)
+                self._offset += len(line)
+                if b'"event":' not in line:  # The header.
+                    continue
+                event = decode(line.decode(), str(self.path))
+                # Two threads of a server write to one trace, so its times can step back.
+                self._last_t = max(self._last_t, event.t + self._origin)
+                yield event._replace(t=self._last_t)
 
 
-class Whole:
-    """Corrects the fields that need all traces: apply ``numbered`` to each trace, then ``right`` in
-    time order.
+class Corrector:
+    """Corrects the fields that need all traces.
+
+    Pass each trace through ``renumber_writes``, and then every event through ``correct``, in time
+    order.
     """
 
     def __init__(self) -> None:
-        self._lives: dict[str, int] = {}
+        self._epochs: dict[str, int] = {}
         self._serials: dict[tuple[str, str, int], int] = {}
         self._writes: dict[tuple[Path, int], int] = {}
 
-    def numbered(self, path: Path, events: Iterable[Any]) -> Iterator[Any]:
-        """The events of one process instance, with write numbers that are unique across
-        all traces.
-        """
+    def renumber_writes(self, path: Path, events: Iterable[Any]) -> Iterator[Any]:
+        """Yield the events of one process instance, with write numbers that no other trace has."""
         for event in events:
             if isinstance(event, WritePosted | WriteLanded | WriteSettled):
                 number = self._writes.setdefault((path, event.write), len(self._writes) + 1)
                 event = event._replace(write=number)
             yield event
 
-    def right(self, event: Any) -> Any:
-        """The next event of the merged trace, with its peer epoch or message serial corrected."""
+    def correct(self, event: Any) -> Any:
+        """Return the next event of the merged trace, with its peer epoch or serial corrected."""
         if isinstance(event, NodeStarted):
-            self._lives[engine_of(event.node)] = event.epoch
+            self._epochs[engine_of(event.node)] = event.epoch
         elif isinstance(event, Addressed):
-            return event._replace(
-                current_epoch=self._lives.get(engine_of(event.peer), event.current_epoch)
-            )
-        elif isinstance(event, Sent | Delivered | Lost):
-            ends = (event.node, event.to) if isinstance(event, Sent) else (event.sender, event.node)
-            return event._replace(
-                serial=self._serials.setdefault((*ends, event.serial), len(self._serials))
-            )
+            epoch = self._epochs.get(engine_of(event.peer), event.current_epoch)
+            return event._replace(current_epoch=epoch)
+        elif isinstance(event, Sent):
+            return event._replace(serial=self._serial(event.node, event.to, event.serial))
+        elif isinstance(event, Delivered | Lost):
+            return event._replace(serial=self._serial(event.sender, event.node, event.serial))
         return event
+
+    def _serial(self, sender: str, receiver: str, serial_in_channel: int) -> int:
+        return self._serials.setdefault((sender, receiver, serial_in_channel), len(self._serials))
 
 
 def merged(paths: Iterable[Path]) -> Iterator[Any]:
     """The events of finished traces, in time order."""
-    whole = Whole()
-    traces = (whole.numbered(path, Tail(path).news()) for path in paths)
-    return map(whole.right, heapq.merge(*traces, key=lambda event: event.t))
+    corrector = Corrector()
+    traces = (corrector.renumber_writes(path, Tail(path).new_events()) for path in paths)
+    return map(corrector.correct, heapq.merge(*traces, key=lambda event: event.t))
+
+
+class _Located(NamedTuple):
+    """An event, with the name of its trace and its line there."""
+
+    event: Any
+    name: str
+    line: int
 
 
 class Traces:
-    """Finished traces of several processes on one machine, merged by time and read like one
-    ``Trace``.
+    """Finished traces of several processes on one machine, merged and read like a ``Trace``.
 
-    traces: the open traces. Event times are in seconds since the earliest one began. ``name`` and
-    ``line`` give the position of the latest event. Raises BadInput if a trace has no start time or
-    was recorded with another clock.
+    Event times are in seconds since the earliest trace began. ``name`` and ``line`` give the
+    position of the latest event. Raises BadInput if a trace has no start time, or was recorded with
+    another clock.
     """
 
     def __init__(self, traces: Sequence[Trace]) -> None:
@@ -133,8 +140,11 @@ class Traces:
                     f"{trace.name}:1: was recorded on another machine, with another clock; "
                     "validate it alone"
                 )
-        self.header, self.format = {**traces[0].header, "part": "both"}, "kvpoll"
-        self.name, self.line, self.lines = traces[0].name, 1, 0
+        self.header = {**traces[0].header, "part": "both"}
+        self.format = "kvpoll"
+        self.name = traces[0].name
+        self.line = 1
+        self.lines = 0
         self.size = sum(trace.size for trace in traces)
 
     def read(self) -> int:
@@ -142,23 +152,26 @@ class Traces:
         return sum(trace.read() for trace in self._traces)
 
     def __iter__(self) -> Iterator[Any]:
-        whole, began = Whole(), min(trace.header["origin"] for trace in self._traces)
-        places = heapq.merge(
-            *(self._of(trace, whole, began) for trace in self._traces), key=lambda place: place[0].t
-        )
-        for event, name, line in places:
-            self.name, self.line, self.lines = name, line, self.lines + 1
-            yield whole.right(event)
+        corrector = Corrector()
+        origin = min(trace.header["origin"] for trace in self._traces)
+        streams = [self._located_events(trace, corrector, origin) for trace in self._traces]
+        for located in heapq.merge(*streams, key=lambda located: located.event.t):
+            self.name = located.name
+            self.line = located.line
+            self.lines += 1
+            yield corrector.correct(located.event)
 
-    def _of(self, trace: Trace, whole: Whole, began: float) -> Iterator[tuple[Any, str, int]]:
-        """The events of one trace with their positions, and a final NodeStopped so that nothing
-        more is expected.
-        """
-        later_s, last = trace.header["origin"] - began, 0.0
-        for event in whole.numbered(Path(trace.name), trace):
-            last = event.t + later_s
-            yield event._replace(t=last), trace.name, trace.line
-        yield NodeStopped(last, trace.header["node"], trace.header["epoch"]), trace.name, trace.line
+    def _located_events(
+        self, trace: Trace, corrector: Corrector, origin: float
+    ) -> Iterator[_Located]:
+        """Yield a trace's events, and a final NodeStopped so that nothing more is expected."""
+        offset_s = trace.header["origin"] - origin
+        t = 0.0
+        for event in corrector.renumber_writes(Path(trace.name), trace):
+            t = event.t + offset_s
+            yield _Located(event._replace(t=t), trace.name, trace.line)
+        stopped = NodeStopped(t, trace.header["node"], trace.header["epoch"])
+        yield _Located(stopped, trace.name, trace.line)
 
 
 class LiveJudge:
@@ -172,8 +185,9 @@ class LiveJudge:
     def __init__(self, bounds: Bounds) -> None:
         self.stream = Stream()
         self.watch = Watch(self.stream, bounds._replace(is_real=True))
-        self.late = self.judged = 0
-        self._whole = Whole()
+        self.late = 0
+        self.judged = 0
+        self._corrector = Corrector()
         self._tails: dict[Path, Tail] = {}
         self._waiting: list[tuple[float, int, Any]] = []
         self._order = itertools.count()
@@ -185,21 +199,20 @@ class LiveJudge:
 
     def add(self, event: Any) -> None:
         """Queue an event for checking. It need not come from a trace file."""
-        self.late += event.t < self._now
+        if event.t < self._now:
+            self.late += 1
         heapq.heappush(self._waiting, (max(event.t, self._now), next(self._order), event))
 
     def look(self, until: float) -> list[Violated]:
-        """Read new lines, check the events before the time ``until``, and return the new
-        violations.
-        """
+        """Read the new lines, check the events before ``until``, and return the new violations."""
         known = len(self.watch.violations)
         for tail in self._tails.values():
-            for event in self._whole.numbered(tail.path, tail.news()):
+            for event in self._corrector.renumber_writes(tail.path, tail.new_events()):
                 self.add(event)
         while self._waiting and self._waiting[0][0] < until:
             self._now, _, event = heapq.heappop(self._waiting)
             self.watch.advance(self._now)
-            self.stream.emit(self._whole.right(event))
+            self.stream.emit(self._corrector.correct(event))
             self.judged += 1
         self.watch.advance(until)
         return self.watch.violations[known:]

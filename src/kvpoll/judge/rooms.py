@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.trace import Event, NodeStarted, NodeStopped, Stepped
 from kvpoll.spec.vocabulary import Fact, Incarnation
 from kvpoll.statemachine.machine import IllegalFact, Local, Room, RoomMachine
 
@@ -25,24 +26,26 @@ BITS_MAX: Final = 4096
 INDEXED: Final = frozenset(
     {"DestinationRegistered", "StatusReceived", "PeerAborted", "AbortAcknowledged"}
 )
-"""Facts whose detail begins with the index of a peer rank. The others begin with a mask or
-a count.
+"""Facts whose detail begins with the index of a peer rank.
+
+The others begin with a mask or a count.
 """
 
-UNFIT: Final = (TypeError, ValueError, IndexError, AttributeError, OverflowError)
+INVALID_DETAIL: Final = (TypeError, ValueError, IndexError, AttributeError, OverflowError)
 """What a guard or an update raises when a recorded fact has an invalid detail."""
 
 KIND: Final = operator.itemgetter(0)
+"""Gets the name of an action."""
 
 
 class Finding(NamedTuple):
     """An event that the profile does not explain.
 
-    event: the event, in one line.
-    before: the room's poll, lease and first failure cause before it.
-    why: the reason, in one sentence.
-    allowed: what the profile would do instead.
-    explained_by: the names of the profiles that do explain it.
+    * event: the event, in one line.
+    * before: the room's poll, lease and first failure cause before it.
+    * why: the reason, in one sentence.
+    * allowed: what the profile would do instead.
+    * explained_by: the names of the profiles that do explain it.
     """
 
     event: str
@@ -52,9 +55,10 @@ class Finding(NamedTuple):
     explained_by: tuple[str, ...]
 
 
-class RoomJudge:
-    """Checks the steps of all nodes of one trace. Its memory is bounded by the number of concurrent
-    rooms.
+class StepChecker:
+    """Checks the steps of all nodes of one trace.
+
+    Its memory is bounded by the number of concurrent rooms.
     """
 
     def __init__(
@@ -68,121 +72,110 @@ class RoomJudge:
         self.explained = 0
         self.older = 0
         self._machines = {role: machine(role, profile) for role in ("sender", "receiver")}
+        # By node and room number. A room is None while it is not checked.
         self._rooms: dict[str, dict[int, Room | None]] = {}
         self._epochs: dict[str, int] = {}
-        self._started: set[str] = set()
+        self._seen_from_start: set[str] = set()
 
-    def __call__(self, event: Any) -> Finding | None:
+    def __call__(self, event: Event) -> Finding | None:
         """Check one event. Returns None if the profile explains it."""
-        kind = event.__class__.__name__
-        if kind == "Stepped":
-            return self._stepped(event)
-        if kind in ("NodeStarted", "NodeStopped"):  # a process loses all its rooms
-            self._rooms.pop(event.node, None)
-            self._started.add(event.node)
+        if type(event) is Stepped:
+            return self._check_step(event)
+        if type(event) is NodeStarted or type(event) is NodeStopped:
+            self._rooms.pop(event.node, None)  # A process loses all its rooms.
+            self._seen_from_start.add(event.node)
             self._epochs[event.node] = event.epoch
         return None
 
-    def _stepped(self, event: Any) -> Finding | None:
-        """Replay one step."""
+    def _check_step(self, event: Stepped) -> Finding | None:
         self.steps += 1
-        node, number = event.node, event.fact_incarnation[0]
+        node = event.node
+        number = event.fact_incarnation.room
+        machine = self._machines[event.role]
         rooms = self._rooms.setdefault(node, {})
-        room = rooms.get(number)
-        found = None
-        if room is None and number not in rooms:
+        is_new = number not in rooms
+        if is_new:
             epoch = self._epochs.setdefault(node, event.incarnation.epoch)
-            room = self._machines[event.role].absent(Incarnation(number, 0, epoch))
+            rooms[number] = machine.absent(Incarnation(number, 0, epoch))
+
+        finding = None
+        room = rooms[number]
         if room is not None:
-            after = replayed(self._machines[event.role], room, event)
-            if (
-                after is None
-                and number not in rooms
-                and node not in self._started
-                and event.poll_before != "Absent"
-            ):
-                self.older += 1
-            elif after is None:
-                found = self._finding(event, room)
-            self.explained += after is not None
+            after = replayed(machine, room, event)
             rooms[number] = after
+            if after is not None:
+                self.explained += 1
+            elif is_new and node not in self._seen_from_start and event.poll_before != "Absent":
+                self.older += 1
+            else:
+                finding = self._finding(event, room)
         if event.poll_after == "Absent":
             del rooms[number]
-        return found
+        return finding
 
-    def _finding(self, event: Any, room: Room) -> Finding:
-        machine, local = self._machines[event.role], room.local
+    def _finding(self, event: Stepped, room: Room) -> Finding:
+        machine = self._machines[event.role]
+        local = room.local
+        is_valid = is_valid_detail(event.fact, event.detail)
         if (event.poll_before, event.lease_before) != (local.poll, local.lease):
-            why = (
-                f"the trace has the room in {event.poll_before}/{event.lease_before} before this "
-                "event"
-            )
-        elif not is_fit(event.fact, event.detail):
+            recorded = f"{event.poll_before}/{event.lease_before}"
+            why = f"the trace has the room in {recorded} before this event"
+        elif not is_valid:
             why = "its detail is not valid for this fact"
         else:
             why = "the profile handles this fact differently in this state"
-        fact = Fact(
-            event.fact,
-            event.fact_incarnation,
-            event.detail if is_fit(event.fact, event.detail) else None,
-        )
-        others = self.protocol.profiles.items()
-        explained_by = [
+        explained_by = tuple(
             name
-            for name, each in others
-            if replayed(RoomMachine(event.role, each), room, event) is not None
-        ]
-        allowed = (answer(machine, room, fact), *ways_on(machine, local))
-        return Finding(said(event), state_of(local), why, allowed, tuple(explained_by))
+            for name, profile in self.protocol.profiles.items()
+            if replayed(RoomMachine(event.role, profile), room, event) is not None
+        )
+        fact = Fact(event.fact, event.fact_incarnation, event.detail if is_valid else None)
+        allowed = (describe_handling(machine, room, fact), *describe_exits(machine, local))
+        return Finding(describe_step(event), state_of(local), why, allowed, explained_by)
 
 
 @functools.lru_cache(maxsize=4096)
-def is_fit(fact: str, detail: Any) -> bool:
-    """Whether a recorded detail is safe to pass to guards and updates, which use numbers as bit
-    indices unchecked.
+def is_valid_detail(fact: str, detail: Any) -> bool:
+    """Return whether a recorded detail is safe to pass to guards and updates.
+
+    They use its numbers as bit indices without checking them.
     """
-    numbers = [
-        part
-        for part in (detail if isinstance(detail, tuple) else (detail,))
-        if isinstance(part, int)
-    ]
+    parts = detail if isinstance(detail, tuple) else (detail,)
+    numbers = [part for part in parts if isinstance(part, int)]
     if not numbers:
         return not isinstance(detail, float)
-    small = numbers[0] <= BITS_MAX if fact in INDEXED else numbers[0].bit_length() <= BITS_MAX
-    return small and min(numbers) >= 0
+    bits = numbers[0] if fact in INDEXED else numbers[0].bit_length()
+    return bits <= BITS_MAX and min(numbers) >= 0
 
 
-def replayed(machine: RoomMachine, room: Room, event: Any) -> Room | None:
-    """The room after the step if the machine does exactly what the event records, else None."""
-    own, before = room
-    if (
-        before.poll != event.poll_before
-        or before.lease != event.lease_before
-        or not is_fit(event.fact, event.detail)
-    ):
+def replayed(machine: RoomMachine, room: Room, event: Stepped) -> Room | None:
+    """Return the room after a step, or None unless the machine does exactly what is recorded."""
+    if room.local.poll != event.poll_before or room.local.lease != event.lease_before:
         return None
-    meant = event.fact_incarnation
+    if not is_valid_detail(event.fact, event.detail):
+        return None
     try:
-        after, actions = machine.step_room(room, Fact(event.fact, meant, event.detail))
-    except (IllegalFact, *UNFIT):
+        fact = Fact(event.fact, event.fact_incarnation, event.detail)
+        after, actions = machine.step_room(room, fact)
+    except (IllegalFact, *INVALID_DETAIL):
         return None
-    now = after[1]
-    if now.poll != event.poll_after or now.lease != event.lease_after or now.cause != event.cause:
+    local = after.local
+    if local.poll != event.poll_after or local.lease != event.lease_after:
         return None
-    if event.actions != (tuple(map(KIND, actions)) if actions else ()):
+    if local.cause != event.cause or event.actions != tuple(map(KIND, actions)):
         return None
-    if after[0] == meant:
-        own = after[0]
-    return after if own == event.incarnation else None
+    # A step belongs to the room's former incarnation, unless the fact's has taken the room over.
+    has_taken_over = after.incarnation == event.fact_incarnation
+    owner = after.incarnation if has_taken_over else room.incarnation
+    return after if owner == event.incarnation else None
 
 
-def said(event: Any) -> str:
+def describe_step(event: Stepped) -> str:
     """Describe a Stepped event in one line."""
     detail = "" if event.detail is None else f" {event.detail!r}"
-    room, meant = tuple(event.incarnation), tuple(event.fact_incarnation)
-    whose = f"room {room[0]} (attempt {room[1]})" + (
-        "" if room == meant else f", meant for attempt {meant[1]}"
-    )
+    whose = f"room {event.incarnation.room} (attempt {event.incarnation.attempt})"
+    if event.fact_incarnation != event.incarnation:
+        whose += f", meant for attempt {event.fact_incarnation.attempt}"
     states = f"{event.poll_before}/{event.lease_before} -> {event.poll_after}/{event.lease_after}"
     actions = f" [{', '.join(event.actions)}]" if event.actions else ""
     return f"{event.node} {event.fact}{detail}, {whose}: {states}{actions}"
@@ -190,16 +183,17 @@ def said(event: Any) -> str:
 
 def state_of(local: Local) -> str:
     """Poll and lease, and the first cause of a failure."""
-    return f"{local.poll}/{local.lease}" + (f" ({local.cause})" if local.cause is not None else "")
+    state = f"{local.poll}/{local.lease}"
+    return state if local.cause is None else f"{state} ({local.cause})"
 
 
-def answer(machine: RoomMachine, room: Room, fact: Fact) -> str:
+def describe_handling(machine: RoomMachine, room: Room, fact: Fact) -> str:
     """Describe in one line how the machine handles a fact."""
     try:
         after, actions = machine.step_room(room, fact)
     except IllegalFact:
         return f"{fact.kind} is illegal in {state_of(room.local)}"
-    except UNFIT:
+    except INVALID_DETAIL:
         return f"{fact.kind} cannot have the detail {fact.detail!r}"
     if after == room and not actions:
         return f"{fact.kind} is ignored in {state_of(room.local)}"
@@ -207,7 +201,7 @@ def answer(machine: RoomMachine, room: Room, fact: Fact) -> str:
     return f"{fact.kind} -> {state_of(after.local)}{emitted}"
 
 
-def ways_on(machine: RoomMachine, local: Local) -> Iterator[str]:
+def describe_exits(machine: RoomMachine, local: Local) -> Iterator[str]:
     """Describe every row that leaves this poll state under the machine's profile."""
     for fact in machine.role.facts:
         for row in machine.role.rows(local.poll, fact):

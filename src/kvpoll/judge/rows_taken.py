@@ -1,13 +1,11 @@
-"""Finds the table rows behind each recorded step, by replaying the steps on the profile's own
-machines.
-"""
+"""Finds the table rows behind each recorded step, by replaying it on the profile's machines."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
 
-from kvpoll.judge.rooms import RoomJudge
+from kvpoll.judge.rooms import StepChecker
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.rows import Row
 from kvpoll.spec.tables import Key
@@ -32,27 +30,27 @@ class _Recording(RoomMachine):
         return row
 
     def take(self, *step: Any, **named: Any) -> Any:
-        self._memo.clear()  # a memoised step would look up no row
+        self._memo.clear()  # A memoised step would look up no row.
         return super().take(*step, **named)
 
 
 def rows_taken(
     events: Sequence[Any], protocol: Protocol, profile: Profile
 ) -> tuple[dict[int, Rows], dict[int, str]]:
-    """By event index: the rows of each step that the profile explains, and the reason for each that
-    it does not.
+    """Return the rows of each explained step, and the reason for each unexplained one, by index.
 
     A step of a room that has already diverged, or that predates the events, is in neither.
     """
     taken: list[tuple[Key, Row]] = []
-    replay = RoomJudge(protocol, profile, lambda role, profile: _Recording(role, profile, taken))
+    checker = StepChecker(protocol, profile, lambda role, profile: _Recording(role, profile, taken))
     rows: dict[int, Rows] = {}
     unexplained: dict[int, str] = {}
     for index, event in enumerate(events):
         taken.clear()
-        explained, finding = replay.explained, replay(event)
+        explained_before = checker.explained
+        finding = checker(event)
         if finding is not None:
             unexplained[index] = f"{finding.why}; it allows: {finding.allowed[0]}"
-        elif isinstance(event, Stepped) and replay.explained > explained:
+        elif isinstance(event, Stepped) and checker.explained > explained_before:
             rows[index] = tuple(taken)
     return rows, unexplained

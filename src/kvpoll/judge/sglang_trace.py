@@ -11,8 +11,8 @@ all threads), ``t`` (seconds of the machine's monotonic clock), ``thr`` (thread 
   longer than 24 bytes is only measured (``<80B>``).
 * any other: a method of the manager was called, with some of its arguments.
 
-``read_line`` turns a line into `Put`, `Heard` or `Called`. Only this module interprets the frames
-of the three backends. A message that does not concern a room has the kind ``other``.
+``read_line`` turns a line into `Put`, `Received` or `Called`. Only this module interprets the
+frames of the three backends. A message that does not concern a room has kind ``other``.
 """
 
 from __future__ import annotations
@@ -31,20 +31,30 @@ GUARDS: Final = ("NixlMsgGuard", "MoriMsgGuard")
 REQUIRED_FRAME: Final = {"NixlMsgGuard": 6, "MoriMsgGuard": 7, "": 7}
 """Guard -> frame (the guard not counted) of required_dst_info_num in a metadata message."""
 
-ROOM_OF: Final = ("room", "bootstrap_room")
+REQUIRED_FIELDS: Final[dict[str, type | tuple[type, ...]]] = {
+    "seq": int,
+    "t": (int, float),
+    "thr": str,
+    "node": str,
+    "ev": str,
+}
+ROOM_FIELDS: Final = ("room", "bootstrap_room")
+"""The names that SGLang's methods have for a room number."""
 DIGITS_MAX: Final = 24
+"""The recorder writes only the length of a longer frame."""
 RANK_MAX: Final = 4096
 
 
 class Message(NamedTuple):
     """A decoded control message.
 
-    kind: "metadata" (decode publishes its pages), "abort", "status" (prefill's outcome),
-        "abort_ack" or "other".
-    room: None for "other".
-    sender: "ip:port session", if the frames have it.
-    number: the number of required destinations (metadata), or the prefill rank (status, abort_ack).
-    outcome: the name of the poll (status).
+    * kind: "metadata" (decode publishes its pages), "abort", "status" (prefill's outcome),
+      "abort_ack" or "other".
+    * room: None for "other".
+    * sender: "ip:port session", if the frames have it.
+    * number: the number of required destinations (metadata), or the prefill rank (status,
+      abort_ack).
+    * outcome: the name of the poll (status).
     """
 
     kind: str
@@ -58,9 +68,7 @@ OTHER: Final = Message("other")
 
 
 class Put(NamedTuple):
-    """The status table's entry of a room changed, or was stored again. before/after: poll, or None
-    for no entry.
-    """
+    """A room's entry in the status table has changed, or was stored again. None is no entry."""
 
     seq: int
     t: float
@@ -71,7 +79,7 @@ class Put(NamedTuple):
     after: str | None
 
 
-class Heard(NamedTuple):
+class Received(NamedTuple):
     """A control message was received."""
 
     seq: int
@@ -93,7 +101,7 @@ class Called(NamedTuple):
     arguments: Mapping[str, Any]
 
 
-SglangEvent = Put | Heard | Called
+SglangEvent = Put | Received | Called
 
 
 def read_line(line: str | bytes, where: str = "trace") -> SglangEvent:
@@ -109,12 +117,12 @@ def read_line(line: str | bytes, where: str = "trace") -> SglangEvent:
 
 def from_fields(fields: dict[str, Any], where: str) -> SglangEvent:
     """The event that a decoded line holds. Raises BadInput."""
-    for name, form in (("seq", int), ("t", (int, float)), ("thr", str), ("node", str), ("ev", str)):
-        if not isinstance(fields.get(name), form) or isinstance(fields[name], bool):
-            raise BadInput(
-                f"{where}: an event of an SGLang trace needs {name!r}, got {fields.get(name)!r}"
-            )
-    node, kind = fields["node"], fields["ev"]
+    for name, expected in REQUIRED_FIELDS.items():
+        value = fields.get(name)
+        if not isinstance(value, expected) or isinstance(value, bool):
+            raise BadInput(f"{where}: an event of an SGLang trace needs {name!r}, got {value!r}")
+    node = fields["node"]
+    kind = fields["ev"]
     if node[:1] not in ("P", "D"):
         raise BadInput(f"{where}: node {node!r} is neither prefill (P...) nor decode (D...)")
     head = (fields["seq"], fields["t"], fields["thr"], node)
@@ -126,14 +134,14 @@ def from_fields(fields: dict[str, Any], where: str) -> SglangEvent:
         frames = fields.get("frames")
         if not isinstance(frames, list) or not all(isinstance(frame, str) for frame in frames):
             raise BadInput(f"{where}: 'frames' must be a list of strings, got {frames!r}")
-        return Heard(*head, message_of(frames, node[0]))
-    room = _room(fields, where) if any(name in fields for name in ROOM_OF) else None
+        return Received(*head, message_of(frames, node[0]))
+    room = _room(fields, where) if any(name in fields for name in ROOM_FIELDS) else None
     _check_arguments(kind, fields, where)
     return Called(*head, kind, room, fields)
 
 
 def _room(fields: Mapping[str, Any], where: str) -> int:
-    room = next((fields[name] for name in ROOM_OF if name in fields), None)
+    room = next((fields[name] for name in ROOM_FIELDS if name in fields), None)
     if not isinstance(room, int) or isinstance(room, bool):
         raise BadInput(f"{where}: a room is a whole number, got {room!r}")
     return room
@@ -149,8 +157,9 @@ def _poll(fields: Mapping[str, Any], name: str, where: str) -> str | None:
 
 
 def _check_arguments(method: str, fields: Mapping[str, Any], where: str) -> None:
-    """Validate the arguments that the checker reads. The recorder omits those that the caller
-    omitted.
+    """Validate the arguments that the checker reads.
+
+    The recorder omits those that the caller omitted.
     """
     if (
         method in ("conclude_transfer", "apply_prefill_status")
@@ -177,10 +186,12 @@ def _to_prefill(frames: Sequence[str], guard: str) -> Message:
     if frames[0] == "ABORT":
         room = _number(frames, 1)
         return OTHER if room is None else Message("abort", room, ":".join(frames[2:4]))
-    room, required = _number(frames, 0), _number(frames, REQUIRED_FRAME[guard])
+    room = _number(frames, 0)
+    required = _number(frames, REQUIRED_FRAME[guard])
     if room is None or required is None:
         return OTHER
-    return Message("metadata", room, f"{':'.join(frames[1:3])} {frames[3]}", required)
+    _, ip, port, session, *_ = frames
+    return Message("metadata", room, f"{ip}:{port} {session}", required)
 
 
 def _to_decode(frames: Sequence[str]) -> Message:
@@ -189,15 +200,16 @@ def _to_decode(frames: Sequence[str]) -> Message:
         return OTHER if room is None else Message("abort_ack", room, "", _number(frames, 2))
     if frames[0] == "KV_STATUS":
         frames = frames[1:]
-    room, poll, rank = _number(frames, 0), _number(frames, 1), _number(frames, 2)
+    room = _number(frames, 0)
+    poll = _number(frames, 1)
+    rank = _number(frames, 2)
     if room is None or rank is None or rank > RANK_MAX or poll not in POLLS or len(frames) > 4:
         return OTHER
     return Message("status", room, "", rank, POLLS[poll])
 
 
 def _number(frames: Sequence[str], place: int) -> int | None:
-    """The whole number in a frame; None where the frame is missing or holds something else."""
-    if place >= len(frames) or not frames[place].isascii() or not frames[place].isdigit():
-        return None
-    # the recorder elides longer frames
-    return int(frames[place]) if len(frames[place]) <= DIGITS_MAX else None
+    """Return the whole number in a frame, or None if it is missing or holds anything else."""
+    frame = frames[place] if place < len(frames) else ""
+    is_number = frame.isascii() and frame.isdigit() and len(frame) <= DIGITS_MAX
+    return int(frame) if is_number else None

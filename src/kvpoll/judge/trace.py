@@ -29,16 +29,14 @@ class Trace:
     Opening raises BadInput for an unreadable file or a missing header; iterating raises it for an
     invalid or unsorted line.
 
-    format: "kvpoll", or "sglang" for an instrumented SGLang, whose trace has no header line.
-    header: the fields of the header line.
-    line: the line number of the latest event, from 1.
-    size: the size of the file in bytes, or 0 for standard input.
+    * format: "kvpoll", or "sglang" for an instrumented SGLang, whose trace has no header line.
+    * header: the fields of the header line.
+    * line: the line number of the latest event, from 1.
+    * size: the size of the file in bytes, or 0 for standard input.
     """
 
     def __init__(self, path: str) -> None:
-        """``path`` is a file, which is decompressed if it ends with ".gz", or "-" for standard
-        input.
-        """
+        """``path`` is a file, or "-" for standard input. One named *.gz is decompressed."""
         self.name = "standard input" if path == "-" else path
         self.line = 0
         self.size = 0
@@ -53,10 +51,9 @@ class Trace:
             except OSError as error:
                 problem = f"{path}: cannot be read: {error.strerror}"
                 raise BadInput(f"{problem}; give a trace, or - for standard input") from None
-        self._lines = self._read_lines(
-            gzip.GzipFile(fileobj=self._file) if path.endswith(".gz") else self._file
-        )
-        self.header = self._first()
+        source = gzip.GzipFile(fileobj=self._file) if path.endswith(".gz") else self._file
+        self._lines = self._read_lines(source)
+        self.header = self._read_header()
 
     def _read_lines(self, source: Any) -> Iterator[bytes]:
         try:
@@ -67,16 +64,21 @@ class Trace:
             problem = f"{self.name}:{self.line + 1}: read failed: {error}"
             raise BadInput(f"{problem}; the file may be truncated") from None
 
-    def _first(self) -> dict[str, Any]:
+    def _read_header(self) -> dict[str, Any]:
+        """Read the header, and detect the format.
+
+        SGLang's first line is an event, and is put back.
+        """
         line = next((line for line in self._lines if line.strip()), b"")
         try:
-            found = json.loads(line)
+            fields = json.loads(line)
         except (ValueError, RecursionError):
-            found = None
-        if isinstance(found, dict) and found.get("kvpoll_trace") in VERSIONS:
-            return found
-        if isinstance(found, dict) and found.keys() >= {"seq", "ev"}:
-            self.format, self._lines = "sglang", itertools.chain([line], self._lines)
+            fields = None
+        if isinstance(fields, dict) and fields.get("kvpoll_trace") in VERSIONS:
+            return fields
+        if isinstance(fields, dict) and fields.keys() >= {"seq", "ev"}:
+            self.format = "sglang"
+            self._lines = itertools.chain([line], self._lines)
             return {"profile": PROFILE}
         raise BadInput(
             f'{self.name}:1: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}'
@@ -95,20 +97,19 @@ class Trace:
         return self._sglang_events() if self.format == "sglang" else self._events()
 
     def _events(self) -> Iterator[Any]:
-        last, events_of = float("-inf"), decoder()
+        last = float("-inf")
+        decode_line = decoder()
         for line in self._lines:
             try:
-                events = events_of(line)
+                events = decode_line(line)
             except (ValueError, RecursionError) as error:
                 if line.isspace():
                     continue
                 raise BadInput(f"{self.name}:{self.line}: {error}") from None
             t = events[0].t
-            if not t >= last:
-                raise BadInput(
-                    f"{self.name}:{self.line}: {t} comes after {last}; "
-                    "events must be sorted by time"
-                )
+            if not t >= last:  # A NaN fails this too.
+                problem = f"{self.name}:{self.line}: {t} comes after {last}"
+                raise BadInput(f"{problem}; events must be sorted by time")
             last = t
             yield from events
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvpoll.judge.merged import Traces
-from kvpoll.judge.rooms import Finding, RoomJudge
-from kvpoll.judge.sglang import SglangJudge
+from kvpoll.judge.rooms import Finding, StepChecker
+from kvpoll.judge.sglang import SglangChecker
 from kvpoll.judge.trace import Trace
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Coverage, Watch
 from kvpoll.spec.protocol import Profile, Protocol
@@ -19,17 +19,18 @@ from kvpoll.spec.trace import Pair, Stream, Violated
 ONE_RANK: Final = frozenset(
     {"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"}
 )
-"""The invariants that can be checked on the events of one rank. The others need the traces of all
-ranks.
+"""The invariants that can be checked on the events of one rank.
+
+The others need the traces of all ranks.
 """
 
 BOTH_SIDES: Final = ONE_RANK | {"S1", "L2"}
 """The invariants that can be checked on the events of prefill and decode, without the router's."""
 
-SEEN: Final[dict[Any, frozenset[str] | None]] = {False: None, True: ONE_RANK, "both": BOTH_SIDES}
-"""The ``part`` field of a trace's header -> the invariants that can be checked, or None for all."""
+OBSERVABLE: Final[dict[bool | str, frozenset[str]]] = {True: ONE_RANK, "both": BOTH_SIDES}
+"""The invariants that a partial trace can show, by the field ``part`` of its header."""
 
-UNSEEN: Final[dict[Any, str]] = {
+PARTIAL_NOTES: Final[dict[Any, str]] = {
     True: "the trace covers only some ranks: invariants that compare ranks were not checked",
     "both": (
         "there is no router trace: "
@@ -42,9 +43,7 @@ TICK: Final = 1 << 16
 
 
 class Broken(NamedTuple):
-    """The first violation of an invariant, with the line number and the name of the trace in which
-    it was found.
-    """
+    """The first violation of an invariant, with the line and the trace in which it was found."""
 
     line: int
     violated: Violated
@@ -55,15 +54,15 @@ class Broken(NamedTuple):
 class Verdict:
     """The result of validating a trace.
 
-    profile: the label of the profile that was used.
-    lines, steps: how many lines were read, and how many state machine steps were checked.
-    first: the first event that the profile does not explain, if any. It is at ``line`` of the file
-        ``trace``.
-    unexplained: the number of such events.
-    broken, counts: invariant id -> its first violation, and the number of its violations.
-    notes: caveats, such as what could not be checked.
-    interrupted: Ctrl-C ended the validation early.
-    coverage: invariant id -> how many requests it checked and exempted.
+    * profile: the label of the profile that was used.
+    * lines, steps: how many lines were read, and how many state machine steps were checked.
+    * first: the first event that the profile does not explain, if any. It is at ``line`` of the
+      file ``trace``.
+    * unexplained: the number of such events.
+    * broken, counts: invariant id -> its first violation, and the number of its violations.
+    * notes: caveats, such as what could not be checked.
+    * interrupted: Ctrl-C ended the validation early.
+    * coverage: invariant id -> how many requests it checked and exempted.
     """
 
     profile: str
@@ -91,11 +90,14 @@ def _checks_for(
 ) -> tuple[set[str], Bounds]:
     """Return the invariants that this kind of trace can show, and their time bounds."""
     part = trace.header.get("part", False)
-    checked = set(INVARIANTS if only is None else only) & set(SEEN[part] or only or INVARIANTS)
+    checked = set(INVARIANTS if only is None else only)
+    if part:
+        checked &= OBSERVABLE[part]
     if "kvpoll_fuzz" in trace.header:
-        decided, bounds = _of_fuzzer(trace)
-        checked &= decided
-    if isinstance(stall_s := trace.header.get("stall_s"), int | float) and 0 < stall_s < 1e9:
+        named, bounds = _fuzzer_checks(trace)
+        checked &= named
+    stall_s = trace.header.get("stall_s")
+    if isinstance(stall_s, int | float) and 0 < stall_s < 1e9:
         bounds = bounds._replace(stall_s=stall_s)
     is_simulated = "scenario_digest" in trace.header and not trace.header.get("real")
     return checked, bounds._replace(is_real=not is_simulated)
@@ -110,20 +112,21 @@ def judge(
     only: Collection[str] | None = None,
     findings_max: int | None = None,
 ) -> Verdict:
-    """Replay a trace under ``profile`` and check the invariants. Raises BadInput for an invalid
-    line.
+    """Replay a trace under ``profile`` and check the invariants.
+
+    Raises BadInput for an invalid line.
 
     Ctrl-C ends it early, with ``interrupted`` set in the result.
 
-    progress: called now and then with the bytes read so far and the total.
-    collect: receives every event and every violation that is found, in order.
-    only: the ids of the invariants to check; None checks all.
-    findings_max: stop after this many unexplained events and violated invariants together.
+    * progress: called now and then with the bytes read so far and the total.
+    * collect: receives every event and every violation that is found, in order.
+    * only: the ids of the invariants to check; None checks all.
+    * findings_max: stop after this many unexplained events and violated invariants together.
     """
-    verdict, stream = Verdict(profile.name), Stream()
+    verdict = Verdict(profile.name)
+    stream = Stream()
     if collect is not None:
         stream.subscribe_all(collect)
-    part = trace.header.get("part", False)
     checked, bounds = _checks_for(trace, protocol.bounds_of(profile), only)
     watch = Watch(stream, bounds, checked)
 
@@ -132,16 +135,16 @@ def judge(
             verdict.broken.setdefault(event.invariant, Broken(trace.line, event, trace.name))
 
     stream.subscribe(Violated, violated)
-    reader = (_OfSglang if trace.format == "sglang" else _OfKvpoll)(
-        trace, protocol, profile, watch, stream
-    )
+    reader: _SglangReader | _KvpollReader
+    if trace.format == "sglang":
+        reader = _SglangReader(trace, protocol, profile, watch, stream)
+    else:
+        reader = _KvpollReader(trace, protocol, profile, watch, stream)
     try:
         for event in trace:
-            found = reader.take(event)
-            if found is not None:
-                verdict.unexplained += 1
-                if verdict.first is None:
-                    verdict.first, verdict.line, verdict.trace = found, trace.line, trace.name
+            finding = reader.take(event)
+            if finding is not None:
+                _count_unexplained(verdict, finding, trace)
             if findings_max and verdict.unexplained + len(verdict.broken) >= findings_max:
                 verdict.notes.append(
                     f"stopped at line {trace.line:,}, after as many findings as were asked for"
@@ -154,35 +157,44 @@ def judge(
     except KeyboardInterrupt:
         verdict.interrupted = True
         verdict.notes.append(f"interrupted at line {trace.line:,}")
-    verdict.lines, verdict.steps = trace.lines, reader.judged.steps
+    verdict.lines = trace.lines
+    verdict.steps = reader.checker.steps
     verdict.counts = dict.fromkeys(verdict.broken, 1) | watch.counts
     verdict.coverage = watch.coverage
     verdict.names = watch.names
-    verdict.notes += reader.notes()
-    if part:
-        verdict.notes.append(UNSEEN[part])
-    if trace.header.get("spec", profile.digest) != profile.digest:
-        verdict.notes.append(
-            "the trace was recorded with different state machines, decisions or timeouts"
-        )
+    verdict.notes += [*reader.notes(), *_header_notes(trace, profile)]
     return verdict
 
 
-def _of_fuzzer(trace: Trace | Traces) -> tuple[set[str], Bounds]:
-    """The invariants that can be checked on a fuzzer's trace, and their bounds, from its header.
-    Raises BadInput.
-    """
-    decided, bounds = trace.header.get("invariants"), trace.header.get("bounds")
+def _count_unexplained(verdict: Verdict, finding: Finding, trace: Trace | Traces) -> None:
+    verdict.unexplained += 1
+    if verdict.first is None:
+        verdict.first = finding
+        verdict.line = trace.line
+        verdict.trace = trace.name
+
+
+def _header_notes(trace: Trace | Traces, profile: Profile) -> Iterator[str]:
+    if part := trace.header.get("part"):
+        yield PARTIAL_NOTES[part]
+    if trace.header.get("spec", profile.digest) != profile.digest:
+        yield "the trace was recorded with different state machines, decisions or timeouts"
+
+
+def _fuzzer_checks(trace: Trace | Traces) -> tuple[set[str], Bounds]:
+    """Return the invariants and bounds that a fuzzer's trace names. Raises BadInput."""
+    invariants: Any = trace.header.get("invariants")
+    bounds: Any = trace.header.get("bounds")
     with contextlib.suppress(TypeError, AttributeError):
-        if all(isinstance(value, int | float) for value in bounds.values()):  # type: ignore[union-attr]
-            return set(decided), Bounds(**{"isolates": False, **bounds})  # type: ignore[arg-type,dict-item]
+        if all(isinstance(value, int | float) for value in bounds.values()):
+            return set(invariants), Bounds(**{"isolates": False, **bounds})
     problem = f'{trace.name}:1: the header has no valid "invariants" and "bounds"'
     raise BadInput(
         f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`"
     )
 
 
-class _OfKvpoll:
+class _KvpollReader:
     """Hands the events of a kvpoll trace to the monitors, and replays its steps."""
 
     def __init__(
@@ -193,34 +205,33 @@ class _OfKvpoll:
         watch: Watch,
         stream: Stream,
     ) -> None:
-        self.judged, self.t = RoomJudge(protocol, profile), 0.0
-        self._watch, self._emit = watch, stream.emit
+        self.checker = StepChecker(protocol, profile)
+        self.t = 0.0
+        self._watch = watch
+        self._emit = stream.emit
         self._has_gaps = trace.header.get("steps") == "news"
         self._not_machines = trace.header.get("not_machines") or ()
 
     def take(self, event: Any) -> Finding | None:
-        t = self.t = event.t
-        if t > self._watch.due:
-            self._watch.advance(t)
-        if type(event) is not Violated:  # recorded violations are not trusted; they are found again
+        self.t = event.t
+        if event.t > self._watch.due:
+            self._watch.advance(event.t)
+        if type(event) is not Violated:  # A recorded violation is not trusted, but found again.
             self._emit(event)
-        return None if self._has_gaps or event.node in self._not_machines else self.judged(event)
+        if self._has_gaps or event.node in self._not_machines:
+            return None
+        return self.checker(event)
 
     def notes(self) -> list[str]:
         if self._has_gaps:
             return ["the trace leaves out steps, so only the invariants were checked"]
-        older = self.judged.older
-        return (
-            [f"{older:,} rooms are older than the trace; their steps were not checked"]
-            if older
-            else []
-        )
+        if older := self.checker.older:
+            return [f"{older:,} rooms are older than the trace; their steps were not checked"]
+        return []
 
 
-class _OfSglang:
-    """Finds the steps that explain the lines of an instrumented SGLang, and hands those to the
-    monitors.
-    """
+class _SglangReader:
+    """Infers the steps behind the lines of an instrumented SGLang, for the monitors."""
 
     def __init__(
         self,
@@ -230,32 +241,29 @@ class _OfSglang:
         watch: Watch,
         stream: Stream,
     ) -> None:
-        self.judged, self.t = SglangJudge(protocol, profile, self._emit), 0.0
-        self._trace, self._watch, self._stream = trace, watch, stream
+        self.checker = SglangChecker(protocol, profile, self._emit)
+        self.t = 0.0
+        self._trace = trace
+        self._watch = watch
+        self._stream = stream
 
     def _emit(self, event: Any) -> None:
         self._watch.advance(event.t)
         self._stream.emit(event)
 
     def take(self, event: Any) -> Finding | None:
-        found = self.judged.offer(self._trace.line, event)
-        self.t = self.judged.seconds
-        return found[0] if found else None
+        finding = self.checker.check(self._trace.line, event)
+        self.t = self.checker.seconds
+        return finding
 
     def notes(self) -> list[str]:
-        judged = self.judged
         notes = [
             f"{kind} are not in the trace, and were taken on trust"
-            for kind in sorted(judged.trusting)
+            for kind in sorted(self.checker.assumed)
         ]
-        notes += (
-            [f"{judged.missing:,} events are missing from the trace (seq has gaps)"]
-            if judged.missing
-            else []
-        )
-        left = [f"room {room} on {node} ({poll})" for node, room, poll in judged.left_open()]
-        return notes + (
-            [f"{len(left):,} rooms are still in a status table: {', '.join(left[:5])}"]
-            if left
-            else []
-        )
+        if missing := self.checker.missing:
+            notes.append(f"{missing:,} events are missing from the trace (seq has gaps)")
+        left = [f"room {room} on {node} ({poll})" for node, room, poll in self.checker.left_open()]
+        if left:
+            notes.append(f"{len(left):,} rooms are still in a status table: {', '.join(left[:5])}")
+        return notes
