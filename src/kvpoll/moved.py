@@ -180,6 +180,7 @@ SPLIT: Final = {
         "kvpoll.runtime.api.prefill_transfer",
         "kvpoll.runtime.api.decode_transfer",
     ),
+    "kvpoll.harness.incident": ("kvpoll.harness.incident_result",),
     "kvpoll.runtime.embedded": (
         "kvpoll.statemachine.prefill.sender",
         "kvpoll.statemachine.decode.receiver",

@@ -96,7 +96,7 @@ print(kvpoll.runtime.cluster.child.Child.__module__, config.__name__, prepare.__
 print(Staging is staging.Staging, incident.Result.__module__)
 """
     done = processes.run(processes.python("-c", program))
-    expected = "harness.cluster.child harness.cluster.config sim.campaigns.plan commands.plan True harness.incident"
+    expected = "harness.cluster.child harness.cluster.config sim.campaigns.plan commands.plan True harness.incident_result"
     assert (done.stdout.replace("kvpoll.", "").split(), done.stderr) == (expected.split(), "")
 
 

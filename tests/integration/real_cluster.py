@@ -26,7 +26,7 @@ from support.slow_transports import SLOW
 
 from kvpoll.harness.cluster import pattern
 from kvpoll.harness.cluster.config import Lengths, Plan
-from kvpoll.harness.cluster.launcher import Engine, Launcher, Member
+from kvpoll.harness.cluster.launcher import EngineProcess, Launcher, Member
 from kvpoll.judge.merged import Tail, merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
@@ -189,7 +189,7 @@ class Play:
     def listen(self) -> None:
         """Take what the processes have recorded since the last look."""
         for path in self.launcher.traces:
-            for event in self._tails.setdefault(path, Tail(path)).news():
+            for event in self._tails.setdefault(path, Tail(path)).new_events():
                 self.events.append(event)
                 self._of[type(event), event.node].append(event)
 
@@ -287,7 +287,7 @@ class Play:
         word: what comes by way of another rank could overtake the order.
         """
         wanted = {"event": event.__name__, "node": node, **fields}
-        assert self.child(node).order("halt", **wanted)
+        assert self.child(node).send("halt", **wanted)
         self.until(
             lambda: self.child(node).stats.get("halts_at") == wanted,
             f"{node} knowing where to stand still",
@@ -357,7 +357,7 @@ class Play:
         """Say that the fault is over."""
         self.launcher.emit(FaultEnded(self.launcher.now, node, name, kind))
 
-    def engine(self, name: str) -> Engine:
+    def engine(self, name: str) -> EngineProcess:
         """The engine of that name."""
         engine = self.launcher.engine(name)
         assert engine is not None

@@ -11,7 +11,7 @@ import pytest
 from support.real_runs import keeping_up
 
 from integration.real_cluster import protocol
-from kvpoll.harness.real_run import Staging
+from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.trace import Admitted, Assigned
 
@@ -40,8 +40,8 @@ def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(
     defect = scenario.expectations[number]
     reference = protocol().profile("reference").with_values(MENDED)
     stagings = (
-        Staging(protocol(), scenario, defect.profile, speed=scenario.timing.real_speed),
-        Staging(protocol(), scenario, reference, speed=10.0),
+        RealRun(protocol(), scenario, defect.profile, speed=scenario.timing.real_speed),
+        RealRun(protocol(), scenario, reference, speed=10.0),
     )
     with ThreadPoolExecutor(2) as pool:  # they spend their time waiting
         broken, fixed = pool.map(keeping_up, stagings)
@@ -57,7 +57,7 @@ def test_requests_are_followed_across_real_ranks_without_attempt_numbers() -> No
     scenario = load_scenario(find("sglang-22901"), protocol())
     defect, events = scenario.expectations[0].profile, []
     speed = scenario.timing.real_speed
-    outcome = Staging(
+    outcome = RealRun(
         protocol(),
         scenario.as_adapter("sglang"),
         defect,
@@ -75,5 +75,5 @@ def test_a_real_run_without_attempt_numbers_waits_for_room_numbers_to_expire() -
     """The survey came too early, and reported them as a leak."""
     scenario = load_scenario(find("happy"), protocol()).as_adapter("sglang")
     reference = protocol().profile("reference")
-    outcome = keeping_up(Staging(protocol(), scenario, reference, speed=10.0, transport="tcp"))
+    outcome = keeping_up(RealRun(protocol(), scenario, reference, speed=10.0, transport="tcp"))
     assert {name: found.text for name, found in outcome.violations.items()} == {}

@@ -12,8 +12,8 @@ from support.real_runs import run_real
 from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.harness.cluster.lag import Lags
-from kvpoll.harness.cluster.launcher import Launcher, Server
-from kvpoll.harness.cluster.server import StagedServer
+from kvpoll.harness.cluster.launcher import Launcher, ServerNode
+from kvpoll.harness.cluster.server import FaultyBootstrapServer
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.sim.outcomes.results import deviations
 from kvpoll.spec.source import BadInput
@@ -47,7 +47,7 @@ def test_a_standby_server_has_the_tables_of_the_one_that_was_killed(tmp_path):
     journal = tmp_path / "journal"
 
     def post(route, body):
-        with StagedServer(port=0, is_open=True, journal=journal, on_hit=print) as server:
+        with FaultyBootstrapServer(port=0, is_open=True, journal=journal, on_hit=print) as server:
             return requests.post(f"http://{server.address}/{route}", json=body, timeout=10)
 
     assert post("register_dp_rank", {"bootstrap_room": 7, "dp_rank": 1}).ok
@@ -61,7 +61,7 @@ def test_a_standby_server_has_the_tables_of_the_one_that_was_killed(tmp_path):
 
 @pytest.mark.slow
 def test_an_error_of_the_harness_is_no_violation(monkeypatch):
-    monkeypatch.setattr(Server, "stop", lambda server: 1 / 0)
+    monkeypatch.setattr(ServerNode, "stop", lambda server: 1 / 0)
     with pytest.raises(BadInput, match="error in the harness: R: ZeroDivisionError"):
         run_real("bootstrap-crash")
 

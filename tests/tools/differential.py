@@ -19,7 +19,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from kvpoll.harness.real_run import Staging
+from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.scenario_text import Document, read, write
 from kvpoll.sim.simulator.run import Outcome, Run
@@ -248,7 +248,7 @@ def compare(document: Document, settings: str) -> Comparison:
     transport = ADAPTERS[settings].transport if settings in ADAPTERS else "shm"
     runs: list[list[str]] = []
     for speed in SPEEDS:
-        real = _play(Staging, scenario, speed=speed, transport=transport)
+        real = _play(RealRun, scenario, speed=speed, transport=transport)
         runs.append(
             [
                 f"{key}: {fixed[key]} simulated, {real[key]} real"

@@ -1,6 +1,4 @@
-"""``kvpoll run FILE --engine NAME``: runs a scenario on two real servers and prints what the
-clients received.
-"""
+"""``kvpoll run FILE --engine NAME``: runs a scenario on two real servers, and prints the result."""
 
 from __future__ import annotations
 
@@ -19,8 +17,9 @@ from typing import Final
 from kvpoll.commands.screen import VIOLATED, Screen, seconds
 from kvpoll.commands.verdict import report_untested, show_view_command
 from kvpoll.harness.engine_run import check, pair_class, serving, stage
-from kvpoll.harness.incident import LOOKS_S, SIDES, Result
-from kvpoll.harness.signals import hearing
+from kvpoll.harness.incident import SIDES
+from kvpoll.harness.incident_result import LOOKS_S, Answer, Result
+from kvpoll.harness.signals import handling_signals
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.scenario import Scenario
@@ -34,7 +33,8 @@ SHOWN: Final = 30
 
 def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
     """``kvpoll run FILE --engine NAME``."""
-    scenario, engine = prepared.scenario, arguments.engine
+    scenario = prepared.scenario
+    engine = arguments.engine
     connector = arguments.connector or "kvpoll"
     if arguments.real or arguments.record is not None:
         raise BadInput("--engine cannot be combined with --real or --record")
@@ -47,15 +47,15 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
     if scenario.topology.adapter not in ("", engine):
         result.untested.append(f"--engine {engine} ignores any other adapter; leave it out")
     with contextlib.ExitStack() as stack:
-        # so that SIGTERM stops the servers
-        stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))
+        # As an exception, SIGTERM unwinds this stack, which stops the servers.
+        stack.enter_context(handling_signals(signal.default_int_handler, signal.SIGTERM))
         folder = stack.enter_context(scratch_folder(engine))
-        tell = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
-        pair, inside = stack.enter_context(
-            serving(engine, connector, folder, tell, scenario.topology)
+        show_status = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
+        pair, channel = stack.enter_context(
+            serving(engine, connector, folder, show_status, scenario.topology)
         )
-        tell(f"{scenario.name}: sending requests, injecting faults, then checking memory")
-        stage(pair, prepared, arguments.seed, result, inside)
+        show_status(f"{scenario.name}: sending requests, injecting faults, then checking memory")
+        stage(pair, prepared, arguments.seed, result, channel)
         kept = _keep_traces(folder) if result.problems and not arguments.json else None
     line = prepared.plan.line(arguments.seed, "--engine", engine, "--connector", connector)
     if arguments.json:
@@ -71,8 +71,9 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
 
 @contextlib.contextmanager
 def scratch_folder(engine: str) -> Iterator[Path]:
-    """Create a folder for the servers' files. It is removed afterwards, unless an error refers to a
-    log in it.
+    """Create a folder for the servers' files.
+
+    It is removed afterwards, unless an error refers to a log in it.
     """
     folder = Path(tempfile.mkdtemp(prefix=f"kvpoll-{engine}-"))
     is_referred_to = False
@@ -87,9 +88,7 @@ def scratch_folder(engine: str) -> Iterator[Path]:
 
 
 def _keep_traces(folder: Path) -> str | None:
-    """Copy the endpoints' traces to a new temporary folder that outlives the run; None if there are
-    none.
-    """
+    """Copy the endpoints' traces, if any, to a new folder that outlives the run, and return it."""
     traces = sorted(folder.glob("*.jsonl"))
     if not traces:
         return None
@@ -106,41 +105,50 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     if len(scenario.topology.ranks) > len(SIDES):
         screen.say("scaled down to at most two ranks in each dimension")
     screen.say()
-    asked = [*result.answers, *result.probes]
-    if len(asked) <= SHOWN:
-        rows = [
-            [each.rid, seconds(each.asked_s), seconds(each.took_s), each.told] for each in asked
-        ]
-        screen.table(
-            ["request", "sent at", "latency", "result"], rows, right=["sent at", "latency"]
-        )
+    answers = [*result.answers, *result.probes]
+    if len(answers) <= SHOWN:
+        _list_answers(answers, screen)
     else:
-        waits = {
-            told: sorted(each.took_s for each in asked if each.told == told)
-            for told in {a.told for a in asked}
-        }
-        rows = [
-            [f"{len(took):,}", seconds(median(took)), seconds(took[-1]), told]
-            for told, took in waits.items()
-        ]
-        columns = ["requests", "median latency", "max latency"]
-        screen.table([*columns, "result"], sorted(rows, key=lambda row: row[3]), right=columns)
+        _summarize_answers(answers, screen)
     screen.say()
-    looks = [f"after {look_s} s" for look_s in LOOKS_S]
-    rows = [
-        [SIDES[name], *("no answer" if each is None else f"{each:,}" for each in held)]
-        for name, held in result.held.items()
-    ]
-    screen.table(["KV tokens held after the last response", *looks], rows, right=looks)
+    _show_held(result, screen)
     screen.say()
     if result.fired or result.marks:
-        screen.say(
-            f"faults that fired: {', '.join(result.fired) or 'none'}; marks: "
-            f"{', '.join(result.marks) or 'none'}"
-        )
+        fired = ", ".join(result.fired) or "none"
+        marks = ", ".join(result.marks) or "none"
+        screen.say(f"faults that fired: {fired}; marks: {marks}")
     for problem in result.problems:
         screen.say(problem, "red")
-    screen.say(*("FAILED", "red") if result.problems else ("passed", "green"))
+    if result.problems:
+        screen.say("FAILED", "red")
+    else:
+        screen.say("passed", "green")
+
+
+def _list_answers(answers: list[Answer], screen: Screen) -> None:
+    rows = [
+        [answer.rid, seconds(answer.asked_s), seconds(answer.took_s), answer.told]
+        for answer in answers
+    ]
+    screen.table(["request", "sent at", "latency", "result"], rows, right=["sent at", "latency"])
+
+
+def _summarize_answers(answers: list[Answer], screen: Screen) -> None:
+    rows = []
+    for outcome in sorted({answer.told for answer in answers}):
+        took_s = [answer.took_s for answer in answers if answer.told == outcome]
+        rows.append([f"{len(took_s):,}", seconds(median(took_s)), seconds(max(took_s)), outcome])
+    figures = ["requests", "median latency", "max latency"]
+    screen.table([*figures, "result"], rows, right=figures)
+
+
+def _show_held(result: Result, screen: Screen) -> None:
+    times = [f"after {look_s} s" for look_s in LOOKS_S]
+    rows = []
+    for name, held in result.held.items():
+        cells = ["no answer" if tokens is None else f"{tokens:,}" for tokens in held]
+        rows.append([SIDES[name], *cells])
+    screen.table(["KV tokens held after the last response", *times], rows, right=times)
 
 
 __getattr__ = forward(__name__)

@@ -26,7 +26,7 @@ from kvpoll.commands.options import (
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import report_untested, show_coverage, show_view_command
-from kvpoll.harness.signals import hearing
+from kvpoll.harness.signals import handling_signals
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
@@ -125,7 +125,7 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
 
     with (
         screen.status(f"exploring {prepared.scenario.name}") as tell,
-        hearing(interrupt, signal.SIGINT),
+        handling_signals(interrupt, signal.SIGINT),
     ):
 
         def progress(now: Progress) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.harness.signals import hearing
+from kvpoll.harness.signals import handling_signals
 from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
@@ -162,7 +162,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if given := _given(arguments):
         backend = api.configured(backend, **given)
     # a CI job that times out still gets its summary
-    with hearing(signal.default_int_handler, signal.SIGTERM):
+    with handling_signals(signal.default_int_handler, signal.SIGTERM):
         return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
 
 

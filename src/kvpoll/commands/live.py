@@ -8,7 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,8 +19,9 @@ from rich.text import Text
 
 from kvpoll.commands import run
 from kvpoll.commands.options import open_to_write
-from kvpoll.commands.real import staged
+from kvpoll.commands.real import real_run_of
 from kvpoll.commands.screen import Screen
+from kvpoll.harness.cluster.channel import pages_by_state
 from kvpoll.harness.cluster.launcher import Launcher, Member
 from kvpoll.harness.cluster_metrics import ClusterMetrics
 from kvpoll.harness.supervised import Supervised
@@ -33,7 +34,8 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
-REFRESH_S, LINE_S = 0.25, 3.0
+REFRESH_S: Final = 0.25
+LINE_S: Final = 3.0
 """Seconds between redraws of the table and, without a terminal, between summary lines."""
 
 ZERO: Final = "\u00b7" if (sys.stdout.encoding or "utf").lower().startswith("utf") else "."
@@ -41,12 +43,14 @@ ZERO: Final = "\u00b7" if (sys.stdout.encoding or "utf").lower().startswith("utf
 
 STATES: Final = {"up": "green", "starting": "yellow", "stopped": "yellow", "down": "bold red"}
 POLLS: Final = sorted(POLL_NUMBERS, key=lambda poll: POLL_NUMBERS[poll] or len(POLL_NUMBERS))
+"""The poll states in the order of a request's life. Failed, whose number is 0, comes last."""
 COLUMNS: Final = (
     "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok",
     "0\nfail", "\nMB", "pages\nfree", "\nheld", "quaran-\ntined",
 )  # fmt: skip
-"""The table's headings. MB: what this prefill instance has written, or what decode has read back
-and verified.
+"""The table's headings.
+
+MB: what this prefill instance has written, or what decode has read back and verified.
 """
 
 
@@ -54,48 +58,49 @@ class Watched(Supervised):
     """A supervised cluster that prints its events and draws a table of its processes."""
 
     def __init__(
-        self, tell: Callable[[str], None], live: Live | None, launcher: Launcher, *staged: Any
+        self,
+        print_line: Callable[[str], None],
+        live: Live | None,
+        launcher: Launcher,
+        *arguments: Any,
     ) -> None:
-        """tell: receives one line for each event. live: where the table is drawn. staged: as in
-        ``Stage``.
-        """
-        super().__init__(launcher, *staged)
-        self.look = self._look
+        """``live`` is where the table is drawn. ``arguments`` are the others of ``Phases``."""
+        super().__init__(launcher, *arguments)
+        self.on_tick = self._refresh
         self.live = live
-        self._tell = tell
-        self._looked_s = 0.0
         self.observers: list[Callable[[Watched], None]] = []
+        self._print_line = print_line
+        self._refreshed_s = 0.0
         for kind in (FaultBegan, FaultEnded, NodeStopped):
-            launcher.stream.subscribe(kind, self._happened)
+            launcher.stream.subscribe(kind, self._log_event)
 
-    def _happened(self, event: FaultBegan | FaultEnded | NodeStopped) -> None:
+    def _log_event(self, event: FaultBegan | FaultEnded | NodeStopped) -> None:
         if isinstance(event, NodeStopped):
-            self.tell(f"{event.node} is down (epoch {event.epoch} ended)")
+            self._log(f"{event.node} is down (epoch {event.epoch} ended)")
+        elif isinstance(event, FaultBegan):
+            self._log(f"{event.node}: {event.kind} begins")
         else:
-            self.tell(
-                f"{event.node}: {event.kind} "
-                f"{'begins' if isinstance(event, FaultBegan) else 'ends'}"
-            )
+            self._log(f"{event.node}: {event.kind} ends")
 
-    def tell(self, text: str) -> None:
-        """Report an event to the user."""
-        self._tell(f"{max(self.launcher.now, 0.0):8.1f} s  {text}")
+    def _log(self, text: str) -> None:
+        self._print_line(f"{max(self.launcher.now, 0.0):8.1f} s  {text}")
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         for observe in self.observers:
             observe(self)
-        if time.monotonic() - self._looked_s < (LINE_S if self.live is None else REFRESH_S):
+        interval_s = LINE_S if self.live is None else REFRESH_S
+        if time.monotonic() - self._refreshed_s < interval_s:
             return
-        self._looked_s = time.monotonic()
-        for text in self.restart_killed():
-            self.tell(text)
+        self._refreshed_s = time.monotonic()
+        for killed in self.restart_killed():
+            self._log(str(killed))
         for found in self.new_violations():
-            self.tell(
+            self._log(
                 f"violated: {symptom(found.invariant)} at {found.t:.1f} s on {found.node}: "
                 f"{found.text}"
             )
         if self.live is None:
-            self.tell(self.summary())
+            self._log(self.summary())
         else:
             self.live.update(self.picture(), refresh=True)
 
@@ -103,11 +108,12 @@ class Watched(Supervised):
         """Phase and requests, in one line."""
         router = self.launcher.router
         causes = ", ".join(f"{cause} {count:,}" for cause, count in by_count(router.causes).items())
-        return (
-            f"{'load stopped' if self.is_ending else self.phase}; {router.admitted:,} requests: "
-            f"{router.succeeded:,} ok, {len(router.active):,} in flight, "
-            f"{sum(router.causes.values()):,} failed" + (f" ({causes})" if causes else "")
+        phase = "load stopped" if self.is_ending else self.phase
+        line = (
+            f"{phase}; {router.admitted:,} requests: {router.succeeded:,} ok, "
+            f"{len(router.active):,} in flight, {sum(router.causes.values()):,} failed"
         )
+        return f"{line} ({causes})" if causes else line
 
     def picture(self) -> RenderableType:
         """One row a process, and the summary."""
@@ -124,21 +130,18 @@ class Watched(Supervised):
             Text(), table, Text(f"\n{max(self.launcher.now, 0.0):.1f} s  {self.summary()}")
         )
 
+    def _state(self, member: Member) -> str:
+        """Return one of ``STATES``."""
+        if member.pid is None:
+            return "down"
+        for fault, _ in self.injector.active.values():
+            if fault.kind.name == PAUSE and member in self.launcher.members_of(fault.target):
+                return "stopped"
+        return "up" if member.has_begun else "starting"
+
     def _cells(self, member: Member) -> list[str | Text]:
-        paused = [
-            fault.target for fault, _ in self.injector.active.values() if fault.kind.name == PAUSE
-        ]
-        is_stopped = any(member in self.launcher.below(target) for target in paused)
-        state = (
-            "down"
-            if member.pid is None
-            else "stopped"
-            if is_stopped
-            else "up"
-            if member.has_begun
-            else "starting"
-        )
-        life: list[str | Text] = [
+        state = self._state(member)
+        cells: list[str | Text] = [
             member.node,
             str(member.pid or "-"),
             str(max(member.epoch, 0)),
@@ -146,46 +149,38 @@ class Watched(Supervised):
         ]
         stats = member.stats
         if "polls" not in stats or member.pid is None:
-            return life
-        counts = [stats["polls"].get(poll, 0) for poll in POLLS]
-        moved = stats["bytes" if NodeName.parse(member.node).is_prefill else "verified"]
-        pages = (
-            stats["free"],
-            stats["size"] - stats["free"] - stats["quarantined"],
-            stats["quarantined"],
-        )
-        return [
-            *life,
-            *(str(count or ZERO) for count in counts),
-            f"{moved / 1e6:,.0f}",
-            *map(str, pages),
-        ]
+            return cells
+        cells += [str(stats["polls"].get(poll) or ZERO) for poll in POLLS]
+        is_prefill = NodeName.parse(member.node).is_prefill
+        moved_bytes = stats["bytes"] if is_prefill else stats["verified"]
+        cells.append(f"{moved_bytes / 1e6:,.0f}")
+        cells += [str(pages) for pages in pages_by_state(stats).values()]
+        return cells
 
 
 def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: Screen) -> int:
     """Run the cluster, and print the verdict as ``kvpoll run`` does."""
-    staging = staged(prepared, arguments)
-    staging.line = line
-    live = (
-        None
-        if screen.out is None or arguments.json
-        else Live(console=screen.out, auto_refresh=False)
-    )
+    real_run = real_run_of(prepared, arguments)
+    real_run.line = line
+    live = None
+    if screen.out is not None and not arguments.json:
+        live = Live(console=screen.out, auto_refresh=False)
+    print_line = (lambda text: None) if arguments.json else screen.say
     record = None if arguments.record is None else Path(arguments.record)
     with ExitStack() as stack:
         observers = _observers(prepared, arguments, stack)
 
-        def stage(*staged: Any) -> Watched:
-            watched = Watched((lambda text: None) if arguments.json else screen.say, live, *staged)
+        def make_phases(*phase_arguments: Any) -> Watched:
+            watched = Watched(print_line, live, *phase_arguments)
             watched.observers = observers
             return watched
 
-        staging.stage = stage
-        with (
-            nullcontext() if record is None else open_to_write(record) as staging.trace,
-            live or nullcontext(),
-        ):
-            outcome = staging()
+        real_run.make_phases = make_phases
+        if record is not None:
+            real_run.trace = stack.enter_context(open_to_write(record))
+        if live is not None:
+            stack.enter_context(live)
+        outcome = real_run()
     if arguments.json:
         screen.json(as_object(outcome, prepared.expectation))
     else:
@@ -198,6 +193,7 @@ def _observers(
     prepared: Prepared, arguments: argparse.Namespace, stack: ExitStack
 ) -> list[Callable[[Watched], None]]:
     """The callbacks that implement --metrics and --picture on the running cluster.
+
     Raises BadInput.
     """
     observers: list[Callable[[Watched], None]] = []

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import argparse
 
-from kvpoll.harness.real_run import Staging, real_run
+from kvpoll.harness.real_run import RealRun, real_run
 from kvpoll.sim.campaigns.plan import Prepared
 
 
-def staged(prepared: Prepared, arguments: argparse.Namespace) -> Staging:
-    """The run that the options ask for. Raises BadInput, before anything starts, if real processes
-    cannot run it.
-    """
+def real_run_of(prepared: Prepared, arguments: argparse.Namespace) -> RealRun:
+    """Prepare the run that the options ask for. Raises BadInput if real processes cannot run it."""
     return real_run(prepared, arguments.seed, arguments.speed, arguments.transport)

@@ -176,9 +176,9 @@ def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
     """
     if not arguments.real:
         return prepared.run(arguments.seed)
-    from kvpoll.commands.real import staged
+    from kvpoll.commands.real import real_run_of
 
-    return staged(prepared, arguments)
+    return real_run_of(prepared, arguments)
 
 
 def play(run: Any, record: Path | None, screen: Screen) -> Outcome:

@@ -1,20 +1,17 @@
-"""Test clusters of real processes, and the faults injected into them. Nothing here is loaded in
-production.
+"""Runs scenarios on real processes, and injects their faults. Production loads nothing from here.
 
-=================== ================================================================================
-``cluster``         a launcher, and engines that run the simulator's schedulers on real endpoints
-``workers``         worker processes and a byte-checking engine, for soak, attack and two-host tests
-``real_run``        one scenario on such a cluster (``kvpoll run --real``)
-``supervised``      the same run with live checks, restarting what is killed by hand (``kvpoll up``)
-``servers``         a prefill and a decode server of vLLM or SGLang on this machine's CPU
-``incident``        the requests and faults of one scenario on those servers
-``engine_run``      checks, starts and validates such a run (``kvpoll run --engine``)
-``peer_check``      tests the path to a running prefill engine (``kvpoll doctor --peer``)
-``cluster_metrics`` Prometheus metrics of a cluster (``kvpoll up --metrics``)
-``transport_check`` tests one transport in a child process (``kvpoll doctor``)
-``signals``         temporary signal handlers
-=================== ================================================================================
+Each line is one use, with its files in reading order:
 
-This file imports nothing: rank processes and engines load parts of ``cluster`` without the
-simulator.
+* ``kvpoll run --real``: ``real_run`` plays a scenario on a ``cluster``, whose engines run the
+  simulator's schedulers on real endpoints. ``real_limits`` lists what such a run cannot do.
+* ``kvpoll up``: ``supervised`` adds live checks to that run, and restarts what the user kills.
+  ``cluster_metrics`` exports its Prometheus metrics.
+* ``kvpoll run --engine``: ``engine_run`` starts two ``servers`` of vLLM or SGLang on the CPU.
+  ``incident`` plays a scenario on them, and ``incident_result`` holds what it found.
+* ``kvpoll doctor``: ``transport_check`` tests one transport, ``peer_check`` the path to a running
+  prefill engine, and ``qualification`` the path between two hosts.
+
+``workers`` (child processes that serve calls) and ``signals`` are shared by these and by the tests.
+
+This file imports nothing, so that a rank process can load ``cluster`` without the simulator.
 """

@@ -1,5 +1,4 @@
-"""Runs a scenario on two real servers of an engine, and records what clients got, how soon, and
-what memory stayed held.
+"""Plays a scenario on two real servers, and records their answers and the memory left held.
 
 The simulator's injector schedules the faults here too. Most are injected by HTTP and signals into
 unmodified servers, so any connector can be between them. With kvpoll between them, faults can also
@@ -18,16 +17,18 @@ import json
 import random
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from importlib import import_module
 from itertools import product
 from typing import Any, Final
 
+from kvpoll.harness.cluster.channel import Command, Notice, encode_command
 from kvpoll.harness.cluster.config import LAUNCHER
 from kvpoll.harness.cluster.injection import Faults
-from kvpoll.harness.servers.bootstrap import Remote
-from kvpoll.harness.servers.server import ANSWER_S, Pair, Refused, Server, Tokens, prompt
+from kvpoll.harness.incident_result import LEFT, LOOKS_S, RIGHT, SERVED, TIE, WRONG, Answer, Result
+from kvpoll.harness.servers.bootstrap import BootstrapControl
+from kvpoll.harness.servers.server import Pair, Refused, Server, Tokens, prompt
+from kvpoll.moved import forward
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
@@ -49,105 +50,46 @@ MOMENT: Final = {"event": "Reserved", "node": "D0"}
 
 SIDES: Final = {"P0": "prefill", "D0": "decode"}
 PROBE: Final = (100, 8)
-LOOKS_S: Final = (1, 15, 60)
-"""Seconds after the last answer at which the held memory is measured."""
+"""The prompt and output tokens of a request that is sent after all faults."""
 
 LISTEN_S: Final = 0.005
 HITS_S: Final = 0.05
-AT_ONCE: Final = 8
+"""The intervals at which the endpoints' messages and the servers' files are polled."""
+
+REFERENCE_REQUESTS_MAX: Final = 8
+"""How many requests the reference server gets at once."""
+
 ANSWER_TOKENS: Final = 32
+"""Longer answers are cut to this length."""
 
 SCALED_TOKENS: Final = 4000
-"""The prompt tokens of all requests together, at most, where several ranks share the cores. A
-scenario in which decode runs out of memory keeps its long prompts.
+"""The most prompt tokens of all requests together, where several ranks share the cores.
+
+A scenario in which decode runs out of memory keeps its long prompts.
 """
 
-RIGHT, WRONG, LEFT = "the right answer", "WRONG TOKENS", "the client has left"
-TIE: Final = "a right answer, with another token at a tie"
-SERVED: Final = (RIGHT, TIE)
-NOTHING: Final = f"no answer in {ANSWER_S:g} s"
 
-
-@dataclass(frozen=True)
-class Answer:
-    """What a client got, and after how long."""
-
-    rid: str
-    asked_s: float
-    took_s: float
-    told: str
-
-
-@dataclass
-class Result:
-    """The result of one incident.
-
-    held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last
-    answer; None if it did not report. ended: servers that exited by themselves. fired, unfired: the
-    faults that acted, and those that did not.
-    broken: protocol violations in the traces of kvpoll's endpoints. marks: the notable events in
-    those traces.
-    untested: what the servers did not run as the scenario asks, one sentence each.
-    """
-
-    scenario: str
-    engine: str
-    connector: str
-    answers: list[Answer] = field(default_factory=list)
-    probes: list[Answer] = field(default_factory=list)
-    held: dict[str, list[int | None]] = field(default_factory=dict)
-    ended: list[str] = field(default_factory=list)
-    unfired: list[str] = field(default_factory=list)
-    broken: list[str] = field(default_factory=list)
-    marks: list[str] = field(default_factory=list)
-    fired: list[str] = field(default_factory=list)
-    untested: list[str] = field(default_factory=list)
-
-    @property
-    def problems(self) -> list[str]:
-        """One sentence for each thing that went wrong."""
-        return [
-            *(
-                f"{answer.rid}: {answer.told}"
-                for answer in self.answers
-                if answer.told in (WRONG, NOTHING)
-            ),
-            *(
-                f"{probe.rid}, after all faults: {probe.told}"
-                for probe in self.probes
-                if probe.told not in SERVED
-            ),
-            *(
-                f"{name} still holds {held[-1]:,} tokens"
-                for name, held in self.held.items()
-                if held[-1]
-            ),
-            *(f"{name} ended by itself" for name in self.ended),
-            *(f"fault {fault} never did anything" for fault in self.unfired),
-            *self.broken,
-        ]
-
-
-class Engine:
+class FaultyEngine:
     """A server, as a fault injector sees it."""
 
-    def __init__(self, stage: Incident, name: str) -> None:
-        self.stage, self.name, self.up = stage, name, True
+    def __init__(self, incident: Incident, name: str) -> None:
+        self.incident = incident
+        self.name = name
+        self.up = True
         self.slowdowns: list[tuple[str, float]] = []
         self._slowed_passes = self.server.slowed_passes()
 
     @property
     def server(self) -> Server:
         """The engine's current server process, or its last one."""
-        server: Server = getattr(self.stage.pair, SIDES[self.name])
+        server: Server = getattr(self.incident.pair, SIDES[self.name])
         return server
 
     def apply_slowdowns(self) -> None:
-        """Apply the slowdowns: each adds its factor times the scenario's ``iteration_s`` to every
-        step of the server.
-        """
+        """Add to every step the scenario's ``iteration_s``, times the factor of each slowdown."""
         factor = sum(factor for target, factor in self.slowdowns if engine_of(target) == self.name)
-        self.server.slow_down(factor * getattr(self.stage.topology, SIDES[self.name]).iteration_s)
+        shape = getattr(self.incident.topology, SIDES[self.name])
+        self.server.slow_down(factor * shape.iteration_s)
 
     def report_slowed(self) -> None:
         """Count the engine's slowdowns as fired if a pass was delayed since the last call."""
@@ -155,7 +97,7 @@ class Engine:
         self._slowed_passes = self.server.slowed_passes()
         for target, _ in self.slowdowns:
             if engine_of(target) == self.name and self._slowed_passes > before:
-                self.stage.network.on_hit("slow_rank", target)
+                self.incident.network.on_hit("slow_rank", target)
 
     def crash(self) -> None:
         """SIGKILL to all of its processes."""
@@ -164,11 +106,11 @@ class Engine:
 
     def start(self) -> None:
         """Restart the server."""
-        setattr(self.stage.pair, SIDES[self.name], self.stage.pair.start(SIDES[self.name]))
+        setattr(self.incident.pair, SIDES[self.name], self.incident.pair.start(SIDES[self.name]))
         self.up = True
 
 
-class Inside:
+class EndpointChannel:
     """The control channel to kvpoll's endpoints inside the servers. Only one thread may use it."""
 
     def __init__(self) -> None:
@@ -182,18 +124,19 @@ class Inside:
                 self._known[envelope.node] = envelope
                 yield message.kind, json.loads(message.payload)
 
-    def order(self, kind: str, content: Any) -> None:
+    def send(self, kind: Command, content: object) -> None:
         """Send a command to every endpoint."""
+        message = encode_command(kind, content)
         for envelope in self._known.values():
-            payload = wire.Command(kind, json.dumps(content).encode())
-            self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, payload)
+            self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, message)
 
 
 class Clients:
     """The HTTP clients, which are the injector's ``FaultRouter``."""
 
     def __init__(self, pair: Pair, name: Callable[[str], str]) -> None:
-        self.pair, self._name = pair, name
+        self.pair = pair
+        self._name = name
         self.active: dict[str, asyncio.Task[Any]] = {}
         self.before_dispatch: list[Callable[[Request], None]] = []
         self.reuse_room: Callable[[], int | None] = lambda: None
@@ -226,24 +169,31 @@ class Incident:
         scenario: Scenario,
         faults: Sequence[Fault],
         seed: int,
-        inside: Inside | None,
+        channel: EndpointChannel | None,
     ) -> None:
-        self.pair, self.scenario, self.seed, self.inside = pair, scenario, seed, inside
-        self.network = self.transport = Faults()
-        self.world, self.topology, self.stream = self, scenario.topology, Stream()
+        self.pair = pair
+        self.scenario = scenario
+        self.seed = seed
+        self.channel = channel
+        self.network = Faults()
+        self.transport = self.network
+        self.world = self
+        self.topology = scenario.topology
+        self.stream = Stream()
         self.router = Clients(pair, self._rid)
-        self.prefill, self.decode = [Engine(self, "P0")], [Engine(self, "D0")]
-        self.servers = [Remote(pair.folder)]
+        self.prefill = [FaultyEngine(self, "P0")]
+        self.decode = [FaultyEngine(self, "D0")]
+        self.servers = [BootstrapControl(pair.folder)]
         self.injector: Injector[SlowableCluster] = Injector(self, list(faults))
         self._awaited = [fault.trigger for fault in faults if fault.trigger not in (None, MOMENT)]
-        self._waits = any(fault.trigger == MOMENT for fault in faults)
+        self._awaits_allocation = any(fault.trigger == MOMENT for fault in faults)
         self._began_s = 0.0
         self._errors: list[BaseException] = []
         self._trace: TraceFile | None = None
         self._ends: set[asyncio.Task[None]] = set()
         self._nonce = random.getrandbits(32)
         self._longest = pair.LONGEST
-        self._wanted: dict[tuple[int, int, int], Tokens] = {}
+        self._references: dict[tuple[int, int, int], Tokens] = {}
 
     # -- the fault injector's interface
 
@@ -271,14 +221,18 @@ class Incident:
             task.add_done_callback(self._ends.discard)
 
     def _record(self, event: Any) -> None:
-        if self._trace is not None:
-            own = encode(event._replace(t=self.now)).replace('"P0"', f'"{self.pair.bootstrap}"')
-            own = own.replace('"B0"', f'"{server_name(self.pair.bootstrap)}"')
-            self._trace(decode(own))
+        """Trace a fault, with the names that prefill and its server have in their traces."""
+        if self._trace is None:
+            return
+        line = encode(event._replace(t=self.now))
+        line = line.replace('"P0"', f'"{self.pair.bootstrap}"')
+        line = line.replace('"B0"', f'"{server_name(self.pair.bootstrap)}"')
+        self._trace(decode(line))
 
     async def _record_end(self, event: FaultEnded) -> None:
-        """Record the end of a fault. A restarted server counts as back when it answers, not when it
-        was started.
+        """Record the end of a fault.
+
+        A restarted server counts as back when it answers, not when it was started.
         """
         engine = self.engine(event.node)
         while engine is not None and not await asyncio.to_thread(engine.server.is_ready):
@@ -295,11 +249,11 @@ class Incident:
         """A separate seeded generator for each purpose."""
         return random.Random(f"{self.seed}/{purpose}")
 
-    def engines(self) -> list[Engine]:
+    def engines(self) -> list[FaultyEngine]:
         """Both engines, prefill first."""
         return [*self.prefill, *self.decode]
 
-    def engine(self, name: str) -> Engine | None:
+    def engine(self, name: str) -> FaultyEngine | None:
         """The engine of that name."""
         return next((engine for engine in self.engines() if engine.name == name), None)
 
@@ -312,42 +266,46 @@ class Incident:
 
     # -- the run
 
-    async def prepare(self, arrivals: Sequence[Arrival]) -> None:
-        """Get a single server's answer to every request, for comparison, and warm up the pair.
-
-        The pair is not warmed up if a fault is triggered by its first contact.
-        """
-        turns = asyncio.Semaphore(AT_ONCE)
-        memory = self.topology.decode.kv_pages * self.topology.page_tokens
-        if (
-            len(self.topology.ranks) > len(SIDES)
-            and 0 < sum(each.input_tokens for each in arrivals) <= memory
-        ):
+    def _limit_prompts(self, arrivals: Sequence[Arrival]) -> None:
+        """Apply ``SCALED_TOKENS``."""
+        has_several_ranks = len(self.topology.ranks) > len(SIDES)
+        decode_tokens = self.topology.decode.kv_pages * self.topology.page_tokens
+        prompt_tokens = sum(arrival.input_tokens for arrival in arrivals)
+        if has_several_ranks and 0 < prompt_tokens <= decode_tokens:
             self._longest = min(self._longest, max(1, SCALED_TOKENS // len(arrivals)))
 
-        async def ask(number: int, length: int, count: int) -> None:
-            async with turns:
-                self._wanted[number, length, count] = await self.pair.single(
-                    self._prompt(length, number), count
-                )
+    async def _fetch_references(self, arrivals: Sequence[Arrival]) -> None:
+        """Get a single server's answer to every request and probe, for comparison."""
+        slots = asyncio.Semaphore(REFERENCE_REQUESTS_MAX)
 
-        asked = [*map(self._size, arrivals), *[PROBE] * self.scenario.timing.probes]
-        await asyncio.gather(*(ask(number, *size) for number, size in enumerate(asked)))
-        meetings = [
-            trigger for trigger in self._awaited if trigger["event"] in ("Requested", "Answered")
-        ]
-        fresh = {trigger["node"] for trigger in meetings}  # these must not have met the others yet
-        if is_unlisted := "B0" in self.injector.down_from_the_start():
+        async def fetch(number: int, length: int, count: int) -> None:
+            async with slots:
+                tokens = await self.pair.single(self._prompt(length, number), count)
+            self._references[number, length, count] = tokens
+
+        sizes = [self._size(arrival) for arrival in arrivals]
+        sizes += [PROBE] * self.scenario.timing.probes
+        await asyncio.gather(*(fetch(number, *size) for number, size in enumerate(sizes)))
+
+    async def _warm_up(self) -> None:
+        """Send the pair a first request, or restart the engines whose first contact has a fault."""
+        to_restart = {
+            trigger["node"]
+            for trigger in self._awaited
+            if trigger["event"] in ("Requested", "Answered")
+        }
+        is_bootstrap_down = "B0" in self.injector.down_from_the_start()
+        if is_bootstrap_down:
             self.servers[0].stop()
-            fresh.add("P0")
-        for engine in map(self.engine, fresh):
+            to_restart.add("P0")
+        for engine in map(self.engine, to_restart):
             assert engine is not None
             engine.crash()
             engine.start()
-        if is_unlisted:  # prefill is ready only once it has registered
+        if is_bootstrap_down:  # Prefill is ready only once it has registered.
             await asyncio.to_thread(self.pair.prefill.wait_live)
             await asyncio.to_thread(self.pair.decode.wait_ready)
-        elif fresh:
+        elif to_restart:
             await asyncio.to_thread(self.pair.wait_ready)
         else:
             await self.pair.answer(prompt(*PROBE), 1)
@@ -356,8 +314,9 @@ class Incident:
         return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, ANSWER_TOKENS)
 
     def _rid(self, rid: str) -> str:
-        """The engine's id for a request. It is unique, since the engine may remember those of an
-        earlier incident.
+        """The engine's id for a request.
+
+        It is unique, since the engine may remember those of an earlier incident.
 
         No id begins with another, because SGLang aborts by prefix.
         """
@@ -368,48 +327,61 @@ class Incident:
         return prompt(length, f"{self._nonce}/{number}")
 
     async def play(self, arrivals: Sequence[Arrival], result: Result) -> None:
-        """Send the requests, inject the faults, measure the held memory, and send
-        probe requests.
-        """
-        await self.prepare(arrivals)
+        """Send the requests under faults, measure the held memory, and send probe requests."""
+        self._limit_prompts(arrivals)
+        await self._fetch_references(arrivals)
+        await self._warm_up()
+
         self._began_s = asyncio.get_running_loop().time()
-        if self.inside is not None:
-            header = {"node": LAUNCHER, "epoch": 0, "part": True, **began(self._began_s)}
-            self._trace = TraceFile(unwritten(self.pair.folder / "faults.jsonl"), header)
-            self._listen(self.inside)
-            for trigger in self._awaited:
-                self.inside.order(
-                    "await", {name: self._own_name(value) for name, value in trigger.items()}
-                )
-            for event in (FaultBegan, FaultEnded):
-                self.stream.subscribe(event, partial(self.after, 0.0, self._tell, self.inside))
-        for engine, change in product(self.engines(), (FaultBegan, FaultEnded)):
-            self.stream.subscribe(change, partial(self._soon, engine.apply_slowdowns))
-        asyncio.get_running_loop().set_exception_handler(self._note_error)
-        self._look_for_hits()
-        self.injector.schedule()
-        self.after(self.scenario.timing.hostile_s, self.injector.heal)
-        moment = asyncio.create_task(self._see_reserved()) if self._waits else None
+        if self.channel is not None:
+            self._connect_endpoints(self.channel)
+        self._schedule_faults()
+        allocation = None
+        if self._awaits_allocation:
+            allocation = asyncio.create_task(self._trigger_at_allocation())
         result.answers += await self._ask_all(arrivals)
-        # it never came, and prefill may be paused for it
-        if moment is not None and moment.cancel():
+        if allocation is not None and allocation.cancel():
+            # Decode never allocated, and prefill may still be paused for that.
             self.pair.before_decode = lambda: None
-            self._go_on()
-        result.held = await self._look()
+            self._resume_prefill()
+        result.held = await self._measure_held()
+
         self.injector.heal()
         result.ended = [engine.name for engine in self.engines() if engine.server.has_ended()]
         for engine in self.engines():
             if engine.name in result.ended:
                 engine.start()
         await asyncio.to_thread(self.pair.wait_ready)
-        for number in range(len(arrivals), len(arrivals) + self.scenario.timing.probes):
-            result.probes.append(await self._ask(f"probe{number - len(arrivals)}", number, *PROBE))
-            if result.probes[-1].told not in SERVED:
-                break  # the others would wait as long
-        result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
+        for index in range(self.scenario.timing.probes):
+            probe = await self._ask(f"probe{index}", len(arrivals) + index, *PROBE)
+            result.probes.append(probe)
+            if probe.told not in SERVED:
+                break  # The others would wait as long.
+
+        result.unfired = self.injector.unfired
+        result.fired = sorted(self.injector.acted)
         result.untested += self._shortfalls(arrivals)
         if self._errors:
             raise BadInput(f"error in the harness, so the run has no verdict: {self._errors[0]!r}")
+
+    def _connect_endpoints(self, channel: EndpointChannel) -> None:
+        """Trace the faults beside the endpoints' traces, and send the endpoints every change."""
+        header = {"node": LAUNCHER, "epoch": 0, "part": True, **began(self._began_s)}
+        self._trace = TraceFile(unwritten(self.pair.folder / "faults.jsonl"), header)
+        self._listen(channel)
+        for trigger in self._awaited:
+            pattern = {name: self._own_name(value) for name, value in trigger.items()}
+            channel.send(Command.AWAIT, pattern)
+        for change in (FaultBegan, FaultEnded):
+            self.stream.subscribe(change, partial(self._soon, partial(self._send_faults, channel)))
+
+    def _schedule_faults(self) -> None:
+        for engine, change in product(self.engines(), (FaultBegan, FaultEnded)):
+            self.stream.subscribe(change, partial(self._soon, engine.apply_slowdowns))
+        asyncio.get_running_loop().set_exception_handler(self._note_error)
+        self._look_for_hits()
+        self.injector.schedule()
+        self.after(self.scenario.timing.hostile_s, self.injector.heal)
 
     def _note_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Keep the exception of a timer, such as a fault's, which asyncio would only log."""
@@ -426,6 +398,7 @@ class Incident:
         self.after(HITS_S, self._look_for_hits)
 
     def _shortfalls(self, arrivals: Sequence[Arrival]) -> Iterator[str]:
+        """Describe what the servers did not run as the scenario asks."""
         for fault, lasted_s in self.injector.cut_short.items():
             yield (
                 f"fault {fault} ended after {lasted_s:g} s, with the last request or at hostile_s; "
@@ -440,24 +413,24 @@ class Incident:
             yield "--engine ran at most two ranks in each dimension; use a smaller topology"
 
     async def _ask_all(self, arrivals: Sequence[Arrival]) -> list[Answer]:
-        """Run all clients. A later turn waits for the previous answer, and is left out if the load
-        ends first.
+        """Run all clients.
+
+        A later turn waits for the previous answer, and is left out if the load ends first.
         """
 
         async def ask(number: int, arrival: Arrival) -> Answer | None:
             if isinstance(arrival, Turn):
-                if (
-                    await asked[arrival.after] is None
-                    or self.now + arrival.pause_s >= self.scenario.timing.hostile_s
-                ):
+                if await clients[arrival.after] is None:
+                    return None
+                if self.now + arrival.pause_s >= self.scenario.timing.hostile_s:
                     return None
                 await asyncio.sleep(arrival.pause_s)
             return await self._ask(f"r{number}", number, *self._size(arrival), arrival)
 
-        asked: list[asyncio.Task[Answer | None]] = [
-            asyncio.create_task(ask(*each)) for each in enumerate(arrivals)
+        clients: list[asyncio.Task[Answer | None]] = [
+            asyncio.create_task(ask(number, arrival)) for number, arrival in enumerate(arrivals)
         ]
-        return [each for each in await asyncio.gather(*asked) if each is not None]
+        return [answer for answer in await asyncio.gather(*clients) if answer is not None]
 
     async def _ask(
         self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None
@@ -468,7 +441,8 @@ class Incident:
             await asyncio.sleep(max(0.0, arrival.t - self.now))
             if arrival.leaves_at_s is not None:
                 self.after(arrival.leaves_at_s - self.now, router.client_leaves, rid)
-        room = (arrival and arrival.room) or router.reuse_room() or random.getrandbits(62)
+        given_room = None if arrival is None else arrival.room
+        room = given_room or router.reuse_room() or random.getrandbits(62)
         replicas = min(self.topology.prefill.sizes.dp, 2)  # see Pair.arguments_for
         request = Request(rid, (room, 0), self.now, length, count, 0, room % replicas, 0, 0)
         chosen = router.override(request)
@@ -482,86 +456,92 @@ class Incident:
             hook(request)
         try:
             got = self.pair.tokens(await router.active[rid])
-            told = RIGHT if got == self._wanted[number, length, count] else WRONG
-            if told == WRONG and len(got) == count:
-                told = await asyncio.to_thread(self._judge, self._prompt(length, number), got)
+            if got == self._references[number, length, count]:
+                verdict = RIGHT
+            elif len(got) == count:
+                verdict = await asyncio.to_thread(
+                    self._tie_or_wrong, self._prompt(length, number), got
+                )
+            else:
+                verdict = WRONG
         except Refused as error:
-            told = str(error)
+            verdict = str(error)
         except asyncio.CancelledError:
-            told = LEFT
+            verdict = LEFT
         del router.active[rid]
-        return Answer(rid, request.t, self.now - request.t, told)
+        return Answer(rid, request.t, self.now - request.t, verdict)
 
-    def _judge(self, asked: Tokens, got: Tokens) -> str:
-        """Classify an answer that differs from a single server's. Rounding can cause that where two
-        tokens nearly tie.
+    def _tie_or_wrong(self, asked: Tokens, got: Tokens) -> str:
+        """Classify an answer that differs from a single server's.
+
+        Rounding can cause that where two tokens nearly tie.
         """
         model = import_module("kvpoll.harness.servers.model")
         return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
 
-    async def _see_reserved(self) -> None:
-        """Detect that decode has allocated memory for a request, and keep prefill paused until the
-        fault has begun.
-        """
+    async def _trigger_at_allocation(self) -> None:
+        """Emit ``MOMENT`` when decode holds memory, and pause prefill until the fault begins."""
         prefill = self.prefill[0]
         self.pair.before_decode = partial(prefill.server.signal, signal.SIGSTOP)
         while not await self._held(self.decode[0].server):
             await asyncio.sleep(0.005)
         self.pair.before_decode = lambda: None
         prefill.server.signal(signal.SIGSTOP)
-        self.stream.subscribe(FaultBegan, lambda event: self.after(0.0, self._go_on))
+        self.stream.subscribe(FaultBegan, lambda event: self.after(0.0, self._resume_prefill))
         if any(fault.trigger and fault.at_s for fault in self.injector.faults):
-            self._go_on()
+            self._resume_prefill()
         self.emit(Reserved(self.now, "D0", "kv", NOBODY, ()))
 
-    def _go_on(self) -> None:
+    def _resume_prefill(self) -> None:
         """Resume prefill, unless it is down or a fault has paused it."""
-        prefill, active = self.prefill[0], self.injector.active.values()
-        if prefill.up and not any(
-            (fault.kind.name, fault.target) == ("pause", "P0") for fault, _ in active
-        ):
+        prefill = self.prefill[0]
+        faults = [fault for fault, _ in self.injector.active.values()]
+        is_paused = any(fault.kind.name == "pause" and fault.target == "P0" for fault in faults)
+        if prefill.up and not is_paused:
             prefill.server.signal(signal.SIGCONT)
 
     # -- inside the servers
 
-    def _listen(self, inside: Inside) -> None:
-        """Keep receiving the endpoints' messages. An endpoint that reports an event waits for its
-        fault.
+    def _listen(self, channel: EndpointChannel) -> None:
+        """Keep receiving the endpoints' messages.
+
+        An endpoint that reports an event waits for its fault.
         """
-        for kind, content in inside.listen():
-            if kind == "hit":
+        for kind, content in channel.listen():
+            if kind == Notice.HIT:
                 key = [name.replace(self.pair.bootstrap, "P0") for name in content["key"]]
                 self.network.on_hit(*key)
-            elif kind == "happened":
+            elif kind == Notice.HAPPENED:
                 self.emit(decode(content["event"].replace(self.pair.bootstrap, "P0")))
-                self.after(0.0, self._tell, inside)
-                self.after(0.0, inside.order, "go_on", None)
-        self.after(LISTEN_S, self._listen, inside)
+                self.after(0.0, self._send_faults, channel)
+                self.after(0.0, channel.send, Command.GO_ON, None)
+        self.after(LISTEN_S, self._listen, channel)
 
-    def _tell(self, inside: Inside, event: Any = None) -> None:
+    def _send_faults(self, channel: EndpointChannel) -> None:
         """Send the endpoints the faults that are active now."""
-        topology = self.topology
-        acts = self.network.told(
-            topology.kv_bytes_per_token / topology.link_bytes_per_s, self._own_name
-        )
-        if acts is not None:
-            inside.order("faults", acts)
+        s_per_token = self.topology.kv_bytes_per_token / self.topology.link_bytes_per_s
+        active = self.network.snapshot(s_per_token, self._own_name)
+        if active is not None:
+            channel.send(Command.FAULTS, active)
 
     def _own_name(self, node: str) -> str:
         """The endpoint's own name for a node of the scenario."""
         return self.pair.bootstrap if node == "P0" else node
 
-    async def _look(self) -> dict[str, list[int | None]]:
+    async def _measure_held(self) -> dict[str, list[int | None]]:
         """Measure the held memory. Once none is held and no request is open, none will be."""
         held: dict[str, list[int | None]] = {name: [] for name in SIDES}
         began_s = self.now
         for look_s in LOOKS_S:
-            if not all(each and each[-1] == 0 for each in held.values()):
+            busy = [engine for engine in self.engines() if held[engine.name][-1:] != [0]]
+            if busy:
                 await asyncio.sleep(max(0.0, began_s + look_s - self.now))
             for engine in self.engines():
-                known = held[engine.name]
-                known.append(0 if known and known[-1] == 0 else await self._held(engine.server))
+                held[engine.name].append(await self._held(engine.server) if engine in busy else 0)
         return held
 
     async def _held(self, server: Server) -> int | None:
         return await asyncio.to_thread(server.held)
+
+
+__getattr__ = forward(__name__)

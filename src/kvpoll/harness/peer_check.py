@@ -1,6 +1,4 @@
-"""Checks the path from this machine to a running prefill engine, in the steps that a decode rank
-would take.
-"""
+"""Checks the path to a running prefill engine, in the steps that a decode rank would take."""
 
 from __future__ import annotations
 
@@ -57,8 +55,10 @@ LOOK_S: Final = 0.5
 
 
 class Step(NamedTuple):
-    """One check. result: "ok", "failed" or "skipped". note: what was found, or the cause and the
-    remedy.
+    """One check.
+
+    * result: "ok", "failed" or "skipped".
+    * note: what was found, or the cause and the remedy.
     """
 
     step: str
@@ -78,9 +78,10 @@ class Skipped(Exception):
 class PeerCheck:
     """One run of the checks.
 
-    server: the engine's bootstrap server. secret: by default this user's own, as on loopback. host,
-    advertise, options: as in ``Settings``; by default it listens only on the address that leads to
-    the engine.
+    * server: the engine's bootstrap server.
+    * secret: by default this user's own, as on loopback.
+    * host, advertise, options: as in ``Settings``; by default it listens only on the address that
+      leads to the engine.
     """
 
     server: Address
@@ -90,24 +91,18 @@ class PeerCheck:
     options: Mapping[str, Any] = field(default_factory=dict)
 
     def steps(self) -> Iterator[Step]:
-        """Run the steps in order, up to the first that fails; in a child process, since an engine
-        may crash or hang.
+        """Run the steps in order, up to the first that fails.
+
+        They run in a child process, since a transfer library may crash or hang.
         """
-        (results, theirs), child = Pipe(duplex=False), Child()
+        results, child_end = Pipe(duplex=False)
+        child = Child()
         with results, tempfile.NamedTemporaryFile(prefix="kvpoll-doctor-") as log:
-            child.begin(Path(log.name), self._run, theirs)
-            theirs.close()
+            child.begin(Path(log.name), self._run, child_end)
+            child_end.close()
             try:
                 for name in STEPS:
-                    try:
-                        step = (
-                            results.recv()
-                            if results.poll(CHILD_LIMIT_S)
-                            else Step(name, "failed", "timed out")
-                        )
-                    except EOFError:
-                        last = log.read().decode(errors="replace").strip().rpartition("\n")[2]
-                        step = Step(name, "failed", f"the test process crashed: {last}")
+                    step = _receive_step(name, results, Path(log.name))
                     yield step
                     if step.result == "failed":
                         return
@@ -134,12 +129,12 @@ class PeerCheck:
 
     def _list_ranks(self) -> str:
         resolve(self.server.host)
-        topology: Topology = self._get(BootstrapClient.topology)
+        topology: Topology = self._ask_server(BootstrapClient.topology)
         if topology.size_problem is not None:
             raise Failed(topology.size_problem)
         sizes = topology.dp_size, topology.attn_cp_size, topology.attn_tp_size, topology.pp_size
         self._ranks: list[Endpoint] = [
-            self._get(partial(BootstrapClient.endpoint, dp=dp, cp=cp, tp=tp, pp=pp))
+            self._ask_server(partial(BootstrapClient.endpoint, dp=dp, cp=cp, tp=tp, pp=pp))
             for dp, cp, tp, pp in itertools.product(*map(range, sizes))
         ]
         if any(rank.rank_name is None for rank in self._ranks):
@@ -152,8 +147,8 @@ class PeerCheck:
             f"{topology.kv_cache_dtype}"
         )
 
-    def _get(self, act: Any) -> Any:
-        status, body = ask(BootstrapClient(str(self.server), load().profile("reference")), act)
+    def _ask_server(self, request: Any) -> Any:
+        status, body = ask(BootstrapClient(str(self.server), load().profile("reference")), request)
         if status in ("refused", "timeout"):
             raise Failed(
                 f"{self.server}: {status}; check that prefill runs, listens beyond loopback, "
@@ -168,9 +163,8 @@ class PeerCheck:
 
     def _compare_versions(self) -> str:
         for rank in self._ranks:
-            if (
-                problem := wire.version_problem(str(rank.rank_name), rank.wire_version)
-            ) is not None:
+            problem = wire.version_problem(str(rank.rank_name), rank.wire_version)
+            if problem is not None:
                 raise Failed(problem)
         if any(rank.wire_version is None for rank in self._ranks):
             raise Skipped(
@@ -189,18 +183,19 @@ class PeerCheck:
                 )
             try:
                 with socket.create_connection(address, STEP_LIMIT_S) as connection:
-                    self._own = connection.getsockname()[0]
+                    self._local_host = connection.getsockname()[0]
             except OSError as error:
-                told = f"{rank.rank_name} at {address}: {error.strerror or error}"
+                problem = f"{rank.rank_name} at {address}: {error.strerror or error}"
                 raise Failed(
-                    f"{told}; check that it runs, its advertised address, and the firewall"
+                    f"{problem}; check that it runs, its advertised address, and the firewall"
                 ) from None
         return ", ".join(sorted({_address(rank).host for rank in self._ranks}))
 
     def _authenticate(self) -> str:
-        self._host = listening_host(self.host or self._own, self.advertise)
+        self._host = listening_host(self.host or self._local_host, self.advertise)
         self._advertised = advertised(self._host, self.advertise, self.server.host)
-        name, secret = f"doctor@{os.getpid()}", self.secret or own_secret()
+        name = f"doctor@{os.getpid()}"
+        secret = self.secret or own_secret()
         self._plane = ControlPlane(
             name, next_epoch(), self._host, advertise=self._advertised, secret=secret
         )
@@ -219,11 +214,13 @@ class PeerCheck:
                         else "give the cluster's with --secret-file"
                     )
                     raise Failed(f"{rank.rank_name} rejects this secret; {advice}")
-            self._listen(
-                LOOK_S,
-                lambda envelope, _: self._silent.pop(envelope.node, None) and not self._silent,
-            )
+            self._listen(LOOK_S, self._note_answer)
         return "not rejected" if self._silent else "accepted"
+
+    def _note_answer(self, envelope: wire.Envelope, message: wire.Message) -> bool:
+        """Record that a rank has answered. Return whether it was the last one."""
+        was_silent = self._silent.pop(envelope.node, None) is not None
+        return was_silent and not self._silent
 
     def _await_answers(self) -> str:
         for name in self._silent:
@@ -252,15 +249,16 @@ class PeerCheck:
                 "prefill uses Mooncake's NVLink, which moves only GPU memory; "
                 "use `kvpoll doctor --hosts`"
             )
-        name = "tcp" if name == "shm" and not is_loopback(self._advertised) else name
+        if name == "shm" and not is_loopback(self._advertised):
+            name = "tcp"  # What prefill falls back to for a peer on another host.
         options = {**transports.listens(name, self._host, self._advertised), **self.options}
-        made = transports.make(
-            name, self._plane.node, self._plane.epoch, lambda: None, lambda *life: None, **options
+        transport = transports.make(
+            name, self._plane.node, self._plane.epoch, lambda: None, lambda *_: None, **options
         )
-        with closing(made):
+        with closing(transport):
             region = allocate(len(PROBE))
-            descriptor = made.register([region])
-            made.accept(PROBE_ROOM, lambda target, nbytes: True)
+            descriptor = transport.register([region])
+            transport.accept(PROBE_ROOM, lambda target, nbytes: True)
             for rank in self._ranks:
                 as_array(region)[:] = 0
                 if self._probe(rank, descriptor, WRITE_LIMIT_S + STEP_LIMIT_S) is None:
@@ -275,16 +273,17 @@ class PeerCheck:
         return f"every rank wrote {len(PROBE)} bytes over {name}"
 
     def _probe(self, rank: Endpoint, descriptor: bytes, limit_s: float) -> str | None:
-        """The transport that the rank names in its answer; None without an answer.
-        Raises Failed.
+        """Have a rank write the test pattern, or without ``descriptor`` name its transport.
+
+        Returns that name, or None without an answer. Raises Failed.
         """
         self._send(rank, wire.as_command(wire.Probe(descriptor)))
         result = self._listen(limit_s, self._take_hint)
         if not isinstance(result, wire.ProbeResult):
             return None
         if result.problem is not None:
-            told = f"{rank.rank_name} cannot write over {result.transport}: {result.problem}"
-            raise Failed(f"{told}; check the firewall and the transport's options on both sides")
+            problem = f"{rank.rank_name} cannot write over {result.transport}: {result.problem}"
+            raise Failed(f"{problem}; check the firewall and the transport's options on both sides")
         return result.transport
 
     def _take_hint(self, envelope: wire.Envelope, message: wire.Message) -> Any:
@@ -303,10 +302,22 @@ class PeerCheck:
         until_s = time.monotonic() + limit_s
         while (left_s := until_s - time.monotonic()) > 0:
             self._plane.wait(left_s)
-            for found in [take(*each) for each in self._plane.receive()]:
-                if found:
-                    return found
+            results = [take(envelope, message) for envelope, message in self._plane.receive()]
+            if result := next(filter(None, results), None):
+                return result
         return None
+
+
+def _receive_step(name: str, results: Connection, log: Path) -> Step:
+    """Return the child's next result. If it hangs or crashes, the step has failed."""
+    if not results.poll(CHILD_LIMIT_S):
+        return Step(name, "failed", "timed out")
+    try:
+        step: Step = results.recv()
+    except EOFError:
+        last_line = log.read_bytes().decode(errors="replace").strip().rpartition("\n")[2]
+        return Step(name, "failed", f"the test process crashed: {last_line}")
+    return step
 
 
 def _address(rank: Endpoint) -> Address:

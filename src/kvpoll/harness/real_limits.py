@@ -45,7 +45,7 @@ def require_topology(scenario: Scenario) -> None:
 def require_faults(scenario: Scenario, faults: Sequence[Fault]) -> None:
     """Raise BadInput unless each fault can be injected into real processes."""
     error = scenario.source.error
-    unsupported = {
+    unsupported = {  # The name of a kind of fault, and the index of its last use.
         fault.kind.name: index
         for index, fault in enumerate(faults)
         if "real" not in fault.kind.tools
@@ -55,7 +55,8 @@ def require_faults(scenario: Scenario, faults: Sequence[Fault]) -> None:
         remedy = "remove them, or pass --faults none"
         raise error(("fault", min(unsupported.values())), f"{problem}; {remedy}")
     for index, fault in enumerate(faults):
-        if (fault.trigger or {}).get("node", "").startswith("B"):
+        trigger_node = fault.trigger.get("node", "") if fault.trigger else ""
+        if trigger_node.startswith("B"):
             problem = (
                 "with --real a fault cannot be triggered by a bootstrap server event; use at_s"
             )
@@ -77,6 +78,7 @@ def out_of_reach(fault: Fault) -> str | None:
 
 
 def _has_guarantees_of(topology: Topology, transport: str) -> bool:
+    """Return whether the topology describes a transport that behaves like this real one."""
     preset = WITHOUT_AGENTS | TRANSPORTS.get(transport, {})
     return all(getattr(topology, key) == value for key, value in preset.items())
 

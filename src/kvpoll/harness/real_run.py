@@ -12,9 +12,12 @@ import signal
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from enum import StrEnum, auto
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final
 
 from kvpoll.harness.cluster.config import Lengths, Plan
@@ -26,12 +29,13 @@ from kvpoll.harness.real_limits import (
     require_faults,
     require_topology,
 )
-from kvpoll.harness.signals import hearing
+from kvpoll.harness.signals import handling_signals
 from kvpoll.judge.merged import merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Timing
+from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.fault_targets import RoutedCluster
 from kvpoll.sim.simulator.injector import Injector
@@ -48,36 +52,45 @@ from kvpoll.sim.simulator.run import (
 from kvpoll.sim.simulator.sessions import send_later_turns
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Watch
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Healed, Marked, Resulted, Stream
+from kvpoll.spec.trace import Healed, Marked, Resulted, Stream, Violated
+from kvpoll.statemachine.ranks.engine import EngineShape
 
 PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
-"""One page of a staged cluster, before it is divided among ranks: 4 layers, 8 heads, 32 KiB in all.
+"""One page of a test cluster, before it is divided among ranks: 4 layers, 8 heads, 32 KiB in all.
 
 A scenario is about the number and owners of its pages, so their size need not match.
 """
 
 SPEED_MAX: Final = 200.0
-"""Above this speed, the invariants' bounds (L2: 2 s) are shorter than the scheduling delays of a
-busy machine.
-"""
+"""Above this speed, a busy machine's scheduling delays exceed the invariants' bounds (L2: 2 s)."""
 
-LOOK_S: Final = 0.05
+TICK_S: Final = 0.05
+"""Wall-clock seconds between two calls of ``Phases.on_tick``."""
 REST_SPEED: Final = 50.0
+"""The lowest speed at which a run waits for tombstones to expire."""
 PATIENCE_S: Final = 3.0
-"""Wall-clock seconds that the quiet phase waits for open requests. After that only deadlines can
-end them.
-"""
+"""Wall-clock seconds that the quiet phase waits for open requests. Then deadlines end them."""
 
 CORE_WAIT_S: Final = 0.5
 """Wall-clock seconds that a process may have to wait for a core."""
 
 
-class Stage:
-    """The phases of a run, as in the simulator: load and faults, healing, probes, a quiet time and
-    the survey.
+class Phase(StrEnum):
+    """The phases of a run, in order."""
 
-    look: called many times a second. phase: "starting", "load", "heal", "probes", "quiet" or
-    "over". is_ending: set it to skip the rest of the load.
+    STARTING = auto()
+    LOAD = auto()
+    HEAL = auto()
+    PROBES = auto()
+    QUIET = auto()
+    OVER = auto()
+
+
+class Phases:
+    """Takes a cluster through the simulator's phases: load and faults, healing, probes and quiet.
+
+    * on_tick: is called many times a second.
+    * is_ending: set it to skip the rest of the load.
     """
 
     def __init__(
@@ -85,76 +98,90 @@ class Stage:
         launcher: Launcher,
         faults: Sequence[Fault],
         timing: Timing,
-        look: Callable[[], None] = lambda: None,
+        on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        self.launcher, self.timing, self.look = launcher, timing, look
+        self.launcher = launcher
+        self.timing = timing
+        self.on_tick = on_tick
         self.injector: Injector[RoutedCluster] = Injector(launcher, list(faults))
-        self.phase = "starting"
+        self.phase = Phase.STARTING
         self.ended_s = 0.0
         self.is_ending = False
         self.interrupted = False
 
     def play(self, arrivals: Sequence[Arrival]) -> None:
-        """Run all phases; Ctrl-C or an error of the harness ends them early.
+        """Run all phases. Ctrl-C or an error of the harness ends them early.
 
         Raises BadInput if a process does not start.
         """
-        # An exception would be lost in whatever callback it comes.
-        numbers = (
-            (signal.SIGINT, signal.SIGTERM)
-            if threading.current_thread() is threading.main_thread()
-            else ()
-        )
-        with hearing(self.interrupt, *numbers):
+        # The default handler's KeyboardInterrupt would be lost in whichever callback it is raised.
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        numbers = (signal.SIGINT, signal.SIGTERM) if is_main_thread else ()
+        with handling_signals(self.interrupt, *numbers):
             try:
-                self._play(arrivals)
+                self.launcher.start(self.injector.down_from_the_start())
+                self._load(arrivals)
+                self._heal()
+                self._probe()
+                self._wait_for_expiry()
+                self.launcher.survey()
             except KeyboardInterrupt:
                 self.interrupted = True
-        self.phase, self.ended_s = "over", self.launcher.now
+        self.phase = Phase.OVER
+        self.ended_s = self.launcher.now
 
-    def interrupt(self, number: int, frame: Any) -> None:
-        """Signal handler that ends the run promptly."""
+    def interrupt(self, number: int, frame: FrameType | None) -> None:
+        """Handle a signal by ending the run promptly."""
         self.launcher.loop.stopped = True
 
-    def _play(self, arrivals: Sequence[Arrival]) -> None:
-        launcher, injector, timing = self.launcher, self.injector, self.timing
-        launcher.start(injector.down_from_the_start())
-        send_later_turns(launcher.stream, launcher.router, arrivals, timing.hostile_s, self._submit)
+    def _load(self, arrivals: Sequence[Arrival]) -> None:
+        router = self.launcher.router
+        hostile_s = self.timing.hostile_s
+        send_later_turns(self.launcher.stream, router, arrivals, hostile_s, self._submit)
         for number, arrival in enumerate(arrivals):
             if not isinstance(arrival, Turn):
                 self._at(arrival.t, self._submit, f"r{number}", arrival)
             if arrival.leaves_at_s is not None:
-                self._at(arrival.leaves_at_s, launcher.router.client_leaves, f"r{number}")
-        injector.schedule(at=self._at)
-        self.until("load", timing.hostile_s, lambda: self.is_ending)
+                self._at(arrival.leaves_at_s, router.client_leaves, f"r{number}")
+        self.injector.schedule(at=self._at)
+        self._run_phase(Phase.LOAD, hostile_s, lambda: self.is_ending)
 
-        injector.heal()
-        self.until("heal", launcher.now + timing.grace_s)
+    def _heal(self) -> None:
+        launcher = self.launcher
+        self.injector.heal()
+        self._run_phase(Phase.HEAL, launcher.now + self.timing.grace_s)
+
+        # A restarted process may have to wait for a core for longer than that.
         up = [member for member in launcher.members.values() if member.pid is not None]
-        limit_s = START_LIMIT_S * launcher.loop.speed  # a process may have to wait for a core
-        self.until("heal", launcher.now + limit_s, lambda: all(member.has_begun for member in up))
-
+        until_t = launcher.now + START_LIMIT_S * launcher.loop.speed
+        self._run_phase(Phase.HEAL, until_t, lambda: all(member.has_begun for member in up))
         launcher.emit(Healed(launcher.now, "R"))
-        for number in range(timing.probes):
-            launcher.router.submit(f"probe{number}", *PROBE)
-            self.until("probes", launcher.now + PROBE_GAP_S)
 
-        until_s = launcher.now + quiet_time_s(timing, launcher.protocol, launcher.profile)
-        until_s += 0.0 if launcher.plan.lengths.counts_attempts else expiry_s(launcher.profile)
-        self.until(
-            "quiet", min(until_s, launcher.now + PATIENCE_S * launcher.loop.speed), self._is_idle
-        )
-        # only tombstones remain, so delays do no harm
+    def _probe(self) -> None:
+        for number in range(self.timing.probes):
+            self.launcher.router.submit(f"probe{number}", *PROBE)
+            self._run_phase(Phase.PROBES, self.launcher.now + PROBE_GAP_S)
+
+    def _wait_for_expiry(self) -> None:
+        """Wait without traffic until every request has ended, and its tombstones have expired."""
+        launcher = self.launcher
+        until_t = launcher.now + quiet_time_s(self.timing, launcher.protocol, launcher.profile)
+        if not launcher.plan.lengths.counts_attempts:
+            until_t += expiry_s(launcher.profile)
+        patience_t = launcher.now + PATIENCE_S * launcher.loop.speed
+        self._run_phase(Phase.QUIET, min(until_t, patience_t), self._is_idle)
+
+        # Only tombstones remain, so the delays of a faster clock do no harm.
         launcher.change_speed(max(REST_SPEED, launcher.loop.speed))
         launcher.lags.tolerance_s = CORE_WAIT_S * launcher.loop.speed
-        self.until("quiet", until_s)
-        launcher.survey()
+        self._run_phase(Phase.QUIET, until_t)
 
-    def _at(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function this long after time 0, so that requests and faults keep their order in a
-        late launcher.
+    def _at(self, t: float, function: Callable[..., Any], *arguments: Any) -> None:
+        """Call a function at the cluster's time ``t``.
+
+        With absolute times, requests and faults keep their order even if the launcher is late.
         """
-        self.launcher.loop.after(delay_s - self.launcher.now, function, *arguments)
+        self.launcher.loop.after(t - self.launcher.now, function, *arguments)
 
     def _submit(self, rid: str, arrival: Arrival) -> None:
         """Submit a client's request, unless the load was ended early."""
@@ -164,72 +191,91 @@ class Stage:
             )
 
     def _is_idle(self) -> bool:
-        """Whether the router and every rank report no open request."""
-        ranks = [rank for engine in self.launcher.engines() for rank in engine.ranks.values()]
-        return not self.launcher.router.active and all(
-            set(rank.stats.get("polls", "?")) <= {"Retired"} for rank in ranks
-        )
+        """Return whether the router and every rank report that no request is open."""
+        if self.launcher.router.active:
+            return False
+        for engine in self.launcher.engines():
+            for rank in engine.ranks.values():
+                polls = rank.stats.get("polls")
+                if polls is None or polls.keys() - {"Retired"}:
+                    return False
+        return True
 
-    def until(self, phase: str, t: float, enough: Callable[[], bool] = lambda: False) -> None:
-        """Enter a phase, and run the cluster until its clock reaches ``t`` or ``enough()``
-        is true.
-        """
-        launcher, self.phase = self.launcher, phase
-        while not launcher.loop.has_reached(t) and not enough():
-            launcher.run_until(min(t, launcher.now + LOOK_S * launcher.loop.speed))
-            self.look()
+    def _run_phase(
+        self, phase: Phase, until_t: float, is_done: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Run the cluster until its clock reaches ``until_t``, or ``is_done()``."""
+        launcher = self.launcher
+        self.phase = phase
+        while not launcher.loop.has_reached(until_t) and not is_done():
+            launcher.run_until(min(until_t, launcher.now + TICK_S * launcher.loop.speed))
+            self.on_tick()
             if launcher.loop.stopped or launcher.errors:
                 raise KeyboardInterrupt
 
 
-def patient(bounds: Bounds, speed: float) -> Bounds:
-    """The spec's bounds, with CORE_WAIT_S of wall time, at the run's highest speed, added to the
-    short ones.
+def with_slack(bounds: Bounds, speed: float) -> Bounds:
+    """Lengthen the short bounds by ``CORE_WAIT_S`` of wall time, at the run's highest speed.
 
     No protocol can help a process that is waiting for a core, and at speed 20 L2 would otherwise
     allow a tenth of a second. The bounds remain shorter than the deadlines that end a request whose
     failure was never reported.
     """
-    wait_s = CORE_WAIT_S * max(speed, REST_SPEED)
-    soon = {
-        name: getattr(bounds, name) + wait_s
-        for name in ("propagate_s", "step_s", "recover_s", "stall_s")
-    }
-    return bounds._replace(**soon, is_real=True)
+    slack_s = CORE_WAIT_S * max(speed, REST_SPEED)
+    return bounds._replace(
+        propagate_s=bounds.propagate_s + slack_s,
+        step_s=bounds.step_s + slack_s,
+        recover_s=bounds.recover_s + slack_s,
+        stall_s=bounds.stall_s + slack_s,
+        is_real=True,
+    )
 
 
 @dataclass
-class Staging(Run):
-    """A run on real processes. speed: its seconds per wall-clock second. stage: the ``Stage`` that
-    runs its phases.
+class _CheckedTraces:
+    """What the merged traces of a run show. ``marks`` includes the launcher's own count."""
+
+    watch: Watch
+    marks: Counter[str]
+    ttft_s: list[float] = field(default_factory=list)
+    events: int = 0
+
+
+@dataclass
+class RealRun(Run):
+    """A run on real processes.
+
+    * speed: the run's seconds per wall-clock second.
+    * make_phases: builds its ``Phases``.
     """
 
     speed: float = 20.0
     transport: str = "shm"
-    stage: Callable[..., Stage] = Stage
+    make_phases: Callable[..., Phases] = Phases
 
     def __call__(self) -> Outcome:
-        """Start the cluster, run the scenario, stop the cluster, and check the traces of all
-        processes.
+        """Start the cluster, run the scenario, stop the cluster, and check all its traces.
 
         Raises BadInput if the scenario cannot run on real processes, or one of them does not start.
         """
-        self.require_stageable()
-        began, scenario, timing = time.perf_counter(), self.scenario, self.scenario.timing
-        whole = timing.hostile_s + timing.grace_s + timing.probes * PROBE_GAP_S + timing.quiet_s
+        self.require_supported()
+        began_s = time.perf_counter()
+        scenario = self.scenario
+        timing = scenario.timing
+        total_s = timing.hostile_s + timing.grace_s + timing.probes * PROBE_GAP_S + timing.quiet_s
         with tempfile.TemporaryDirectory(prefix="kvpoll-real-") as folder:
             launcher = Launcher(self.protocol, self.profile, self._plan(Path(folder)))
             arrivals = self.arrivals
             if arrivals is None:
                 arrivals = scenario.workload(launcher.random("workload"), timing.hostile_s)
 
-            def look() -> None:
+            def report_progress() -> None:
                 if self.progress is not None:
-                    self.progress(launcher.now, whole)
+                    self.progress(launcher.now, total_s)
 
-            stage = self.stage(launcher, self.schedule, timing, look)
+            phases = self.make_phases(launcher, self.schedule, timing, report_progress)
             try:
-                stage.play(arrivals)
+                phases.play(arrivals)
             finally:
                 launcher.close()
             if errors := launcher.unexpected + launcher.errors:
@@ -237,78 +283,81 @@ class Staging(Run):
                 raise BadInput(
                     f"{scenario.source.name}: {problem}; error in the harness: {errors[0]}"
                 )
-            return self._judged(stage, arrivals, began)
+            return self._outcome(phases, arrivals, began_s)
 
     def _plan(self, folder: Path) -> Plan:
-        """The cluster of the scenario's topology."""
+        """Plan the cluster of the scenario's topology."""
         topology = self.scenario.topology
-        prefill, decode = (
-            replace(each, kv_pages=min(each.kv_pages, KV_PAGES_MAX))
-            for each in (topology.prefill, topology.decode)
+        lengths = Lengths(
+            page_tokens=topology.page_tokens,
+            chunk_tokens=topology.chunk_tokens,
+            follows_room=topology.follows_room,
+            load_balance=topology.load_balance,
+            dp_attention=topology.dp_attention,
+            mla=topology.mla,
+            prefill_first=topology.prefill_first,
+            counts_attempts=topology.counts_attempts,
         )
-        heads = max(PAGE.heads, prefill.sizes.tp, decode.sizes.tp)
-        layout = (
-            replace(PAGE, heads=1, head_dim=64, kind="mla")
-            if topology.mla
-            else replace(PAGE, heads=heads)
-        )
+        triggers = [fault.trigger for fault in self.schedule if fault.trigger is not None]
         # A real page has fewer tokens than the scenario's page that it stands for.
         page_s = topology.page_tokens * topology.kv_bytes_per_token / topology.link_bytes_per_s
         return Plan(
-            prefill=prefill,
-            decode=decode,
+            prefill=_with_capped_pool(topology.prefill),
+            decode=_with_capped_pool(topology.decode),
             folder=folder,
             seed=str(self.scenario.seed + int(self.seed)),
-            lengths=Lengths(
-                topology.page_tokens,
-                topology.chunk_tokens,
-                topology.follows_room,
-                topology.load_balance,
-                topology.dp_attention,
-                topology.mla,
-                topology.prefill_first,
-                topology.counts_attempts,
-            ),
-            layout=replace(layout, layers=tuple(range(max(len(PAGE.layers), prefill.sizes.pp)))),
+            lengths=lengths,
+            layout=_model_layout(topology),
             speed=self.speed,
             transport=self.transport,
             adapter=topology.adapter,
             groups=topology.groups,
-            awaits=tuple(dict(each.trigger) for each in self.schedule if each.trigger is not None),
+            awaits=tuple(map(dict, triggers)),
             s_per_token=page_s / PAGE.page_tokens,
         )
 
-    def _judged(self, stage: Stage, arrivals: list[Arrival], began: float) -> Outcome:
-        """Check every invariant on the merged traces of a closed cluster."""
-        launcher, stream, ttft_s, events = stage.launcher, Stream(), list[float](), 0
-        marks = dict(launcher.marks)
+    def _check_traces(self, phases: Phases, arrivals: list[Arrival]) -> _CheckedTraces:
+        """Check every invariant on the merged traces of a closed cluster, and record them."""
+        stream = Stream()
         if self.collect is not None:
             stream.subscribe_all(self.collect.append)
         bounds = self.scenario.topology.bounds(self.protocol.bounds_of(self.profile))
-        watch = Watch(stream, patient(bounds, self.speed))
+        watch = Watch(stream, with_slack(bounds, self.speed))
         if self.trace is not None:
             more = {"real": True, "transport": self.transport, "speed": self.speed}
             Recorder(stream, self.header(arrivals) | more, self.trace)
-        for event in merged(launcher.traces):
-            events += 1
+
+        checked = _CheckedTraces(watch, Counter(phases.launcher.marks))
+        for event in merged(phases.launcher.traces):
+            checked.events += 1
             if isinstance(event, Marked):
-                marks[event.mark] = marks.get(event.mark, 0) + 1
+                checked.marks[event.mark] += 1
             elif isinstance(event, Resulted) and event.ttft_s is not None:
-                ttft_s.append(event.ttft_s)
+                checked.ttft_s.append(event.ttft_s)
             watch.advance(event.t)
             stream.emit(event)
-        watch.finish(stage.ended_s)
-        router = launcher.router
-        timed = frozenset(name for name, each in INVARIANTS.items() if each.klass != "safety")
-        inconclusive = {
-            name: first
-            for name, first in watch.first.items()
-            if name in timed and launcher.lags.any_before(first.t)
-        }
-        violations = {
-            name: first for name, first in watch.first.items() if name not in inconclusive
-        }
-        lag_advice = launcher.lags.advice(self.speed, self.profile.number("heartbeat_interval_s"))
+        watch.finish(phases.ended_s)
+        return checked
+
+    def _outcome(self, phases: Phases, arrivals: list[Arrival], began_s: float) -> Outcome:
+        checked = self._check_traces(phases, arrivals)
+        watch = checked.watch
+        router = phases.launcher.router
+        lags = phases.launcher.lags
+
+        # Once the machine has fallen behind, a missed time bound says nothing about the protocol.
+        timed = frozenset(
+            name for name, invariant in INVARIANTS.items() if invariant.klass != "safety"
+        )
+        violations: dict[str, Violated] = {}
+        inconclusive: dict[str, Violated] = {}
+        for name, first in watch.first.items():
+            if name in timed and lags.any_before(first.t):
+                inconclusive[name] = first
+            else:
+                violations[name] = first
+        lag_advice = lags.advice(self.speed, self.profile.number("heartbeat_interval_s"))
+
         return Outcome(
             scenario=self.scenario.name,
             profile=self.profile.name,
@@ -316,21 +365,21 @@ class Staging(Run):
             line=self.line,
             violations=violations,
             counts={name: watch.counts[name] for name in violations},
-            marks=marks,
-            unfired=stage.injector.unfired,
+            marks=dict(checked.marks),
+            unfired=phases.injector.unfired,
             requests=router.admitted,
             succeeded=router.succeeded,
             causes=dict(router.causes),
-            ttft_s=ttft_s,
-            events=events,
-            simulated_s=stage.ended_s,
-            wall_s=time.perf_counter() - began,
-            interrupted=stage.interrupted,
-            faults=stage.injector.faults,
+            ttft_s=checked.ttft_s,
+            events=checked.events,
+            simulated_s=phases.ended_s,
+            wall_s=time.perf_counter() - began_s,
+            interrupted=phases.interrupted,
+            faults=phases.injector.faults,
             coverage=watch.coverage,
             names=watch.names,
-            cut_short=stage.injector.cut_short,
-            unsent=count_unsent(arrivals, stage.ended_s),
+            cut_short=phases.injector.cut_short,
+            unsent=count_unsent(arrivals, phases.ended_s),
             stayed=router.stayed,
             caveats=[*lag_advice, *caveats(self.scenario, self.schedule, self.transport)],
             has_fallen_behind=bool(lag_advice),
@@ -338,7 +387,7 @@ class Staging(Run):
             with_slack=timed,
         )
 
-    def require_stageable(self) -> None:
+    def require_supported(self) -> None:
         """Raise BadInput unless the scenario can run on real processes."""
         self.scenario.require_plain(self.profile, "a run on real processes")
         if self.speed > SPEED_MAX:
@@ -350,21 +399,38 @@ class Staging(Run):
         require_topology(self.scenario)
 
 
+Staging = RealRun
+"""Its name in earlier releases."""
+
+
+def _with_capped_pool(shape: EngineShape) -> EngineShape:
+    return replace(shape, kv_pages=min(shape.kv_pages, KV_PAGES_MAX))
+
+
+def _model_layout(topology: Topology) -> Layout:
+    """Return ``PAGE``, with a layer for every pipeline stage and a head for every TP rank."""
+    layers = tuple(range(max(len(PAGE.layers), topology.prefill.sizes.pp)))
+    if topology.mla:
+        return replace(PAGE, layers=layers, heads=1, head_dim=64, kind="mla")
+    heads = max(PAGE.heads, topology.prefill.sizes.tp, topology.decode.sizes.tp)
+    return replace(PAGE, layers=layers, heads=heads)
+
+
 def real_run(
     prepared: Prepared, seed: int, speed: float | None = None, transport: str | None = None
-) -> Staging:
-    """The run of one seed on real processes. Raises BadInput, before anything starts, if they
-    cannot run it.
+) -> RealRun:
+    """Prepare the run of one seed. Raises BadInput if real processes cannot run it.
 
     transport: by default that of the scenario or its adapter, or else shm.
     """
     default = default_transport(prepared.scenario.topology)
     transport = transport or default
-    speed = prepared.scenario.timing.real_speed if speed is None else speed
-    more = ["--real", "--speed", f"{speed:g}"] + (
-        ["--transport", transport] if transport != default else []
-    )
-    staging = Staging(**vars(prepared.run(seed)), speed=speed, transport=transport)
-    staging.line = prepared.plan.line(seed, *more)
-    staging.require_stageable()
-    return staging
+    if speed is None:
+        speed = prepared.scenario.timing.real_speed
+    flags = ["--real", "--speed", f"{speed:g}"]
+    if transport != default:
+        flags += ["--transport", transport]
+    run = RealRun(**vars(prepared.run(seed)), speed=speed, transport=transport)
+    run.line = prepared.plan.line(seed, *flags)
+    run.require_supported()
+    return run

@@ -5,15 +5,17 @@ from __future__ import annotations
 import contextlib
 import signal
 from collections.abc import Callable, Iterator
-from typing import Any
+from types import FrameType
+
+Handler = Callable[[int, FrameType | None], object]
 
 
 @contextlib.contextmanager
-def hearing(handler: Callable[[int, Any], Any], *numbers: int) -> Iterator[None]:
+def handling_signals(handler: Handler, *numbers: int) -> Iterator[None]:
     """Send these signals to ``handler`` until the block ends."""
-    former = {number: signal.signal(number, handler) for number in numbers}
+    former_handlers = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
     finally:
-        for number, before in former.items():
-            signal.signal(number, before)
+        for number, former in former_handlers.items():
+            signal.signal(number, former)

@@ -1,6 +1,4 @@
-"""Tests a transport by writing through it in a child process, so that a crash or a hang is a result
-like any other.
-"""
+"""Tests a transport in a child process, so that a crash or a hang is a result like any other."""
 
 from __future__ import annotations
 
@@ -28,8 +26,10 @@ LIBRARY_ERROR: Final = re.compile(r"(?:UCX +ERROR|^E\d{4,8} .*?\]) (.*)", re.MUL
 
 
 class Finding(NamedTuple):
-    """The result for one transport. usable: bytes have arrived. note: what is missing and the fix,
-    or a caveat.
+    """The result for one transport.
+
+    * usable: bytes have arrived.
+    * note: what is missing and the fix, or a caveat.
     """
 
     name: str
@@ -48,36 +48,37 @@ def try_one(name: str, limit_s: float) -> Finding:
         status = child.status
         child.kill()
         output = log.read().strip()
-    last = output.rpartition("\n")[2]
     if status is None:
         return Finding(name, False, f"timed out after {limit_s:g} s")
     if status == 0:
         notes = [*re.findall(f"^{RELEASE}(.*)", output, re.MULTILINE), properties_of(name).note]
         return Finding(name, True, "; ".join(filter(None, notes)))
-    _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # drop the exception type
-    if status < 0 or not is_told:
-        how = (
-            f"was killed by {signal.Signals(-status).name}"
-            if status < 0
-            else f"exited with status {status}"
-        )
-        why = f"the test process {how}" + (f": {last}" if last else "")
-    return Finding(name, False, explained(why, output))
+    return Finding(name, False, explained(_failure_of(status, output), output))
+
+
+def _failure_of(status: int, output: str) -> str:
+    """Return the message of the exception that ended the child, or else how it ended."""
+    last_line = output.rpartition("\n")[2]
+    _, separator, message = last_line.removeprefix("kvpoll: ").partition(": ")
+    if status < 0:
+        ending = f"the test process was killed by {signal.Signals(-status).name}"
+    elif separator:
+        return message
+    else:
+        ending = f"the test process exited with status {status}"
+    return f"{ending}: {last_line}" if last_line else ending
 
 
 def explained(why: str, output: str) -> str:
-    """A transport's error, with the reason that its library has printed. The user does not see that
-    output.
-    """
-    cause, own = cause_in(output), LIBRARY_ERROR.search(output)
-    logged = (
-        f"the library logged: {' '.join(own[1].split())[:300]}"
-        if own
-        else "the library logged no error"
-    )
+    """Add to a transport's error what its library printed, which the user does not see."""
+    cause = cause_in(output)
+    logged = "the library logged no error"
+    if library_error := LIBRARY_ERROR.search(output):
+        one_line = " ".join(library_error[1].split())
+        logged = f"the library logged: {one_line[:300]}"
     if cause is None or cause.is_general:
         return why.replace(SEE_LOG, logged)
-    if SEE_LOG in why:  # the list of usual remedies follows
+    if SEE_LOG in why:  # The list of usual remedies follows.
         why = why.partition(SEE_LOG)[0] + logged
     return why if cause.remedy in why else f"{why}. {cause.means} Remedy: {cause.remedy}"
 
@@ -87,24 +88,25 @@ def use(name: str) -> None:
     properties = properties_of(name)
     if properties.listens_everywhere:
         leave_network()
-    ends: list[Any] = [
-        make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")
-    ]
-    release = getattr(ends[0], "library", None)
+    owner: Any = make(name, "owner", 0, lambda: None, lambda *_: None)
+    writer: Any = make(name, "writer", 0, lambda: None, lambda *_: None)
+    release = getattr(owner, "library", None)
     if release is not None:
         print(f"{RELEASE}{release}", flush=True)
     if not properties.moves_host_memory:  # Its start has shown that there is a GPU.
         return
-    (owner, writer), (target, source) = ends, [allocate(NBYTES) for _ in ends]
+    target = allocate(NBYTES)
+    source = allocate(NBYTES)
     as_array(source)[:] = np.random.default_rng(0).integers(0, 256, NBYTES, np.uint8)
-    descriptor, room, half = owner.register([target]), Incarnation(1, 0, 0), NBYTES // 2
+    descriptor = owner.register([target])
+    room = Incarnation(1, 0, 0)
+    half = NBYTES // 2
     owner.accept(room, lambda at, nbytes: True)
     writer.register([source])
-    swapped = Copies(np.array([0, half]), np.array([0, half]), np.array([half, half]))
-    handle, until_s = (
-        writer.post(writer.connect(descriptor, "owner", 0), swapped, Tag(room, 1)),
-        time.monotonic() + 20,
-    )
+    halves = Copies(np.array([0, half]), np.array([0, half]), np.array([half, half]))
+    peer = writer.connect(descriptor, "owner", 0)
+    handle = writer.post(peer, halves, Tag(room, 1))
+    until_s = time.monotonic() + 20
     while (progress := writer.poll(handle)).state == "pending" and time.monotonic() < until_s:
         time.sleep(0.001)
     if progress.state != "done" or not np.array_equal(as_array(source), as_array(target)):

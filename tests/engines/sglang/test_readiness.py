@@ -26,7 +26,7 @@ from support.waiting import until
 
 from engines.sglang.support.legs import ADMIN_KEY, administer, listening, traced
 from engines.support.asking import answered, is_free
-from kvpoll.harness.servers.bootstrap import Remote
+from kvpoll.harness.servers.bootstrap import BootstrapControl
 from kvpoll.harness.servers.server import Server, prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.runtime.operations.readiness import FATAL_S
@@ -107,7 +107,7 @@ def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(
 ) -> None:
     """sglang#25125: the router kept sending requests to a prefill that no decode could find."""
     assert pair.statuses(pair.prefill) == {200}
-    bootstrap = Remote(pair.folder)
+    bootstrap = BootstrapControl(pair.folder)
     bootstrap.stop()
     try:
         until(lambda: pair.statuses(pair.prefill) == {503}, limit_s=60)

@@ -26,7 +26,7 @@ from engines.support.asking import alone, answered, is_free
 from engines.support.page_bytes import SEEN, compare_pages
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.harness.incident import Result
+from kvpoll.harness.incident_result import Result
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import ANSWER_S, Rejected, prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair as Pair

@@ -15,7 +15,7 @@ from support.waiting import until
 
 from engines.sglang.support.rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses
 from engines.support.asking import answered
-from kvpoll.harness.servers.bootstrap import Remote
+from kvpoll.harness.servers.bootstrap import BootstrapControl
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair
@@ -67,7 +67,7 @@ def test_the_workers_report_readiness_apart_from_liveness(pair):
         return requests.get(f"{server.url}/{route}", timeout=60).status_code
 
     assert status(pair.prefill, "ready") == 200
-    bootstrap = Remote(pair.folder)
+    bootstrap = BootstrapControl(pair.folder)
     bootstrap.stop()
     try:
         until(lambda: status(pair.prefill, "ready") == 503, limit_s=60)

@@ -20,7 +20,7 @@ from engines.support.asking import alone, answered, counting, is_free
 from engines.support.page_bytes import SEEN, compare_pages
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.harness.incident import RIGHT, Result
+from kvpoll.harness.incident_result import RIGHT, Result
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.vllm import VLLMPair as Pair

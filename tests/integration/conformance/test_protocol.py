@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from support.real_runs import keeping_up
 
-from kvpoll.harness.real_run import Staging
+from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
@@ -40,7 +40,7 @@ def staged(transport: str) -> Play:
     def play(scenario: Scenario, profile: str, events: list[Any]) -> Outcome:
         chosen = PROTOCOL.profile(profile).with_values(PATIENT)
         return keeping_up(
-            Staging(PROTOCOL, scenario, chosen, speed=SPEED, transport=transport, collect=events)
+            RealRun(PROTOCOL, scenario, chosen, speed=SPEED, transport=transport, collect=events)
         )
 
     return play

@@ -12,7 +12,7 @@ import pytest
 from kvpoll.cli import main
 from kvpoll.commands import up, verbs
 from kvpoll.commands.plan import plan_of, prepare
-from kvpoll.commands.real import staged
+from kvpoll.commands.real import real_run_of
 from kvpoll.harness.cluster.child import Child
 
 
@@ -88,7 +88,7 @@ def test_an_order_is_not_staged_on_real_processes(
 def test_the_line_of_a_real_run_stages_it_again() -> None:
     line = "kvpoll run sglang-26912 --profile sglang-0.5.23 --set waiting_timeout_s=77 --seed 0 --real --speed 20"
     arguments = verbs.read(line.split()[1:])
-    staging = staged(prepare(plan_of(arguments)), arguments)
+    staging = real_run_of(prepare(plan_of(arguments)), arguments)
     assert staging.profile.name == "sglang-0.5.23+waiting_timeout_s=77"
     assert (staging.line, staging.speed, staging.seed) == (line, 20.0, 0)
 
@@ -99,5 +99,5 @@ def test_a_real_run_has_its_adapters_transport_unless_another_is_chosen(
 ) -> None:
     line = f"kvpoll run happy --profile reference --adapter vllm --seed 0 --real --speed 20{more}"
     arguments = verbs.read(line.split()[1:])
-    staging = staged(prepare(plan_of(arguments)), arguments)
+    staging = real_run_of(prepare(plan_of(arguments)), arguments)
     assert (staging.line, staging.transport) == (line, transport)

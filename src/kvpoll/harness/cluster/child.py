@@ -21,6 +21,7 @@ import time
 import traceback
 from collections.abc import Callable
 from multiprocessing import forkserver
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -35,18 +36,22 @@ PR_SET_PDEATHSIG: Final = 1
 END_LIMIT_S: Final = 10.0
 PAUSE_LIMIT_S: Final = 60.0
 
+STOPPED_OR_ENDED: Final = (b"T", b"t", b"Z", b"X")
+"""The states in ``/proc/PID/stat`` of a thread that does not run."""
+
 
 class Child:
-    """A process that can be paused, killed and restarted. epoch: the number of its latest start,
-    from 0; -1 before.
+    """A process that can be paused, killed and restarted.
 
-    fork: ``os.fork`` or a function like it, to copy this process and not the fork server. Nothing
-    is pickled then.
+    * epoch: the number of its latest start, from 0. It is -1 before the first.
+    * fork: ``os.fork`` or a function like it, to copy this process and not the fork server. Nothing
+      is pickled then.
     """
 
     def __init__(self, fork: Callable[[], int] | None = None) -> None:
-        self.epoch, self.fork = -1, fork
-        self._process: Any = None
+        self.epoch = -1
+        self.fork = fork
+        self._process: BaseProcess | _ForkedProcess | None = None
 
     @property
     def pid(self) -> int | None:
@@ -55,9 +60,7 @@ class Child:
 
     @property
     def status(self) -> int | None:
-        """The exit status, or minus the signal, if the process has ended by itself;
-        otherwise None.
-        """
+        """The exit status, or minus the signal. None unless the process has ended by itself."""
         return None if self._process is None else self._process.exitcode
 
     def begin(self, log: Path | None, run: Callable[..., None], *arguments: Any) -> None:
@@ -67,11 +70,14 @@ class Child:
         """
         self.epoch += 1
         if self.fork is not None:
-            self._process = _Copy(self.fork() or _live(log, run, arguments, is_copy=True))
+            pid = self.fork()
+            if pid == 0:
+                _child_main(log, run, arguments, is_copy=True)
+            self._process = _ForkedProcess(pid)
             return
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(PRELOAD)
-        self._process = context.Process(target=_live, args=(log, run, arguments), daemon=True)
+        self._process = context.Process(target=_child_main, args=(log, run, arguments), daemon=True)
         self._process.start()
 
     def signal(self, number: signal.Signals) -> None:
@@ -81,12 +87,10 @@ class Child:
                 os.kill(self.pid, number)
 
     def pause(self) -> None:
-        """SIGSTOP, and wait until every thread has stopped. Raises TimeoutError after
-        ``PAUSE_LIMIT_S``.
-        """
+        """Send SIGSTOP, and wait until every thread has stopped. Raises TimeoutError."""
         self.signal(signal.SIGSTOP)
         end_s = time.monotonic() + PAUSE_LIMIT_S
-        # only the fork server could use waitpid
+        # Only the fork server, which is its parent, could use waitpid.
         while self.pid is not None and _is_running(self.pid):
             if time.monotonic() > end_s:
                 raise TimeoutError(f"process {self.pid} has not stopped")
@@ -111,10 +115,8 @@ class Child:
             self._process.join(limit_s)
 
 
-class _Copy:
-    """A direct child, with the part of the interface of ``multiprocessing.Process`` that ``Child``
-    uses.
-    """
+class _ForkedProcess:
+    """A direct child, with those methods of ``multiprocessing.Process`` that ``Child`` uses."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -130,44 +132,53 @@ class _Copy:
             self._reap(0)
 
     def join(self, limit_s: float) -> None:
-        # counted, because the fuzzer may have stopped the clock
+        # The sleeps are counted, because the fuzzer may have stopped the clock.
         for _ in range(round(limit_s * 1000)):
             if self.exitcode is not None:
                 return
             time.sleep(0.001)
 
     def _reap(self, options: int) -> int | None:
-        if self._status is None and (ended := os.waitpid(self.pid, options))[0]:
-            self._status = os.waitstatus_to_exitcode(ended[1])
+        if self._status is None:
+            pid, wait_status = os.waitpid(self.pid, options)
+            if pid != 0:
+                self._status = os.waitstatus_to_exitcode(wait_status)
         return self._status
 
 
 def _is_running(pid: int) -> bool:
-    """Whether a process has a thread that has neither stopped nor ended."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        for thread in list(Path(f"/proc/{pid}/task").iterdir()):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                if (thread / "stat").read_bytes().rpartition(b")")[2].split()[0] not in b"TtZX":
-                    return True
-    return False
+    """Return whether a process has a thread that has neither stopped nor ended."""
+    try:
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return any(map(_is_thread_running, threads))
 
 
-def _live(
+def _is_thread_running(folder: Path) -> bool:
+    try:
+        stat = (folder / "stat").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    # The state follows the thread's name, which is in parentheses and may contain anything.
+    state = stat.rpartition(b")")[2].split()[0]
+    return state not in STOPPED_OR_ENDED
+
+
+def _child_main(
     log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...], is_copy: bool = False
 ) -> NoReturn:
-    """The main function of a child. It leaves with ``_exit``, since engines have threads that never
-    end.
-    """
+    """Run a child. It leaves with ``_exit``, since engines have threads that never end."""
     status = 1
     try:
         if log is not None:
-            for stream in (1, 2):  # native libraries print to both
+            for stream in (1, 2):  # Native libraries print to both.
                 os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT), stream)
-        # Every child is given an end of the pipe that keeps the fork server alive, so that it may
-        # fork too.
         if not is_copy:
+            # Every child is given an end of the pipe that keeps the fork server alive. With that
+            # end open, the fork server would outlive the parent, and so would the child.
             os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
-            # or a collection would visit, and so copy, all that the fork server has imported
+            # A collection would visit, and so copy, all that the fork server has imported.
             gc.freeze()
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         run(*arguments)

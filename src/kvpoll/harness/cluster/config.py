@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, rank_cache
 from kvpoll.spec.node_name import NodeName
@@ -19,8 +20,9 @@ LAUNCHER: Final = "R"
 
 @dataclass(frozen=True)
 class Lengths:
-    """Sizes that prefill and decode have in common, how requests find their DP rank, and how they
-    are admitted.
+    """What prefill and decode have in common: sizes, routing and the way of admission.
+
+    The fields are those of a scenario's ``[topology]``.
     """
 
     page_tokens: int
@@ -35,12 +37,14 @@ class Lengths:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The cluster to start. layout: the whole model's memory, of which ranks keep their slices;
-    pages are per rank.
+    """The cluster to start.
 
-    folder: where traces and the log go. awaits: trace events that trigger faults. s_per_token:
-    seconds in which a NIC would move one token, for slowed links. adapter: the adapter whose
-    timeouts and limits apply, or "". groups: the model's cache groups beside ``layout``.
+    * layout: the whole model's memory, of which each rank keeps a slice. Page counts are per rank.
+    * folder: where the traces and the log go.
+    * awaits: the patterns of the trace events that trigger faults.
+    * s_per_token: the time in which a NIC would move one token. A slowed link takes a multiple.
+    * adapter: the adapter whose timeouts and limits apply, or "".
+    * groups: the model's cache groups besides ``layout``.
     """
 
     prefill: EngineShape
@@ -58,24 +62,35 @@ class Plan:
     groups: tuple[CacheGroup, ...] = ()
 
     def layout_of(self, shape: EngineShape, pp: int, tp: int, side: str = "prefill") -> Layout:
-        """The slice of the model's memory that one rank keeps."""
-        sizes, whole = shape.sizes, self.layout
-        count = len(whole.layers)
-        layers = whole.layers[count * pp // sizes.pp : count * (pp + 1) // sizes.pp]
-        own = replace(whole, layers=layers, pages=shape.kv_pages, tp_rank=tp, tp_size=sizes.tp)
-        cache = rank_cache(
-            self.groups, side, pp == sizes.pp - 1, shape.kv_pages, self.lengths.page_tokens
+        """Return the slice of the model's memory that one rank keeps."""
+        sizes = shape.sizes
+        layer_count = len(self.layout.layers)
+        first = layer_count * pp // sizes.pp
+        end = layer_count * (pp + 1) // sizes.pp
+        own = replace(
+            self.layout,
+            layers=self.layout.layers[first:end],
+            pages=shape.kv_pages,
+            tp_rank=tp,
+            tp_size=sizes.tp,
         )
-        more = []
-        for group in cache.groups[1:] if cache else ():
-            band, kind = next(
-                (at, each) for at, each in enumerate(self.groups, 1) if each.name == group.name
-            )
-            ids = [
-                band * count + layer for layer in (whole.layers[-1:] if kind.last_stage else layers)
-            ]
-            more.append(replace(own, layers=tuple(ids), name=group.name, optional=group.optional))
+
+        is_last_stage = pp == sizes.pp - 1
+        cache = rank_cache(
+            self.groups, side, is_last_stage, shape.kv_pages, self.lengths.page_tokens
+        )
+        further_groups = cache.groups[1:] if cache else ()
+        more = [self._group_layout(own, group.name, group.optional) for group in further_groups]
         return replace(own, rows=shape.rows, more=tuple(more))
+
+    def _group_layout(self, own: Layout, name: str, is_optional: bool) -> Layout:
+        """Return a rank's layout of a further cache group. ``own`` is that of its first group."""
+        index = [group.name for group in self.groups].index(name)
+        layers = self.layout.layers[-1:] if self.groups[index].last_stage else own.layers
+        # Each group has its own range of layer numbers, after those of the groups before it.
+        offset = (index + 1) * len(self.layout.layers)
+        numbers = tuple(offset + layer for layer in layers)
+        return replace(own, layers=numbers, name=name, optional=is_optional)
 
     def sources(self) -> dict[str, Layout]:
         """Layouts of the prefill ranks, by their place in a replica."""
@@ -91,10 +106,11 @@ class Plan:
 class ProcessConfig:
     """The configuration of any process of the cluster.
 
-    launcher: the launcher's control endpoint. origin: the ``time.monotonic()`` at which the trace
-    starts; None at the cluster's start, when the launcher sends it later. control_port: the port of
-    the previous process instance, or 0.
-    defects: the files of the profile's defects that do not ship with kvpoll.
+    * launcher: the launcher's control endpoint.
+    * origin: the ``time.monotonic()`` at which the trace starts. It is None while the cluster
+      starts, and the launcher sends it later.
+    * defects: the files of the profile's defects that do not ship with kvpoll.
+    * control_port: the port of the previous process instance, or 0.
     """
 
     node: str
@@ -113,10 +129,15 @@ class ProcessConfig:
         protocol = load().with_files(self.defects)
         return protocol, protocol.profile(self.profile).with_adapter(self.adapter)
 
+    def open_trace(self, profile: Profile, **more: object) -> TraceFile:
+        """Open this process instance's trace. ``more`` are further fields of its header."""
+        header = {"node": self.node, "part": True, "epoch": self.epoch, "profile": self.profile}
+        return TraceFile(self.trace, {**header, "spec": profile.digest, **more})
+
 
 @dataclass(frozen=True, kw_only=True)
 class RankConfig(ProcessConfig):
-    """The configuration of one rank of an engine."""
+    """The configuration of one rank. ``servers`` has each prefill engine's bootstrap address."""
 
     engine: str
     dp: int
@@ -124,6 +145,16 @@ class RankConfig(ProcessConfig):
     tp: int
     servers: dict[str, str]
     plan: Plan
+
+    @property
+    def is_prefill(self) -> bool:
+        """Whether the rank belongs to a prefill engine."""
+        return NodeName.parse(self.engine).is_prefill
+
+    @property
+    def shape(self) -> EngineShape:
+        """The shape of the rank's engine."""
+        return self.plan.prefill if self.is_prefill else self.plan.decode
 
 
 def place(node: str) -> str:

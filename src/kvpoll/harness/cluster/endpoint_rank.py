@@ -1,8 +1,7 @@
-"""Lets the simulator's schedulers drive an endpoint: what they call on a rank becomes the
-endpoint's public calls.
+"""Adapts an endpoint to the rank interface that the simulator's schedulers call.
 
-It belongs to the engine's thread, and sees of the rank what a serving engine sees: transfers and
-their callbacks.
+The adapter belongs to the engine's thread. It sees of the rank what a serving engine sees:
+transfers and their callbacks.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-from kvpoll.harness.cluster.endpoints import StagedDecode, StagedPrefill, rid_of
+from kvpoll.harness.cluster.endpoints import ClusterDecode, ClusterPrefill, rid_of
 from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.sim.schedulers.scheduled_rank import AuxRows, OverdueTimers, RouteLookups
@@ -19,6 +18,7 @@ from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.decisions import waits_for_http
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.client import Client, Entry
 from kvpoll.statemachine.ranks.host import Request
 
@@ -26,13 +26,17 @@ from kvpoll.statemachine.ranks.host import Request
 class EndpointRank:
     """Implements ``ScheduledSender`` and ``ScheduledReceiver`` on an endpoint.
 
-    transfers: kept until they are released and their pages are free. entries: kept until they are
-    released. is_able, has_stopped, tables, late_timers: the rank's state, as the endpoint's thread
-    last sent it.
+    * entries: the requests that are not released yet.
+    * transfers: those, and the released ones whose pages are not free yet.
+    * is_able, has_stopped, tables, late_timers: the rank's state, as its thread last sent it.
     """
 
-    def __init__(self, endpoint: StagedPrefill | StagedDecode, client: Client, loop: Loop) -> None:
-        self.endpoint, self.client, self.loop = endpoint, client, loop
+    def __init__(
+        self, endpoint: ClusterPrefill | ClusterDecode, client: Client, loop: Loop
+    ) -> None:
+        self.endpoint = endpoint
+        self.client = client
+        self.loop = loop
         self.epoch = endpoint.epoch
         self.transfers: dict[Pair, Any] = {}
         self.entries: dict[Pair, Entry] = {}
@@ -40,53 +44,60 @@ class EndpointRank:
         self.finder: RouteLookups = self
         self.aux: AuxRows = self
         self.timers: OverdueTimers = self
-        self.is_able = self.has_stopped = False
+        self.is_able = False
+        self.has_stopped = False
         self.tables: dict[str, int] = {}
         self.late_timers = 0
 
     # -- calls
 
     def open(self, request: Request) -> Pair:
-        """Admit a request to the endpoint. Returns the (room, attempt) that it has there."""
-        endpoint, lengths = self.endpoint, self.endpoint.config.plan.lengths
-        room, attempt = (
-            request.handover or request.pair[0],
-            request.pair[1] if lengths.counts_attempts else None,
-        )
-        told = (
-            rid_of(request),
+        """Admit a request to the endpoint, and return the (room, attempt) that it has there."""
+        endpoint = self.endpoint
+        lengths = endpoint.config.plan.lengths
+        room = request.handover or request.pair[0]
+        attempt = request.pair[1] if lengths.counts_attempts else None
+        # vLLM's connector names the prefill DP rank, and so does this when it acts like vLLM.
+        is_like_vllm = lengths.prefill_first and attempt is None
+        prefill_dp = request.prefill_dp if is_like_vllm else None
+        rid = rid_of(request)
+        callbacks = (
             partial(self.loop.post, self._polled),
             partial(self.loop.post, self._pages_freed),
         )
+
         transfer: Transfer
-        named = request.prefill_dp if lengths.prefill_first and attempt is None else None  # as vLLM
-        if isinstance(endpoint, StagedPrefill):
-            transfer = endpoint.admit(
-                room, attempt, *told, computing=lengths.prefill_first, prefill_dp=named
-            )
-        else:
+        if isinstance(endpoint, ClusterPrefill):
             transfer = endpoint.admit(
                 room,
-                endpoint.config.servers[f"P{request.prefill}"],
                 attempt,
-                *told,
-                prefill_dp=named,
+                rid,
+                *callbacks,
+                computing=lengths.prefill_first,
+                prefill_dp=prefill_dp,
             )
-        if attempt is None:  # the scheduler's trace events must carry the rank's own attempt number
-            endpoint.read(lambda: None)
+        else:
+            bootstrap = endpoint.config.servers[f"P{request.prefill}"]
+            transfer = endpoint.admit(
+                room, bootstrap, attempt, rid, *callbacks, prefill_dp=prefill_dp
+            )
+        if attempt is None:
+            # The rank chooses the attempt number, and the scheduler's trace events must carry it.
+            endpoint.wait_for_posted_calls()
         self.transfers[transfer.pending.pair] = transfer
         return transfer.pending.pair
 
-    def admit(self, pair: Pair, *known: Any) -> Entry:
-        """The scheduler's record of a request that ``open`` has admitted."""
-        entry = self.entries[pair] = Entry(Incarnation(*pair, self.epoch), "", self.loop.now)
-        return entry
+    def admit(self, pair: Pair, *_: object) -> Entry:
+        """Create the scheduler's record of a request that ``open`` has admitted."""
+        self.entries[pair] = Entry(Incarnation(*pair, self.epoch), "", self.loop.now)
+        return self.entries[pair]
 
     def computed(self, pair: Pair) -> None:
         self.transfers[pair].computed()
 
     def send(self, pair: Pair, pages: tuple[int, ...], last: bool) -> None:
-        transfer, entry = self.transfers[pair], self.entries[pair]
+        transfer = self.transfers[pair]
+        entry = self.entries[pair]
         entry.chunks += 1
         if transfer.poll() == KVPoll.Bootstrapping or not transfer.send(pages, last):
             self.client.pages_freed(entry.incarnation, pages, False)
@@ -99,7 +110,7 @@ class EndpointRank:
         try:
             self.transfers[pair].commit()
         except TransferError:
-            # a scheduler with a defect decodes all the same, and the trace has to show that
+            # A scheduler with a defect decodes all the same, and the trace has to show that.
             self.endpoint.do(getattr(self.endpoint.rank, "commit"), pair)  # noqa: B009
 
     def abort(self, pair: Pair, cause: str) -> None:
@@ -134,18 +145,15 @@ class EndpointRank:
     # -- what a scheduler reads
 
     def poll(self, entry: Entry) -> str:
-        """The poll of a request. One that has sent pages is Transferring, even before the rank has
-        got them.
-        """
+        """Return a request's poll. It is Transferring even if the sent pages are still queued."""
         poll: KVPoll = self.transfers[entry.incarnation.pair].poll()
         return "Transferring" if poll == KVPoll.WaitingForInput and entry.chunks else poll.name
 
     def report(self, entry: Entry) -> Report:
         poll = KVPoll[self.poll(entry)]
-        return Report(
-            int(poll),
-            _cause_of(self.transfers[entry.incarnation.pair]) if poll == KVPoll.Failed else None,
-        )
+        transfer = self.transfers[entry.incarnation.pair]
+        cause = _cause_of(transfer) if poll == KVPoll.Failed else None
+        return Report(int(poll), cause)
 
     @property
     def held(self) -> set[Pair]:
@@ -154,16 +162,13 @@ class EndpointRank:
 
     @property
     def free(self) -> range:
-        """A range as long as the number of free aux rows. A row is freed with its pages, or by
-        releasing a Success.
-        """
-        held = map(self.transfers.__getitem__, self.held)
-        used = sum(not (each.is_released and each.poll() == KVPoll.Success) for each in held)
-        return range(self.endpoint.settings.layout.rows - used)
+        """A range as long as the number of free aux rows."""
+        used = [transfer for transfer in self.transfers.values() if _holds_aux_row(transfer)]
+        return range(self.endpoint.settings.layout.rows - len(used))
 
     @property
     def stopped(self) -> bool:
-        """Has the scheduler's loop ended? Under a defect that ends the rank's loop too."""
+        """Whether the scheduler's loop has ended. Under a defect, that ends the rank's loop too."""
         return self.has_stopped
 
     @stopped.setter
@@ -172,14 +177,12 @@ class EndpointRank:
         self.endpoint.do(setattr, self.endpoint.rank, "stopped", has_stopped)
 
     def defer_if_blocked(self, resume: Callable[[], None]) -> bool:
-        """Under a defect, the scheduler waits for the rank's HTTP calls. See
-        ``Finder.defer_if_blocked``.
-        """
-        rank: Any = self.endpoint.rank
+        """Under a defect, wait for the rank's HTTP calls. See ``Finder.defer_if_blocked``."""
         if not waits_for_http(self.endpoint.profile, "GET /route"):
             return False
-        go_on = partial(self.loop.post, resume)
-        return self.endpoint.read(lambda: rank.finder.defer_if_blocked(go_on)) is True
+        finder = cast(Receiver, self.endpoint.rank).finder
+        post_resume = partial(self.loop.post, resume)
+        return self.endpoint.read(lambda: finder.defer_if_blocked(post_resume)) is True
 
     def can_serve(self) -> bool:
         return self.is_able and not self.has_stopped
@@ -189,6 +192,13 @@ class EndpointRank:
 
     def overdue(self) -> int:
         return self.late_timers
+
+
+def _holds_aux_row(transfer: Transfer) -> bool:
+    """A row is freed with the request's pages, or by its release after Success."""
+    if transfer.pages_free:
+        return False
+    return not (transfer.is_released and transfer.poll() == KVPoll.Success)
 
 
 def _cause_of(transfer: Transfer) -> str:

@@ -1,4 +1,4 @@
-"""The endpoints of a staged cluster: real ones, with the cluster's names, clock and profile.
+"""The endpoints of a test cluster: real ones, with the cluster's names, clock and profile.
 
 They differ from an engine's in how they are built and observed, not in how they serve a request.
 """
@@ -10,16 +10,16 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Final, Protocol, TypeVar
 
+from kvpoll.harness.cluster.channel import Command, decode_command
 from kvpoll.harness.cluster.config import RankConfig
-from kvpoll.harness.cluster.injection import order_in
 from kvpoll.runtime.api.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
 from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.control.messages import Envelope, Message
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import protocol as spec
-from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Assigned, Pair
 from kvpoll.spec.vocabulary import Incarnation
@@ -27,6 +27,8 @@ from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 
 _log: Final = logging.getLogger("kvpoll.runtime")
+
+ResultT = TypeVar("ResultT")
 
 READ_LIMIT_S: Final = 5.0
 """The longest wait for the endpoint's thread to answer ``read``."""
@@ -46,10 +48,12 @@ class Observer(Protocol):
 
 
 def rid_of(request: Request) -> str:
-    """The name under which an engine admits a request. It carries the router's pair, which the rank
-    may not see.
+    """Return the id under which an engine admits a request.
+
+    It carries the router's (room, attempt), which the rank may not see otherwise.
     """
-    return f"{request.rid}#{request.pair[0]}#{request.pair[1]}"
+    room, attempt = request.pair
+    return f"{request.rid}#{room}#{attempt}"
 
 
 def request_of(transfer: Transfer) -> Pair:
@@ -58,13 +62,12 @@ def request_of(transfer: Transfer) -> Pair:
     return int(room), int(attempt)
 
 
-class StagedEndpoint(Endpoint):
-    """Its thread runs only posted calls until the launcher sends the origin of time; then it sets
-    ``has_begun``.
-    """
+class ClusterEndpoint(Endpoint):
+    """Runs only posted calls until ``Command.BEGIN``, and then sets ``has_begun``."""
 
     def __init__(self, settings: Settings, config: RankConfig, observer: Observer) -> None:
-        self.config, self.observer = config, observer
+        self.config = config
+        self.observer = observer
         self.has_begun = threading.Event()
         self._has_dp_attention = config.plan.lengths.dp_attention
         super().__init__(settings)
@@ -92,16 +95,19 @@ class StagedEndpoint(Endpoint):
             host.loop.contain(host.take, envelope, message)
         super()._run()
 
-    def _wait_to_begin(self) -> list[tuple[Any, Any]]:
-        """Returns the messages that have come meanwhile, since peers may begin sooner."""
-        host, early, has_begun = self.host, [], False
+    def _wait_to_begin(self) -> list[tuple[Envelope, Message]]:
+        """Wait for the origin of time. Return the messages of peers that have begun sooner."""
+        host = self.host
+        early = []
+        has_begun = False
         while not has_begun:
             host.plane.wait(1.0)
             host.loop.call_posted()
             for envelope, message in host.plane.receive():
-                kind, content = order_in(envelope, message)
-                if kind == "begin":
-                    has_begun, host.loop.origin = True, content["origin"]
+                kind, content = decode_command(envelope, message)
+                if kind == Command.BEGIN:
+                    host.loop.origin = content["origin"]
+                    has_begun = True
                 else:
                     early.append((envelope, message))
         return early
@@ -109,11 +115,8 @@ class StagedEndpoint(Endpoint):
     def _choose_pair(self, transfer: Transfer) -> Pair:
         pair = super()._choose_pair(transfer)
         if not transfer.is_counted:
-            self.host.emit(
-                Assigned(
-                    self.host.now, self.node, Incarnation(*pair, self.epoch), request_of(transfer)
-                )
-            )
+            incarnation = Incarnation(*pair, self.epoch)
+            self.host.emit(Assigned(self.host.now, self.node, incarnation, request_of(transfer)))
         return pair
 
     def committed(self, entry: Entry) -> None:
@@ -125,23 +128,23 @@ class StagedEndpoint(Endpoint):
     def health_changed(self) -> None:
         self.observer.health_changed()
 
-    def read(self, function: Callable[[], Any]) -> Any:
-        """Call a function in the endpoint's thread and return its result; None if that thread does
-        not answer.
-        """
-        found = []
-        self._catch_up(READ_LIMIT_S, lambda: found.append(function()))
-        return found[0] if found else None
+    def read(self, function: Callable[[], ResultT]) -> ResultT | None:
+        """Call a function in the endpoint's thread. Return None if that thread does not answer."""
+        results: list[ResultT] = []
+        self._catch_up(READ_LIMIT_S, lambda: results.append(function()))
+        return results[0] if results else None
+
+    def wait_for_posted_calls(self) -> None:
+        """Wait until the endpoint's thread has run every call that was posted so far."""
+        self.read(lambda: None)
 
 
-class StagedPrefill(StagedEndpoint, PrefillEndpoint):
+class ClusterPrefill(ClusterEndpoint, PrefillEndpoint):
     """A prefill rank."""
 
 
-class StagedDecode(StagedEndpoint, DecodeEndpoint):
-    """A decode rank. It calls a prefill engine "P0", as traces do, and not by its bootstrap
-    address.
-    """
+class ClusterDecode(ClusterEndpoint, DecodeEndpoint):
+    """A decode rank. It names a prefill engine as traces do ("P0"), not by its address."""
 
     def _servers(self) -> dict[str, str]:
         return self.config.servers
@@ -153,17 +156,17 @@ class StagedDecode(StagedEndpoint, DecodeEndpoint):
 
 def open_endpoint(
     config: RankConfig, observer: Observer, secret: bytes, token: str
-) -> StagedPrefill | StagedDecode:
-    """The endpoint of one rank: at the address of its former instance, or elsewhere if that was
-    taken.
-    """
-    plan, is_prefill = config.plan, NodeName.parse(config.engine).is_prefill
-    shape = plan.prefill if is_prefill else plan.decode
-    kind: type[StagedPrefill | StagedDecode] = StagedPrefill if is_prefill else StagedDecode
+) -> ClusterPrefill | ClusterDecode:
+    """Open a rank's endpoint at its previous port, or elsewhere if that is taken."""
+    plan = config.plan
+    endpoint_class: type[ClusterPrefill | ClusterDecode] = (
+        ClusterPrefill if config.is_prefill else ClusterDecode
+    )
+    side = "prefill" if config.is_prefill else "decode"
     settings = Settings(
-        plan.layout_of(shape, config.pp, config.tp, "prefill" if is_prefill else "decode"),
-        config.servers[config.engine] if is_prefill else "",
-        sizes=shape.sizes,
+        plan.layout_of(config.shape, config.pp, config.tp, side),
+        config.servers[config.engine] if config.is_prefill else "",
+        sizes=config.shape.sizes,
         dp=config.dp,
         pp=config.pp,
         tp=config.tp,
@@ -176,9 +179,9 @@ def open_endpoint(
         token=token,
     )
     try:
-        return kind(settings, config, observer)
+        return endpoint_class(settings, config, observer)
     except BadInput as error:
         if not config.control_port:
             raise
         _log.warning("%s: %s; listening elsewhere", config.node, error)
-        return kind(replace(settings, port=0), config, observer)
+        return endpoint_class(replace(settings, port=0), config, observer)

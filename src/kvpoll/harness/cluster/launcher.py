@@ -1,9 +1,8 @@
-"""Starts a cluster of real processes, routes requests to it, kills and restarts parts of it, and
-shuts it down.
+"""Starts a cluster of real processes, routes requests to it, and kills and restarts its parts.
 
 The launcher is the cluster's router (node ``R``). It is also the fault injector's
 ``RoutedCluster``, where ``engine(name).crash()`` sends SIGKILL. A rank that dies by itself takes
-its engine with it, as in SGLang, and is recorded in ``unexpected``.
+its engine with it, as in SGLang, and is recorded in ``exits``.
 """
 
 from __future__ import annotations
@@ -13,10 +12,12 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import product
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 
+from kvpoll.harness.cluster.channel import Command, Notice, Stats, encode_command
 from kvpoll.harness.cluster.child import Child
 from kvpoll.harness.cluster.config import LAUNCHER, Plan, ProcessConfig, RankConfig
 from kvpoll.harness.cluster.injection import Faults
@@ -33,6 +34,7 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import (
+    Event,
     FaultBegan,
     FaultEnded,
     HealthReported,
@@ -51,23 +53,46 @@ START_LIMIT_S: Final = 60.0
 RESTART_WALL_S: Final = 0.4
 """A restart may take this long even on an idle machine."""
 SURVEY_LIMIT_S: Final = 5.0
-LOOK_S: Final = 0.05
+EXIT_POLL_S: Final = 0.05
 """Wall-clock seconds between two checks for a child that has exited."""
+
+ConfigT = TypeVar("ConfigT", bound=ProcessConfig)
+
+
+class Exit(NamedTuple):
+    """A process has ended, although the launcher did not kill it.
+
+    * status: its exit status, or minus the signal.
+    * last_log_line: the cluster's, at that time.
+    """
+
+    process: ServerNode | EngineProcess
+    status: int
+    last_log_line: str
+
+    def __str__(self) -> str:
+        return f"{self.process.name} ended with status {self.status}: {self.last_log_line}"
 
 
 class Member:
-    """One node of the cluster: its process, its control endpoint once it has sent "hello", and its
-    latest statistics.
+    """The launcher's record of a rank or a bootstrap server.
+
+    * endpoint, control_port: where its process listens, once it has sent ``Notice.HELLO``.
+    * memory: the address and size of a rank's pool.
+    * has_begun: its current process has been sent ``Command.BEGIN``.
+    * started_t: when that process was started.
     """
 
     def __init__(self, launcher: Launcher, node: str, process: Child) -> None:
-        self.launcher, self.node, self.process = launcher, node, process
+        self.launcher = launcher
+        self.node = node
+        self.process = process
         self.endpoint: str | None = None
         self.control_port = 0
         self.memory: tuple[int, int] | None = None
         self.has_begun = False
-        self.stats: dict[str, Any] = {}
-        self.born_t = 0.0
+        self.stats: Stats = {}
+        self.started_t = 0.0
         self._trace = Path()
 
     @property
@@ -80,15 +105,15 @@ class Member:
         """The epoch of its current or last process; -1 before the first."""
         return self.process.epoch
 
-    def born(self, config: Callable[..., Any], **more: Any) -> Any:
-        """Reset this node, and return the configuration for its next process, which is not started
-        yet.
-        """
+    def prepare_start(self, config_class: type[ConfigT], **more: Any) -> ConfigT:
+        """Reset this record, and return the configuration of the node's next process."""
         launcher = self.launcher
-        self.endpoint, self.has_begun, self.stats = None, False, {}
-        self.born_t = launcher.now
+        self.endpoint = None
+        self.has_begun = False
+        self.stats = {}
+        self.started_t = launcher.now
         self._trace = launcher.new_trace(self.node, self.epoch + 1)
-        return config(
+        return config_class(
             node=self.node,
             epoch=self.epoch + 1,
             launcher=launcher.plane.endpoint,
@@ -102,14 +127,12 @@ class Member:
             **more,
         )
 
-    def suffer(self, acts: dict[str, Any] | None) -> None:
-        """Send the node the faults that are active now: ``acts``, or those that an injector has set
-        on this object.
-        """
-        if acts is not None:
-            self.order("faults", **acts)
+    def send_faults(self, active: dict[str, Any] | None) -> None:
+        """Send the node a snapshot of the faults of messages and writes, if there is one."""
+        if active is not None:
+            self.send(Command.FAULTS, **active)
 
-    def died(self, alive_t: float) -> None:
+    def trace_exit(self, alive_t: float) -> None:
         """Trace the end of the node's process, which was still running at ``alive_t``.
 
         A peer may notice the exit before the launcher does, and free pages on that proof (S1). So
@@ -123,20 +146,23 @@ class Member:
             file.truncate()
         self.launcher.stream.emit(event)
 
-    def order(self, kind: str, **content: Any) -> bool:
-        """Send the node a command. Returns False if it is not listening."""
+    def send(self, kind: str, **content: object) -> bool:
+        """Send the node a ``Command``. Return False if it is not listening."""
         if self.endpoint is None or self.pid is None:
             return False
-        message = wire.Command(kind, json.dumps(content).encode())
+        message = encode_command(kind, content)
         return self.launcher.plane.send(self.endpoint, self.node, self.epoch, message)
 
 
-class Server(Member):
-    """A bootstrap server. slow_s: the delay of every request. error_share: the share that is
-    answered with 500.
+class ServerNode(Member):
+    """A bootstrap server. The injector sets its faults.
+
+    * slow_s: the delay of every request.
+    * error_share: the share of requests that get status 500.
     """
 
-    slow_s = error_share = 0.0
+    slow_s = 0.0
+    error_share = 0.0
 
     def __init__(self, launcher: Launcher, number: int) -> None:
         super().__init__(launcher, f"B{number}", Child())
@@ -155,19 +181,20 @@ class Server(Member):
         journal = self.launcher.plan.folder / f"{self.name}.journal"
         if amnesia:
             journal.unlink(missing_ok=True)
-        config = self.born(ProcessConfig)
+        config = self.prepare_start(ProcessConfig)
         self.process.begin(self.launcher.log, run_server, config, self.port, journal)
 
     def stop(self) -> None:
         """SIGKILL the server."""
         if self.process.kill():
-            self.died(self.launcher.now)
+            self.trace_exit(self.launcher.now)
 
-    def suffer(self, acts: dict[str, Any] | None) -> None:
-        self.order("disturb", slow_s=self.slow_s, error_share=self.error_share)
+    def send_faults(self, active: dict[str, Any] | None = None) -> None:
+        """Send the server its own faults. Those of messages and writes do not concern it."""
+        self.send(Command.DISTURB, slow_s=self.slow_s, error_share=self.error_share)
 
 
-class Rank(Member):
+class RankNode(Member):
     """A rank, with the one method that a fault injector needs to fail a request on it."""
 
     def __init__(
@@ -179,12 +206,12 @@ class Rank(Member):
     def give_up(self, request: Request, cause: str) -> bool:
         """Ask the process to fail a request on this rank alone. It reports whether it has."""
         since_dispatch_s = self.launcher.now - request.t
-        self.order("abort_room", pair=request.pair, cause=cause, within_s=since_dispatch_s)
+        self.send(Command.ABORT_ROOM, pair=request.pair, cause=cause, within_s=since_dispatch_s)
         return False
 
 
-class Engine:
-    """One engine: a process with all its ranks. groups: those of each (replica, stage)."""
+class EngineProcess:
+    """An engine's process. ``groups`` names its ranks by (DP rank, PP stage)."""
 
     def __init__(self, launcher: Launcher, side: str, number: int) -> None:
         self.launcher = launcher
@@ -195,17 +222,17 @@ class Engine:
         self.up = False
         self.process = Child()
         sizes = self.shape.sizes
-        groups = {
-            (dp, pp): [self._rank(dp, pp, tp) for tp in range(sizes.tp)]
-            for dp in range(sizes.dp)
-            for pp in range(sizes.pp)
-        }
-        self.groups = {place: tuple(rank.node for rank in ranks) for place, ranks in groups.items()}
-        self.ranks = self.workers = {rank.node: rank for ranks in groups.values() for rank in ranks}
+        self.ranks: dict[str, RankNode] = {}
+        self.groups: dict[tuple[int, int], tuple[str, ...]] = {}
+        for dp, pp in product(range(sizes.dp), range(sizes.pp)):
+            group = [self._rank(dp, pp, tp) for tp in range(sizes.tp)]
+            self.ranks |= {rank.node: rank for rank in group}
+            self.groups[dp, pp] = tuple(rank.node for rank in group)
+        self.workers = self.ranks  # The injector's name for them.
 
-    def _rank(self, dp: int, pp: int, tp: int) -> Rank:
+    def _rank(self, dp: int, pp: int, tp: int) -> RankNode:
         node = rank_name(self.name, self.shape.sizes, dp, pp, tp)
-        return Rank(self.launcher, node, self.process, {"dp": dp, "pp": pp, "tp": tp})
+        return RankNode(self.launcher, node, self.process, {"dp": dp, "pp": pp, "tp": tp})
 
     def start(self) -> None:
         """Start the engine's process, unless it is running."""
@@ -218,7 +245,7 @@ class Engine:
             for server in launcher.servers
         }
         configs = tuple(
-            rank.born(
+            rank.prepare_start(
                 RankConfig, engine=self.name, **rank.place, servers=servers, plan=launcher.plan
             )
             for rank in self.ranks.values()
@@ -232,66 +259,81 @@ class Engine:
             self.up = False
             self.process.kill()
             for rank in self.ranks.values():
-                rank.died(alive_t)
+                rank.trace_exit(alive_t)
             self.launcher.router.engine_crashed(self.name)
 
     def has_begun(self) -> bool:
         """Whether every rank of the current process has been sent its start command."""
         return self.up and all(rank.has_begun for rank in self.ranks.values())
 
-    def introduce(self) -> None:
-        """Send the start command, once every rank is listening."""
+    def begin_if_listening(self) -> None:
+        """Send ``Command.BEGIN``, if the cluster's clock runs and every rank is listening."""
+        origin = self.launcher.origin
         ranks = self.ranks.values()
-        if self.launcher.origin is not None and all(rank.endpoint is not None for rank in ranks):
-            for rank in ranks:
-                rank.has_begun = rank.order("begin", origin=self.launcher.origin)
-            self.launcher.tell_faults(*ranks)
+        if origin is None or any(rank.endpoint is None for rank in ranks):
+            return
+        for rank in ranks:
+            rank.has_begun = rank.send(Command.BEGIN, origin=origin)
+        self.launcher.send_faults(*ranks)
 
     def report_health(self) -> None:
         """Combine the ranks' reports, and trace what the engine's health endpoint would answer."""
-        launcher, told = self.launcher, [rank.stats for rank in self.ranks.values()]
-        registered = all(stats.get("registered") for stats in told)
-        running = all(stats.get("running", True) for stats in told)
-        healthy = reports_healthy(launcher.profile, self.up, registered, running)
-        launcher.emit(HealthReported(launcher.now, self.name, healthy))
+        launcher = self.launcher
+        ranks = self.ranks.values()
+        is_registered = all(rank.stats.get("registered") for rank in ranks)
+        is_running = all(rank.stats.get("running", True) for rank in ranks)
+        is_healthy = reports_healthy(launcher.profile, self.up, is_registered, is_running)
+        launcher.emit(HealthReported(launcher.now, self.name, is_healthy))
 
 
 class Launcher:
-    """The cluster. One thread owns it; ``run_until`` turns its loop."""
+    """The cluster. One thread owns it, and turns its loop with ``run_until``.
+
+    * origin: the ``time.monotonic()`` of the cluster's time 0, or None before it has started.
+    * traces: the trace files of all process instances so far.
+    * members: every rank and bootstrap server, by name.
+    """
 
     def __init__(self, protocol: Protocol, profile: Profile, plan: Plan) -> None:
         self.protocol = protocol
         self.profile = profile
+        self.plan = plan
         self.machines = Machines(protocol, profile)
-        self.plan = self.topology = plan
-        plan.folder.mkdir(parents=True, exist_ok=True)
-        self.log = plan.folder / "stderr.log"
-        self.log.touch()
         self.stream = Stream()
         self.plane = ControlPlane(LAUNCHER, 0, secret=own_secret())
         self.loop = Loop(self.plane, speed=plan.speed)
-        self.after = self.loop.after
-        self.marks: dict[str, int] = {}
-        self.unexpected: list[str] = []
-        self._errors: dict[str, str] = {}
-        self.lags = Lags(tolerance_s=profile.number("heartbeat_interval_s"))
-        self.traces: list[Path] = []
-        self.world = self
         self.origin: float | None = None
-        self._surveyed: set[str] = set()
-        # each is sent just before the answer that it belongs to
-        self._handovers: dict[str, Any] = {}
+
+        plan.folder.mkdir(parents=True, exist_ok=True)
+        self.log = plan.folder / "stderr.log"
+        self.log.touch()
+        self.traces: list[Path] = []
         self._trace = TraceFile(self.new_trace(LAUNCHER, 0), {"node": LAUNCHER})
-        self.servers = [Server(self, number) for number in range(plan.prefill.count)]
-        self.prefill = [Engine(self, "P", number) for number in range(plan.prefill.count)]
-        self.decode = [Engine(self, "D", number) for number in range(plan.decode.count)]
+
+        self.marks: dict[str, int] = {}
+        self.exits: list[Exit] = []
+        self.lags = Lags(tolerance_s=profile.number("heartbeat_interval_s"))
+        self._first_errors: dict[str, str] = {}  # By node.
+        self._not_surveyed: set[str] = set()
+        self._unresponsive: list[str] = []
+        self._handovers: dict[str, int] = {}  # By request id, until prefill's answer follows.
+
+        self.servers = [ServerNode(self, number) for number in range(plan.prefill.count)]
+        self.prefill = [EngineProcess(self, "P", number) for number in range(plan.prefill.count)]
+        self.decode = [EngineProcess(self, "D", number) for number in range(plan.decode.count)]
         self.members: dict[str, Member] = {server.node: server for server in self.servers}
         for engine in self.engines():
             self.members |= engine.ranks
+
+        # The router and the injector look for these.
+        self.world = self
+        self.topology = plan
+        self.after = self.loop.after
+        self.network = Faults()
+        self.transport = self.network
         self.router = Router(self, Fleet(self))
-        self.network = self.transport = Faults()
-        for happened in (FaultBegan, FaultEnded):
-            self.stream.subscribe(happened, lambda event: self.loop.soon(self.tell_faults))
+        for change in (FaultBegan, FaultEnded):
+            self.stream.subscribe(change, lambda event: self.loop.soon(self.send_faults))
 
     # -- what the router and a fault injector ask of their host
 
@@ -300,7 +342,7 @@ class Launcher:
         """Seconds since the start of the trace."""
         return self.loop.now
 
-    def emit(self, event: Any) -> None:
+    def emit(self, event: Event) -> None:
         """Trace an event of the launcher, and pass it to its subscribers."""
         self._trace(event)
         self.stream.emit(event)
@@ -315,15 +357,15 @@ class Launcher:
         """A separate seeded generator for each purpose."""
         return Random(f"{self.plan.seed}/{purpose}")
 
-    def engines(self) -> list[Engine]:
+    def engines(self) -> list[EngineProcess]:
         """All engines, prefill first."""
         return [*self.prefill, *self.decode]
 
-    def engine(self, name: str) -> Engine | None:
+    def engine(self, name: str) -> EngineProcess | None:
         """The engine of that name."""
         return next((engine for engine in self.engines() if engine.name == name), None)
 
-    def server_of(self, engine: str) -> Server:
+    def server_of(self, engine: str) -> ServerNode:
         """The bootstrap server of a prefill engine."""
         return self.servers[NodeName.parse(engine).engine_number]
 
@@ -332,11 +374,11 @@ class Launcher:
 
     # -- commands to processes
 
-    def tell_faults(self, *members: Member) -> None:
-        """Send the active message and write faults to these members; by default to all."""
-        acts = self.network.told(self.plan.s_per_token)
+    def send_faults(self, *members: Member) -> None:
+        """Send the active faults to these members, or by default to all."""
+        active = self.network.snapshot(self.plan.s_per_token)
         for member in members or self.members.values():
-            member.suffer(acts)
+            member.send_faults(active)
 
     def new_trace(self, node: str, epoch: int) -> Path:
         """Create the empty trace file of one process instance."""
@@ -348,70 +390,76 @@ class Launcher:
     # -- starting and stopping
 
     def start(self, servers_late: set[str] | frozenset[str] = frozenset()) -> None:
-        """Start all processes except ``servers_late``, wait for them, and start the clock. Raises
-        BadInput if one fails.
+        """Start all processes except ``servers_late``, wait for them, and start the clock.
+
+        Raises BadInput if one does not come up.
         """
         for server in self.servers:
             if server.name not in servers_late:
                 server.start()
         for engine in self.engines():
             engine.start()
-        expected = [member for member in self.members.values() if member.pid is not None]
+        started = [member for member in self.members.values() if member.pid is not None]
+        self._wait_until_listening(started)
+
+        self.origin = time.monotonic() + 0.01
+        self.loop.origin = self.origin
+        for member in started:
+            self._begin(member)
+        self._watch_for_exits()
+        watch_lag(self.loop, partial(self.lags.add, LAUNCHER))
+
+    def _wait_until_listening(self, members: list[Member]) -> None:
         end_s = time.monotonic() + START_LIMIT_S
-        while missing := [member for member in expected if member.endpoint is None]:
+        while missing := [member for member in members if member.endpoint is None]:
             self.loop.turn(self.receive, 0.05)
             if self.loop.stopped:
                 raise KeyboardInterrupt
-            lost = [member for member in missing if member.process.status is not None]
-            if lost or time.monotonic() > end_s:
-                raise BadInput(
-                    f"{(lost or missing)[0].node} did not come up: "
-                    f"{self.complaint() or 'it said nothing'}"
-                )
-        self.origin = time.monotonic() + 0.01
-        self.loop.origin = self.origin
-        for member in expected:
-            self._greeted(member)
-        self._look()
-        watch_lag(self.loop, partial(self.lags.add, LAUNCHER))
+            exited = [member for member in missing if member.process.status is not None]
+            if exited or time.monotonic() > end_s:
+                culprit = exited[0] if exited else missing[0]
+                reason = self._last_log_line() or "it said nothing"
+                raise BadInput(f"{culprit.node} did not come up: {reason}")
 
-    def complaint(self) -> str:
-        """The last line that a process of the cluster wrote to its standard error."""
-        return (self.log.read_text(errors="replace").strip().splitlines() or [""])[-1]
+    def _last_log_line(self) -> str:
+        """Return the last line that any process of the cluster has printed."""
+        lines = self.log.read_text(errors="replace").strip().splitlines()
+        return lines[-1] if lines else ""
 
-    def _greeted(self, member: Member) -> None:
-        """Handle a "hello": start a server at once, and a rank together with its engine."""
-        if isinstance(member, Server) and self.origin is not None:
-            member.suffer(None)
-            member.has_begun = member.order("begin", origin=self.origin)
-        elif isinstance(member, Rank):
-            home = self.engine(engine_of(member.node))
-            if home is not None and not home.has_begun():
-                home.introduce()
+    def _begin(self, member: Member) -> None:
+        """Let a member that is listening begin: a server at once, and a rank with its engine."""
+        if isinstance(member, ServerNode) and self.origin is not None:
+            member.send_faults()
+            member.has_begun = member.send(Command.BEGIN, origin=self.origin)
+        elif isinstance(member, RankNode):
+            engine = self.engine(engine_of(member.node))
+            if engine is not None and not engine.has_begun():
+                engine.begin_if_listening()
 
-    def _look(self, last_look_t: float = 0.0) -> None:
-        """Record the processes that have exited by themselves."""
-        interval_s = LOOK_S * self.loop.speed
+    def _watch_for_exits(self, last_check_t: float = 0.0) -> None:
+        """Record the processes that have exited by themselves, now and every ``EXIT_POLL_S``."""
+        interval_s = EXIT_POLL_S * self.loop.speed
         # The fork server takes a moment to pass an exit on.
-        alive_t = last_look_t - interval_s
-        parts: list[Server | Engine] = [*self.servers, *self.engines()]
+        alive_t = last_check_t - interval_s
+        parts: list[ServerNode | EngineProcess] = [*self.servers, *self.engines()]
         for part in parts:
-            if part.process.status is not None:
-                self.unexpected.append(
-                    f"{part.name} ended with status {part.process.status}: {self.complaint()}"
-                )
-                part.stop() if isinstance(part, Server) else part.crash(alive_t)
-        self.after(interval_s, self._look, self.now)
+            status = part.process.status
+            if status is None:
+                continue
+            self.exits.append(Exit(part, status, self._last_log_line()))
+            if isinstance(part, ServerNode):
+                part.stop()
+            else:
+                part.crash(alive_t)
+        self.after(interval_s, self._watch_for_exits, self.now)
 
-    def below(self, target: str) -> list[Member]:
+    def members_of(self, target: str) -> list[Member]:
         """The members that a name covers: one node, or every rank of an engine."""
         return [member for member in self.members.values() if is_of(member.node, target)]
 
     def pause(self, target: str) -> Callable[[], None]:
-        """Pause the processes of ``target`` with SIGSTOP. Returns the function that
-        resumes them.
-        """
-        processes = {member.process for member in self.below(target)}
+        """Pause the processes of ``target`` with SIGSTOP. Return the function that resumes them."""
+        processes = {member.process for member in self.members_of(target)}
 
         def send(number: signal.Signals) -> None:
             for process in processes:
@@ -438,51 +486,59 @@ class Launcher:
     # -- messages
 
     def receive(self) -> None:
-        """Handle the messages of the cluster's processes."""
+        """Handle the messages of the cluster's processes. Those of a killed one are dropped."""
         for envelope, message in self.plane.receive():
             member = self.members.get(envelope.node)
             if member is None or envelope.epoch != member.epoch or member.pid is None:
                 continue
             if isinstance(message, wire.Reply):
-                handover = self._handovers.pop(message.rid, None)
-                if message.rid in self.router.active:
-                    request = self.router.active[message.rid][0]._replace(handover=handover)
-                    self.router.leg_answered(request, message.side, message.cause)
+                self._on_reply(message)
             elif isinstance(message, wire.Command):
-                content = json.loads(message.payload)
-                if message.kind == "hello":
-                    member.endpoint, member.memory = envelope.endpoint, content.get("memory")
-                    member.control_port = int(envelope.endpoint.rpartition(":")[2])
-                    self._note_start(member)
-                    self._greeted(member)
-                else:
-                    self._told(member, message.kind, content)
+                self._on_notice(
+                    member, envelope.endpoint, message.kind, json.loads(message.payload)
+                )
+
+    def _on_reply(self, reply: wire.Reply) -> None:
+        handover = self._handovers.pop(reply.rid, None)
+        if reply.rid in self.router.active:
+            request = self.router.active[reply.rid][0]._replace(handover=handover)
+            self.router.leg_answered(request, reply.side, reply.cause)
+
+    def _on_notice(self, member: Member, endpoint: str, kind: str, content: Any) -> None:
+        match kind:
+            case Notice.HELLO:
+                member.endpoint = endpoint
+                member.control_port = int(endpoint.rpartition(":")[2])
+                member.memory = content.get("memory")
+                self._note_start(member)
+                self._begin(member)
+            case Notice.SURVEYED:
+                self._not_surveyed.discard(member.node)
+            case Notice.HANDOVER:
+                self._handovers[content["rid"]] = content["handover"]
+            case Notice.HIT:
+                self.network.on_hit(*content["key"])
+            case Notice.LATE:
+                self.lags.add(member.node, **content)
+            case Notice.HAPPENED:
+                self.stream.emit(decode(content["event"], member.node))
+                # The rank waits for this. It follows the timer of any fault that the event begins.
+                self.after(0.0, member.send, Command.GO_ON)
+            case Notice.STATS:
+                member.stats |= content
+                for error in content.get("failed", ()):
+                    self._first_errors.setdefault(member.node, error)
+            case Notice.HEALTH:
+                member.stats |= content
+                engine = self.engine(engine_of(member.node))
+                if engine is not None:
+                    engine.report_health()
 
     def _note_start(self, member: Member) -> None:
         """Count a slow restart as lag, because it has prolonged a fault."""
         if self.origin is not None:
-            due_t = member.born_t + RESTART_WALL_S * self.loop.speed
+            due_t = member.started_t + RESTART_WALL_S * self.loop.speed
             self.lags.add(member.node, due_t, late_s=self.now - due_t)
-
-    def _told(self, member: Member, kind: str, content: dict[str, Any]) -> None:
-        if kind == "surveyed":
-            self._surveyed.add(member.node)
-        elif kind == "handover":
-            self._handovers[content["rid"]] = content["handover"]
-        elif kind == "hit":
-            self.network.on_hit(*content["key"])
-        elif kind == "late":
-            self.lags.add(member.node, **content)
-        elif kind == "happened":
-            self.stream.emit(decode(content["event"], member.node))
-            # The rank waits for this. Its timer follows that of any fault which the event begins.
-            self.after(0.0, member.order, "go_on")
-        else:
-            member.stats |= content
-            for error in content.get("failed", ()):
-                self._errors.setdefault(member.node, error)
-            if kind == "health" and (home := self.engine(engine_of(member.node))) is not None:
-                home.report_health()
 
     # -- running
 
@@ -496,59 +552,61 @@ class Launcher:
         self.loop.change_speed(at, speed)
         self.origin = self.loop.origin
         for member in self.members.values():
-            member.order("speed", at=at, speed=speed)
+            member.send(Command.SPEED, at=at, speed=speed)
+
+    @property
+    def unexpected(self) -> list[str]:
+        """Describe the processes that have exited by themselves, or have ignored the survey."""
+        exits = [str(process_exit) for process_exit in self.exits]
+        return exits + [f"{node} does not answer" for node in self._unresponsive]
 
     @property
     def errors(self) -> list[str]:
         """Describe the exceptions that the launcher or any process instance has caught."""
         own = [f"{LAUNCHER}: {error}" for error in self.loop.failed]
-        return own + [f"{node}: {error}" for node, error in self._errors.items()]
+        return own + [f"{node}: {error}" for node, error in self._first_errors.items()]
 
     def run_until(self, t: float) -> None:
         """Turn the loop until this time."""
         while not self.loop.has_reached(t):
-            self.loop.turn(self.receive, max(0.0, min(0.05, (t - self.loop.now) / self.loop.speed)))
+            left_wall_s = max(0.0, (t - self.loop.now) / self.loop.speed)
+            self.loop.turn(self.receive, min(0.05, left_wall_s))
 
     def survey(self) -> None:
         """Have every rank trace what it still holds, and every engine its health."""
-        self._surveyed.clear()
         for engine in self.engines():
             engine.report_health()
-        asked = {
-            member.node
-            for member in self.members.values()
-            if isinstance(member, Rank) and member.order("survey")
-        }
+        self._not_surveyed.clear()
+        for member in self.members.values():
+            if isinstance(member, RankNode) and member.send(Command.SURVEY):
+                self._not_surveyed.add(member.node)
         end_s = time.monotonic() + SURVEY_LIMIT_S
-        while not asked <= self._surveyed and time.monotonic() < end_s:
+        while self._not_surveyed and time.monotonic() < end_s:
             self.loop.turn(self.receive, 0.01)
-        self.unexpected += [
-            f"{node} does not answer" for node in sorted(asked - self._surveyed)[:1]
-        ]
+        if self._not_surveyed:
+            self._unresponsive.append(min(self._not_surveyed))
 
 
 class Fleet:
     """The engines, as the router sees them."""
 
     def __init__(self, launcher: Launcher) -> None:
-        self.launcher = launcher
-        self.prefill, self.decode = launcher.plan.prefill, launcher.plan.decode
         lengths = launcher.plan.lengths
-        self.load_balance, self.follows_room, self.mla = (
-            lengths.load_balance,
-            lengths.follows_room,
-            lengths.mla,
-        )
-        self.latency_s, self.prefill_first = 0.0, lengths.prefill_first
+        self.launcher = launcher
+        self.prefill = launcher.plan.prefill
+        self.decode = launcher.plan.decode
+        self.load_balance = lengths.load_balance
+        self.follows_room = lengths.follows_room
+        self.mla = lengths.mla
+        self.prefill_first = lengths.prefill_first
+        self.latency_s = 0.0
         self.avoids_draining = True
         self.fails_over = False
         self.knows_failovers = False
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:
-        """``share_of`` with the plan's compute speed, since this machine's memory is faster than
-        any forward pass.
-        """
+        """Return ``share_of`` at the plan's compute speed, which memory always exceeds."""
         within_s = self.launcher.profile.number("admission_timeout_s")
         page_tokens = self.launcher.plan.lengths.page_tokens
         return share_of(
@@ -558,12 +616,8 @@ class Fleet:
     def command(
         self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
     ) -> bool:
-        """Hand a command to an engine's controller, which hands it to ``leader``. False: the
-        connection is refused.
-        """
+        """Send a command to an engine's rank ``leader``. Return False if the engine is down."""
         target = self.launcher.engine(engine)
-        return (
-            target is not None
-            and target.has_begun()
-            and target.ranks[leader].order("work", command=command)
-        )
+        if target is None or not target.has_begun():
+            return False
+        return target.ranks[leader].send(Command.WORK, command=command)

@@ -42,51 +42,62 @@ _WORDS: Final = _RECORD.size // 8
 
 
 def fill(pool: KVPool, page: int, tag: PageTag) -> None:
-    """Write the pattern of ``tag`` to one page of every plane: all that this prefill rank keeps of
-    it.
+    """Write the pattern of ``tag`` to one page of every plane of a prefill rank's pool.
 
-    tag.source is the name of the rank whose pool this is. Raises BadInput when the page is outside
-    the pool, the tag does not fit into a record, or a head does not hold whole records.
+    ``tag.source`` is the name of that rank. Raises BadInput if the page is outside the pool, the
+    tag does not fit into a record, or a head does not hold whole records.
     """
     layout, page = _group_of(pool.layout, page)
-    numbers = _numbers(layout)
-    content = numbers ^ np.resize(_record(tag), numbers.shape[-1])
+    masks = _masks(layout)
+    content = masks ^ np.resize(_record(tag), masks.shape[-1])
     for plane, words in zip(layout.planes, content, strict=True):
-        lying = words.swapaxes(0, 1) if layout.order == "HND" else words
-        pool.put(*plane, page, np.ascontiguousarray(lying).reshape(-1).view(np.uint8))
+        stored = np.ascontiguousarray(_swap_if_head_major(words, layout))
+        pool.put(*plane, page, stored.reshape(-1).view(np.uint8))
 
 
 def read(pool: KVPool, page: int, sources: Mapping[str, Layout]) -> dict[str, PageTag]:
-    """Read one page of a decode rank: the tag of each prefill rank in ``sources`` (name -> layout)
-    that has a share of it.
+    """Read one page of a decode rank, and return the tag in each prefill rank's share of it.
 
-    An untouched (all zero) share is left out. A share that does not verify gets a tag whose source
-    is "corrupt" followed by the location; see ``is_corrupt``. Nothing else is checked: a
-    well-formed tag may name another room, attempt, position or source than the caller expects.
-    Raises BadInput if a layout does not fit.
+    ``sources`` has the layouts of the prefill ranks, by name. An untouched (all zero) share is left
+    out. For a share that does not verify, see ``is_corrupt``: the tag's source says where it is
+    wrong. Nothing else is checked, so a well-formed tag may name another room, attempt, position or
+    source than the caller expects. Raises BadInput if a layout does not fit.
     """
     layout, page = _group_of(pool.layout, page)
-    planes = [
-        pool.get(*plane, page).view(np.uint64).reshape(*layout.page_shape[:2], -1)
-        for plane in layout.planes
-    ]
-    words = np.stack([plane.swapaxes(0, 1) if layout.order == "HND" else plane for plane in planes])
-    found = {}
-    for name, theirs in sources.items():
-        part = next(
-            (share(each, layout) for _, each in theirs.groups if each.name == layout.name), None
-        )
+    planes = []
+    for plane in layout.planes:
+        stored = pool.get(*plane, page).view(np.uint64).reshape(*layout.page_shape[:2], -1)
+        planes.append(_swap_if_head_major(stored, layout))
+    words = np.stack(planes)
+
+    tags = {}
+    for name, source in sources.items():
+        part = _share_of(source, layout)
         tag = _read_share(layout, words, part) if part else None
         if tag is not None:
-            found[name] = tag
-    return found
+            tags[name] = tag
+    return tags
+
+
+def _swap_if_head_major(words: Words, layout: Layout) -> Words:
+    """Convert a page between [tokens, heads, words] and the order in which it is stored."""
+    return words.swapaxes(0, 1) if layout.order == "HND" else words
+
+
+def _share_of(source: Layout, target_group: Layout) -> Share | None:
+    """Return the part of a page of this cache group that a prefill rank writes, if any."""
+    for _, group in source.groups:
+        if group.name == target_group.name:
+            return share(group, target_group)
+    return None
 
 
 def _group_of(layout: Layout, page: int) -> tuple[Layout, int]:
-    """The group of a page, and the page's number in it."""
-    first, group = next(
-        (each for each in reversed(layout.groups) if each[0] <= page), layout.groups[0]
-    )
+    """Return the cache group of a page, and the page's number in it."""
+    for first, group in reversed(layout.groups):
+        if first <= page:
+            return group, page - first
+    first, group = layout.groups[0]  # The page is negative, which the pool will refuse.
     return group, page - first
 
 
@@ -96,8 +107,8 @@ def is_corrupt(tag: PageTag) -> bool:
 
 
 def _read_share(layout: Layout, words: Words, part: Share) -> PageTag | None:
-    """The tag of a share, None when it is untouched, or a tag that says what is corrupt."""
-    planes = [Plane(layer, each) for layer in part.layers for each in layout.parts]
+    """Return the tag of a share, or None if it is untouched."""
+    planes = [Plane(layer, name) for layer in part.layers for name in layout.parts]
     within = (
         [layout.plane_index[plane] for plane in planes],
         slice(part.token, part.token + part.tokens),
@@ -105,24 +116,28 @@ def _read_share(layout: Layout, words: Words, part: Share) -> PageTag | None:
     )
     if not words[within].any():
         return None
-    records = (words[within] ^ _numbers(layout)[within]).reshape(-1, _WORDS)
+    records = (words[within] ^ _masks(layout)[within]).reshape(-1, _WORDS)
     if (records == records[0]).all():
         return _tag(records[0])
-    guesses = [(records != records[place]).any(axis=1) for place in (0, len(records) // 2, -1)]
-    is_wrong = min(guesses, key=np.count_nonzero)
-    tag, wrong = _tag(records[is_wrong.argmin()]), np.flatnonzero(is_wrong)
+    return _corrupt_tag(records, planes, part)
+
+
+def _corrupt_tag(records: Words, planes: list[Plane], part: Share) -> PageTag:
+    """Return a tag that says which record most of a share holds, and where the first other is."""
+    # Of the first, middle and last record, the one that most others equal counts as right.
+    candidates = (records[0], records[len(records) // 2], records[-1])
+    differences = [(records != candidate).any(axis=1) for candidate in candidates]
+    is_wrong = min(differences, key=np.count_nonzero)
+    wrong = np.flatnonzero(is_wrong)
     if len(wrong) == len(records) - 1:
         return PageTag((-1, -1), f"{CORRUPT}: no record can be read", -1, -1)
-    shape = (
-        len(planes),
-        part.tokens,
-        part.heads,
-        len(records) // (len(planes) * part.tokens * part.heads),
-    )
-    plane, token, head, _ = np.unravel_index(wrong[0], shape)
-    where = (
-        f"layer {planes[plane].layer} {planes[plane].part} token {part.token + token} head {head}"
-    )
+
+    records_per_head = len(records) // (len(planes) * part.tokens * part.heads)
+    shape = (len(planes), part.tokens, part.heads, records_per_head)
+    plane_index, token, head, _ = np.unravel_index(wrong[0], shape)
+    plane = planes[plane_index]
+    where = f"layer {plane.layer} {plane.part} token {part.token + token} head {head}"
+    tag = _tag(records[is_wrong.argmin()])
     return tag._replace(
         source=f"{CORRUPT}: {tag.source} but for {len(wrong)} of {len(records)}, first at {where}"
     )
@@ -130,7 +145,8 @@ def _read_share(layout: Layout, words: Words, part: Share) -> PageTag | None:
 
 def _record(tag: PageTag) -> Words:
     """The tag as words. Raises BadInput when it does not fit."""
-    name, (room, attempt) = tag.source.encode(), tag.pair
+    name = tag.source.encode()
+    room, attempt = tag.pair
     try:
         record = _RECORD.pack(room, attempt, tag.chunk, tag.part, name)
     except struct.error:
@@ -146,40 +162,46 @@ def _tag(record: Words) -> PageTag:
 
 
 @functools.lru_cache(maxsize=32)
-def _numbers(layout: Layout) -> Words:
-    """What the words of a page are mixed with, [planes, tokens, heads, words]: the same on every
-    rank that has them.
+def _masks(layout: Layout) -> Words:
+    """Return what each word of a page is XORed with, as [planes, tokens, heads, words].
+
+    A mask depends only on the word's place in the model, so it is the same on every rank.
     """
     if layout.head_bytes % _RECORD.size:
         raise BadInput(
             f"page pattern: heads of {layout.head_bytes} bytes; "
             f"it needs a multiple of {_RECORD.size}"
         )
-    parts, heads = layout.parts, layout.first_head + np.arange(layout.local_heads)
+    parts = layout.parts
     planes = np.array(
         [plane.layer * len(parts) + parts.index(plane.part) for plane in layout.planes]
     )
-    tokens, words = np.arange(layout.page_tokens), np.arange(layout.head_bytes // 8)
+    tokens = np.arange(layout.page_tokens)
+    heads = layout.first_head + np.arange(layout.local_heads)
+    words = np.arange(layout.head_bytes // 8)
     plane, token, head, word = np.ix_(planes << 48, tokens << 16, heads << 32, words)
-    # as splitmix64 does
-    mixed = (plane + token + head + word).astype(np.uint64) + np.uint64(0x9E3779B97F4A7C15)
+    return _splitmix64((plane + token + head + word).astype(np.uint64))
+
+
+def _splitmix64(values: Words) -> Words:
+    """Hash each value, so that the masks of neighbouring places differ in about half their bits."""
+    mixed: Words = values + np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    even: Words = mixed ^ (mixed >> np.uint64(31))
-    return even
+    return mixed ^ (mixed >> np.uint64(31))
 
 
 class PatternPool(KVMemory):
-    """The pages of a staged rank, filled with the pattern when computed and read back when
-    committed.
+    """A rank's pages, which are filled when computed and read back when committed.
 
     The simulator's pool remembers what was placed in a page. This one reads it, so that S5 checks
     real memory.
 
-    sources: layouts of the prefill ranks, by their position in a replica ("pp0/tp1"). request_of:
-    maps this rank's (room, attempt) to the router's. Pages carry the router's, since the two sides
-    may count differently. committing: both pairs of the request being read; ``read`` reports this
-    rank's. bytes_verified: the size of all pages read so far in which every byte verified.
+    * sources: the layouts of the prefill ranks, by their position in a replica ("pp0/tp1").
+    * request_of: maps this rank's (room, attempt) to the router's. Pages carry the router's, since
+      the two sides may count attempts differently.
+    * committing: this rank's pair and the router's, of the request that is being read.
+    * bytes_verified: the size of all pages read so far in which every byte verified.
     """
 
     def __init__(
@@ -200,8 +222,9 @@ class PatternPool(KVMemory):
     def computed(
         self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]
     ) -> None:
-        """Fill these pages as a forward pass would. first: the position of the first one in the
-        prompt.
+        """Fill pages as a forward pass would.
+
+        ``first`` is the first one's position in the prompt.
         """
         for part, page in enumerate(pages, first):
             fill(self.memory, page, PageTag(self.request_of(incarnation.pair), source, part, chunk))
@@ -215,16 +238,24 @@ class PatternPool(KVMemory):
         return read_row(self.memory, row, routes) if row >= 0 else (None, None)
 
     def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
-        """For each source, the tag found in its share of each page."""
+        """Return for each source the tag found in its share of each page."""
+        layout = self.memory.layout
         layouts = {name: self.sources[place(name)] for name in sources}
-        found = [read(self.memory, page, layouts) for page in pages]
-        sound = sum(bool(tags) and not any(map(is_corrupt, tags.values())) for tags in found)
-        self.bytes_verified += (
-            sound * self.memory.layout.page_bytes * len(self.memory.layout.planes)
-        )
-        swapped = dict(zip(self.committing, reversed(self.committing), strict=True))
-        found = [
-            {name: tag._replace(pair=swapped.get(tag.pair, tag.pair)) for name, tag in tags.items()}
-            for tags in found
-        ]
-        return {name: tuple([tags.get(name) for tags in found]) for name in sources}
+        tags_by_page = [read(self.memory, page, layouts) for page in pages]
+        for tags in tags_by_page:
+            if tags and not any(map(is_corrupt, tags.values())):
+                self.bytes_verified += layout.page_bytes * len(layout.planes)
+        return {
+            name: tuple(self._with_own_pair(tags.get(name)) for tags in tags_by_page)
+            for name in sources
+        }
+
+    def _with_own_pair(self, tag: PageTag | None) -> PageTag | None:
+        """Translate the router's pair to this rank's, which S5 expects.
+
+        The two are swapped, so that another request's page cannot pass for this one's.
+        """
+        if tag is None or tag.pair not in self.committing:
+            return tag
+        own_pair, router_pair = self.committing
+        return tag._replace(pair=own_pair if tag.pair == router_pair else router_pair)

@@ -65,7 +65,7 @@ class Journal:
         return result
 
 
-class StagedServer(BootstrapServer):
+class FaultyBootstrapServer(BootstrapServer):
     """Applies the active faults to each request.
 
     slow_s: the delay of a request, in wall-clock seconds.
@@ -76,9 +76,9 @@ class StagedServer(BootstrapServer):
         self, *arguments: Any, journal: Path, on_hit: Callable[[str], None], **options: Any
     ) -> None:
         """Restore the tables from ``journal``. ``on_hit`` gets each effect that meets a request."""
-        kept = Journal(journal)
-        super().__init__(*arguments, clock=kept.now_s, **options)
-        kept.attach(self)
+        history = Journal(journal)
+        super().__init__(*arguments, clock=history.now_s, **options)
+        history.attach(self)
         self.slow_s = 0.0
         self.error_share = 0.0
         self._on_hit = on_hit

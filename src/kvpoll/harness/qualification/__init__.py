@@ -1,6 +1,10 @@
-"""``kvpoll doctor --hosts``: qualifies the KV path between two hosts with real endpoints, and
-without an engine.
+"""``kvpoll doctor --hosts``: tests the KV path between two hosts, with endpoints but no engine.
 
-Each host has a ``side``, which supervises one test process (``rank``). Decode's host runs the
-``checks``, and reaches prefill's side over the ``link``. ``session`` puts these together.
+Read in this order:
+
+* ``session``: one run on one host. Decode's host leads, and calls prefill's over the ``link``.
+* ``checks``: the steps for one pair of devices.
+* ``side``: one host's supervisor of its test process, which is a ``rank``.
+* ``server``: the options of the server that a rank stands in for.
+* ``pages`` and ``allocators``: a rank's KV memory. ``bare``: the path's speed without kvpoll.
 """

@@ -1,5 +1,6 @@
-"""GPU memory from the allocator that the engine takes its KV cache from. NVLink and RDMA cannot
-reach every kind.
+"""GPU memory from the allocator that the engine takes its KV cache from.
+
+NVLink and RDMA cannot reach every kind.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ SGLANG_POOLS: Final = {
 
 
 def default_kind(engine: str, transport: str) -> str:
-    """The kind that the installed engine chooses without further flags. The GPU must
-    be selected.
+    """The kind that the installed engine chooses without further flags.
+
+    The GPU must be selected.
     """
     if engine == "sglang":
         pool = os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "")
@@ -34,17 +36,17 @@ def default_kind(engine: str, transport: str) -> str:
     if not hasattr(driver, "imex_channel_available"):
         raise BadInput("this vLLM's choice of an allocator is not known; name it with --memory")
     handles = _handle_types(transport)
-    is_off = (handles and not driver.imex_channel_available()) or driver.vmm_unavailable_reason(
-        handles
-    )
-    return "torch" if is_off else "vllm-extensible"
+    if handles and not driver.imex_channel_available():
+        return "torch"
+    return "torch" if driver.vmm_unavailable_reason(handles) else "vllm-extensible"
 
 
 def allocate(
     torch: Any, kind: str, transport: str, device: str, shape: tuple[int, ...]
 ) -> tuple[list[Any], object]:
-    """A tensor of bytes for each plane, and what must live as long as they do. shape: begins with
-    the planes.
+    """A tensor of bytes for each plane, and what must live as long as they do.
+
+    shape: begins with the planes.
 
     Each is an allocation of its own, except in vLLM's extensible cache. Raises BadInput if the
     allocator is missing.
@@ -66,21 +68,19 @@ def allocate(
             owner = torch.cuda.MemPool(pool.get_allocator(device).allocator())
             scope = torch.cuda.use_mem_pool(owner)
         else:
-            owner, scope = None, torch.cuda.device(device)
+            owner = None
+            scope = torch.cuda.device(device)
     except ImportError as error:
         raise BadInput(
             f"{kind} memory: {error}; run this in the server's environment, or change --memory"
         ) from None
     with scope:
-        return [
-            torch.empty(shape[1:], dtype=torch.uint8, device=device) for _ in range(shape[0])
-        ], owner
+        planes = [torch.empty(shape[1:], dtype=torch.uint8, device=device) for _ in range(shape[0])]
+        return planes, owner
 
 
 def _handle_types(transport: str) -> int:
     """What the vLLM adapter asks for: only NIXL exports fabric handles."""
-    return (
-        int(import_module("vllm.utils.vmm_driver").MEM_HANDLE_TYPE_FABRIC)
-        if transport == "nixl"
-        else 0
-    )
+    if transport != "nixl":
+        return 0
+    return int(import_module("vllm.utils.vmm_driver").MEM_HANDLE_TYPE_FABRIC)

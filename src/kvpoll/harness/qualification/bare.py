@@ -1,5 +1,6 @@
-"""The speed of a path without kvpoll's protocol, planning and threads. One side is the target, the
-other measures.
+"""The speed of a path without kvpoll's protocol, planning and threads.
+
+One side is the target, the other measures.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from kvpoll.runtime.transports.writing.descriptors import decode
 
 
 class BareLibrary:
-    """One call of NIXL or Mooncake for a range in each plane, through the agent that an idle
-    endpoint has made.
-    """
+    """Moves a range of each plane in one call of NIXL or Mooncake, on an idle endpoint's agent."""
 
     def __init__(self, transport: TwoPathTransport, planes: list[int], nbytes: int) -> None:
-        self._transport, self._planes, self._nbytes = transport, planes, nbytes
+        self._transport = transport
+        self._planes = planes
+        self._nbytes = nbytes
 
     def target(self) -> list[Any]:
         """What the other side passes to ``seconds``."""
@@ -46,16 +47,16 @@ class BareLibrary:
 
     def seconds(self, target: list[Any], way: str) -> float:
         """The duration of one transfer."""
-        transport, (descriptor, node, epoch, kind, planes) = self._transport, target
+        transport = self._transport
+        descriptor, node, epoch, kind, planes = target
         body: Any = decode(transport.name, descriptor, transport.form, node, epoch)
-        size, is_read = self._nbytes // PLANES, way != "writes"
+        size = self._nbytes // PLANES
+        is_read = way != "writes"
         here = Side(np.array([0]), np.array(self._planes), transport.regions[0].kind == "cuda")
         there = Side(np.array([0]), np.array(planes), kind == "cuda")
-        agent = (
-            transport.reading_agent(max(transport.agents), way == "reads")
-            if is_read
-            else transport.agent
-        )
+        agent = transport.agent
+        if is_read:
+            agent = transport.reading_agent(max(transport.agents), way == "reads")
         began_s = time.perf_counter()
         ticket = agent.start(body, Part(here, there, np.full(PLANES, size)), is_read)
         while not agent.landed(ticket):
@@ -68,7 +69,8 @@ class BareSocket:
 
     def __init__(self, host: str, advertised: str, port: int, nbytes: int) -> None:
         self._advertised = advertised
-        self._address, self._buffer = (host, port), np.ones(nbytes, np.uint8).data
+        self._address = (host, port)
+        self._buffer = np.ones(nbytes, np.uint8).data
 
     def target(self) -> list[Any]:
         """Listen for one transfer. Returns what the other side passes to ``seconds``."""

@@ -22,9 +22,7 @@ ATTEMPTS: Final = 5
 """How often a fault is tried that comes after the last byte."""
 
 WATCH_S: Final = 0.5
-"""How long decode's pages are watched after prefill is done with a failed request, beyond a
-transfer's duration.
-"""
+"""How long decode's pages are watched for a late write, beyond the duration of a transfer."""
 
 DECODE_PAUSE_S: Final = 2.0
 TRAFFIC_SHARE_MIN: Final = 0.05
@@ -37,8 +35,11 @@ PROTECTIONS: Final = {
 
 
 class Outcome(NamedTuple):
-    """How a request has ended on decode. wrong: bytes, after Success. arrived: bytes, just after
-    the fault.
+    """How a request has ended on decode.
+
+    * wrong: the wrong bytes after Success.
+    * is_free: its pages were freed in time.
+    * arrived: the bytes that had arrived just after the fault.
     """
 
     failure: str | None
@@ -49,18 +50,24 @@ class Outcome(NamedTuple):
 
 
 class Checks:
-    """The checks, which run in order. Each returns its note, or raises Failed, or Skipped if it has
-    shown nothing.
+    """The checks, which run in order.
 
-    devices: prefill's and decode's. mib: the size of a request. figures: what has been measured,
-    for the report.
+    Each returns its note, or raises Failed, or Skipped if it has shown nothing.
+
+    * devices: prefill's and decode's.
+    * mib: the size of a request.
+    * figures: what has been measured, for the report.
     """
 
     def __init__(
         self, prefill: Call, decode: Call, devices: tuple[str, str], mib: int, limit_s: float
     ) -> None:
-        self._prefill, self._decode = prefill, decode
-        self._devices, self._mib, self._limit_s = devices, mib, limit_s
+        self._prefill = prefill
+        self._decode = decode
+        self._devices = devices
+        self._mib = mib
+        self._limit_s = limit_s
+        self._nbytes = mib << 20
         self._rooms = itertools.count(1)
         self.figures: dict[str, float | str] = {"mib": mib}
         self.steps: dict[str, Callable[[], str]] = {
@@ -71,85 +78,84 @@ class Checks:
             "pause prefill": partial(self._fault, self._pause_prefill),
             "pause decode": partial(self._fault, self._pause_decode),
             "kill prefill": partial(self._fault, self._kill_prefill),
-            **({} if devices[0] == "cpu" else {"memory": self._memory}),
-            "kill decode": self._kill_decode,
         }
+        if devices[0] != "cpu":
+            self.steps["memory"] = self._memory
+        self.steps["kill decode"] = self._kill_decode
 
     def _bytes(self) -> str:
         self._start_prefill()
         self._decode("start", self._devices[1], self._mib)
-        prefill, decode = self._prefill("facts"), self._decode("facts")
+        prefill = self._prefill("facts")
+        decode = self._decode("facts")
         ends = " to ".join(
             f"{each['address']} ({each['memory']} memory)" for each in (prefill, decode)
         )
         try:
             self._transfer()
         except Failed as error:
-            advice = (
-                "Each host must reach the other's address, which the options host and advertise set"
-            )
-            raise Failed(
-                f"{ends}: {error}" + f". {advice}" * bool(self._decode("failure"))
-            ) from None
-        # after a transfer, which makes the library allocate
+            problem = f"{ends}: {error}"
+            if self._decode("failure"):
+                problem += (
+                    ". Each host must reach the other's address, "
+                    "which the options host and advertise set"
+                )
+            raise Failed(problem) from None
+        # This is measured after a transfer, because the library allocates at its first one.
         self._free_bytes = self._prefill("facts")["free"]
         return f"{ends}: {self._mib} MiB are right, and no other page has changed"
 
     def _path(self) -> str:
-        sides = self._prefill, self._decode
-        before = [side("traffic") for side in sides]
+        prefill_before = self._prefill("traffic")
+        decode_before = self._decode("traffic")
         self._transfer()
-        nbytes, used, is_tcp = self._mib << 20, [], True
-        for side, old in zip(sides, before, strict=True):
-            shares = {
-                name: (count - old.get(name, count)) / nbytes
-                for name, count in side("traffic").items()
-            }
-            used.append(
-                ", ".join(name for name, share in shares.items() if share >= TRAFFIC_SHARE_MIN)
-                or "no NIC"
-            )
-            is_tcp &= (
-                sum(share for name, share in shares.items() if not name.endswith("(RDMA)")) >= 1
-            )
+        sent = self._traffic_shares(self._prefill, prefill_before)
+        received = self._traffic_shares(self._decode, decode_before)
+        route = f"{_busy_nics(sent)} to {_busy_nics(received)}"
+        is_tcp = _is_all_tcp(sent) and _is_all_tcp(received)
         protection, way, reason = self._decode("path")
         self.figures |= {"protection": protection, "way": way, "is_tcp": is_tcp}
         if protection and way in FALLBACKS:
             taken = "kvpoll's tcp" if way == "tcp" else "RDMA"
             raise Skipped(
-                f"{used[0]} to {used[1]} over {taken}, since the library's own link is unusable: "
-                f"{reason}"
+                f"{route} over {taken}, since the library's own link is unusable: {reason}"
             )
         how = (
             f"{PROTECTIONS[protection]} ({reason})"
             if protection
             else "decode receives, and can refuse late bytes"
         )
-        return f"{used[0]} to {used[1]}; {how}"
+        return f"{route}; {how}"
+
+    def _traffic_shares(self, side: Call, before: dict[str, int]) -> dict[str, float]:
+        """Return the bytes that each NIC has moved since ``before``, as a share of a request."""
+        return {
+            nic: (count - before.get(nic, count)) / self._nbytes
+            for nic, count in side("traffic").items()
+        }
 
     def _speed(self) -> str:
         way = self.figures["way"]
         is_read = way in ("reads", "rdma_reads")
-        caller, target = (self._decode, self._prefill) if is_read else (self._prefill, self._decode)
-        rounds = [
-            (caller("bare_seconds", target("bare_target", way), way), self._transfer())
-            for _ in range(ROUNDS)
-        ]
-        bare, own = (
-            (self._mib << 20) / statistics.median(each) / 1e9 for each in zip(*rounds, strict=True)
-        )
+        caller = self._decode if is_read else self._prefill
+        target = self._prefill if is_read else self._decode
+        bare_s = []
+        own_s = []
+        for _ in range(ROUNDS):
+            bare_s.append(caller("bare_seconds", target("bare_target", way), way))
+            own_s.append(self._transfer())
+        bare = self._nbytes / statistics.median(bare_s) / 1e9
+        own = self._nbytes / statistics.median(own_s) / 1e9
         self.figures |= {"gb_per_s": own, "bare_gb_per_s": bare}
-        return (
-            f"{own:.3g} GB/s; the bare {'socket' if way == 'tcp' else 'library'} has {bare:.3g} "
-            "GB/s"
-        )
+        baseline = "socket" if way == "tcp" else "library"
+        return f"{own:.3g} GB/s; the bare {baseline} has {bare:.3g} GB/s"
 
     # -- faults
 
-    def _fault(self, strike: Callable[[], Outcome]) -> str:
+    def _fault(self, inject: Callable[[], Outcome]) -> str:
         for _ in range(ATTEMPTS):
             self._begin()
-            outcome = strike()
+            outcome = inject()
             time.sleep(WATCH_S + self._transfer_s)
             if late := self._decode("late_bytes"):
                 raise Failed(
@@ -157,11 +163,10 @@ class Checks:
                     "do not serve on this path"
                 )
             self._recover()
-            if 0 < outcome.arrived < self._mib << 20:
-                share = 100 * outcome.arrived // (self._mib << 20)
-                return (
-                    f"at {share}% of the bytes; pages back in {outcome.took_s:.1f} s; no late write"
-                )
+            if 0 < outcome.arrived < self._nbytes:
+                percent = 100 * outcome.arrived // self._nbytes
+                recovery = f"pages back in {outcome.took_s:.1f} s"
+                return f"at {percent}% of the bytes; {recovery}; no late write"
         raise Skipped(
             f"no late write, but the fault came after the last byte {ATTEMPTS} times; raise --mib"
         )
@@ -179,8 +184,9 @@ class Checks:
         return outcome
 
     def _pause_decode(self) -> Outcome:
-        """Prefill gives up and may reuse its pages. A decode that reads them afterwards must not
-        report Success.
+        """Prefill gives up and may reuse its pages.
+
+        A decode that reads them afterwards must not report Success.
         """
         self._decode("pause")
         self._prefill("reclaim", DECODE_PAUSE_S)
@@ -196,8 +202,9 @@ class Checks:
         return outcome
 
     def _memory(self) -> str:
-        """A real prefill fills its GPU, so it cannot restart while decode keeps its predecessor's
-        cache mapped.
+        """Check that the killed prefill's GPU memory is freed.
+
+        A real prefill fills its GPU, so it cannot restart while decode keeps the old cache mapped.
         """
         until_s = time.monotonic() + self._limit_s
         while (lost_mib := (self._free_bytes - self._prefill("facts")["free"]) >> 20) >= self._mib:
@@ -217,7 +224,8 @@ class Checks:
             self._decode("kill")
             began_s = time.monotonic()
             self._reclaim_source()
-            took_s, failure = time.monotonic() - began_s, self._prefill("failure")
+            took_s = time.monotonic() - began_s
+            failure = self._prefill("failure")
             self._decode("start", self._devices[1], self._mib)
             self._recover()
             if failure:
@@ -245,8 +253,9 @@ class Checks:
             )
 
     def _transfer(self, attempts: int = 1) -> float:
-        """Move one request and compare its bytes. Returns the seconds from prefill's ``send`` to
-        its Success.
+        """Move one request and compare its bytes.
+
+        Returns the seconds from prefill's ``send`` to its Success.
         """
         for _ in range(attempts):
             self._transfer_s = self._send(waits=True)
@@ -288,3 +297,13 @@ class Checks:
                 f"prefill's pages are still held after {self._limit_s:g} s; "
                 "see the logs in the report"
             )
+
+
+def _busy_nics(shares: dict[str, float]) -> str:
+    busy = [nic for nic, share in shares.items() if share >= TRAFFIC_SHARE_MIN]
+    return ", ".join(busy) or "no NIC"
+
+
+def _is_all_tcp(shares: dict[str, float]) -> bool:
+    """Return whether the counters other than RDMA's account for the whole request."""
+    return sum(share for nic, share in shares.items() if not nic.endswith("(RDMA)")) >= 1

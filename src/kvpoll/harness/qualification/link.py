@@ -1,5 +1,6 @@
-"""The connection over which decode's host calls prefill's side. Both prove that they know the
-secret.
+"""The connection over which decode's host calls prefill's side.
+
+Both prove that they know the secret.
 
 Messages are MessagePack, never pickles. They are not encrypted, like the KV itself.
 """
@@ -38,8 +39,9 @@ class Lost(Exception):
 
 
 class Link:
-    """One end of the connection. Decode's is a ``Call``. handshake: its two challenges, in this
-    end's order.
+    """One end of the connection.
+
+    Decode's is a ``Call``. handshake: its two challenges, in this end's order.
     """
 
     def __init__(

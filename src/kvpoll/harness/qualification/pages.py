@@ -1,5 +1,6 @@
-"""The KV memory of a test process, on the host or a GPU. It is filled and compared where
-it lies.
+"""The KV memory of a test process, on the host or a GPU.
+
+It is filled and compared where it lies.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ PAGE_BYTES: Final = 64 << 10
 """In one plane, so that a page is 1 MiB over all planes."""
 
 MARK_STRIDE: Final = 4 << 10
-"""One byte in this many is a *mark*. Clearing or counting the marks is much faster than
-a transfer.
+"""One byte in this many is a *mark*.
+
+Clearing or counting the marks is much faster than a transfer.
 """
 
 SHIFTS: Final = 4093
@@ -31,21 +33,25 @@ SHIFTS: Final = 4093
 class Pages:
     """A pool, and the scattered pages in it that every request uses. No byte of a request is zero.
 
-    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. allocate: returns
-    the planes of a shape on the GPU, which is selected. addresses: of the planes. Raises BadInput.
+    Raises BadInput.
+
+    * device: "cpu" or "cuda:N".
+    * count: pages of a request.
+    * seed: for their order.
+    * allocate: returns the planes of a shape on the GPU, which is selected.
+    * addresses: of the planes.
     """
 
     def __init__(
         self, device: str, count: int, seed: int, allocate: Callable[[Any, Any], list[Any]]
     ) -> None:
         shape = PLANES, count + count // 4 + 1, PAGE_BYTES
-        layout = Layout(
-            tuple(range(PLANES // 2)), shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4
-        )
+        layers = tuple(range(PLANES // 2))
+        layout = Layout(layers, shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4)
         order = np.random.default_rng(seed).permutation(layout.pages)
-        random = np.frombuffer(
-            hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS), np.uint8
-        ).clip(1)
+        # A hash gives the same bytes on both hosts, whatever their versions of numpy.
+        noise = hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS)
+        random = np.frombuffer(noise, np.uint8).clip(1)
         self.numbers: list[int] = order[:count].tolist()
         arrays: list[Any] = [order[:count], order[count:], random]
         self._torch = None if device == "cpu" else torch_with_cuda(device)
@@ -58,7 +64,7 @@ class Pages:
             self._planes = allocate(self._torch, shape)
             self.addresses = [plane.data_ptr() for plane in self._planes]
             self.pool = KVPool.adopt(layout, dict(zip(layout.planes, self._planes, strict=True)))
-            arrays = [self._torch.from_numpy(each).to(device) for each in arrays]
+            arrays = [self._torch.from_numpy(array).to(device) for array in arrays]
         self._used, self._others, self._random = arrays
         self._marks = [plane[:, MARK_STRIDE - 1 :: MARK_STRIDE] for plane in self._planes]
         self.clear()
@@ -74,14 +80,16 @@ class Pages:
 
     def free_bytes(self) -> int | None:
         """The GPU's free memory, with what torch has reserved in this process; None on the host."""
-        cuda = None if self._torch is None else self._torch.cuda
-        return None if cuda is None else int(cuda.mem_get_info()[0] + cuda.memory_reserved())
+        if self._torch is None:
+            return None
+        cuda = self._torch.cuda
+        return int(cuda.mem_get_info()[0] + cuda.memory_reserved())
 
     def fill(self, room: int) -> None:
         """Write the bytes of a request."""
         for number, plane in enumerate(self._planes):
             plane[self._used] = self._expected(room, number)
-        self._finish()
+        self._synchronize()
 
     def wrong_bytes(self, room: int) -> int:
         """How many bytes differ from those of a request, or from zero outside its pages."""
@@ -100,9 +108,9 @@ class Pages:
         self._zero(self._marks)
 
     def _zero(self, arrays: list[Any]) -> None:
-        for each in arrays:
-            each[:] = 0
-        self._finish()
+        for array in arrays:
+            array[:] = 0
+        self._synchronize()
 
     def written_bytes(self) -> int:
         """About how many bytes were written since the marks were zero."""
@@ -115,8 +123,8 @@ class Pages:
     def _nonzero(self, array: Any) -> int:
         if self._torch is None:
             return int(np.count_nonzero(array))
-        return int((array != 0).sum()) if array.any() else 0  # a sum takes eight times the memory
+        return int((array != 0).sum()) if array.any() else 0  # A sum takes eight times the memory.
 
-    def _finish(self) -> None:
+    def _synchronize(self) -> None:
         if self._torch is not None:
             self._torch.cuda.current_stream().synchronize()

@@ -20,8 +20,9 @@ from kvpoll.runtime.transports.capabilities import FALLBACKS
 from kvpoll.spec.protocol import REFERENCE, load
 
 NUMBERS: Final = {"drain_timeout_s": 1, "heartbeat_interval_s": 0.5, "heartbeat_max_silent": 60}
-"""Shorter waits than the defaults. They change when pages return, but not the proof that
-is needed.
+"""Shorter waits than the defaults.
+
+They change when pages return, but not the proof that is needed.
 """
 
 PORTS: Final = ("link", "bootstrap", "prefill", "decode", "socket")
@@ -32,8 +33,10 @@ PORTS: Final = ("link", "bootstrap", "prefill", "decode", "socket")
 class Setup:
     """What a host's own command line decides.
 
-    host: its address in ``--hosts``. first_port: of ``PORTS``, or 0 for any. limit_s: of each wait.
-    memory: one of ``allocators.KINDS``, or None for the engine's default.
+    * host: its address in ``--hosts``.
+    * first_port: of ``PORTS``, or 0 for any.
+    * limit_s: of each wait.
+    * memory: one of ``allocators.KINDS``, or None for the engine's default.
     """
 
     role: str
@@ -51,26 +54,32 @@ class Setup:
 
     def port(self, use: str) -> int:
         """The port for one of ``PORTS``."""
-        return self.first_port and self.first_port + PORTS.index(use)
+        return self.first_port + PORTS.index(use) if self.first_port else 0
 
 
 class Rank:
-    """What a ``Worker`` serves. It reports its bootstrap address, or "" on decode, when it is
-    ready.
+    """What a ``Worker`` serves.
+
+    It reports its bootstrap address, or "" on decode, when it is ready.
     """
 
     def __init__(self, report: Callable[[str], None], setup: Setup, device: str, mib: int) -> None:
         sys.setswitchinterval(options.SWITCH_S)
-        self._limit_s, self._is_prefill = setup.limit_s, setup.role == "prefill"
-        self._memory, self._setup, self._device = "host", setup, device
+        self._limit_s = setup.limit_s
+        self._is_prefill = setup.role == "prefill"
+        self._memory = "host"
+        self._setup = setup
+        self._device = device
         self._pages = Pages(device, mib, self._is_prefill, self._allocate)
         settings, bootstrap = self._settings(setup)
-        self._endpoint: Any = (PrefillEndpoint if self._is_prefill else DecodeEndpoint)(settings)
+        endpoint_class = PrefillEndpoint if self._is_prefill else DecodeEndpoint
+        self._endpoint: Any = endpoint_class(settings)
         if isinstance(self._endpoint, PrefillEndpoint):
             self._endpoint.wait_registered(setup.limit_s)
         self._socket: BareSocket | None = None
         self._nbytes = mib << 20
-        self._is_bare_target = self._is_reclaimed = False
+        self._is_bare_target = False
+        self._is_reclaimed = False
         report(bootstrap)
 
     def _allocate(self, torch: Any, shape: tuple[int, ...]) -> list[Any]:
@@ -82,36 +91,40 @@ class Rank:
         return planes
 
     def _settings(self, setup: Setup) -> tuple[Settings, str]:
-        """The server's settings with short timeouts, and the address of the bootstrap server that
-        prefill starts.
+        """Return the server's settings with short timeouts, and the bootstrap address for decode.
+
+        On prefill, this starts the bootstrap server. On decode, the address is "".
         """
+        has_own_options = bool(setup.server.source)
         given = {**setup.server.options, "numbers": dict(NUMBERS), "trace": None}
-        given["port"] = setup.first_port and (given.get("port") or setup.port(setup.role))
-        token, own, routed = options.read(given, "token"), "", ""
-        if not setup.server.source:
+        if setup.first_port:
+            given["port"] = given.get("port") or setup.port(setup.role)
+        else:
+            given["port"] = 0
+        token = options.read(given, "token")
+        if not has_own_options:
             token = hashlib.sha256(b"kvpoll doctor" + setup.secret).hexdigest()
+
+        own_address = ""
+        address_for_decode = ""
         if self._is_prefill:
             listens, reachable = options.bootstrap_hosts(given)
             self._server = BootstrapServer(
                 load(), load().profile(REFERENCE), listens, setup.port("bootstrap"), token
             )
-            own = str(Address(reachable, self._server.start().port))
+            port = self._server.start().port
+            own_address = str(Address(reachable, port))
             # vLLM's prefill names the address in its response. SGLang's router names the host of
             # its own list.
-            routed = (
-                own
-                if setup.server.engine == "vllm"
-                else str(Address(setup.host, self._server.port))
-            )
-        settings = options.settings(given, self._pages.pool, own, "doctor")
-        return replace(
-            settings, token=token, secret=settings.secret if setup.server.source else setup.secret
-        ), routed
+            routed_host = reachable if setup.server.engine == "vllm" else setup.host
+            address_for_decode = str(Address(routed_host, port))
+
+        settings = options.settings(given, self._pages.pool, own_address, "doctor")
+        secret = settings.secret if has_own_options else setup.secret
+        return replace(settings, token=token, secret=secret), address_for_decode
 
     def facts(self) -> dict[str, Any]:
-        """The address that this rank advertises, the kind of its memory, and the free memory of its
-        GPU.
-        """
+        """Return this rank's advertised address, its kind of memory, and its GPU's free bytes."""
         settings = self._endpoint.settings
         return {
             "address": settings.advertise or settings.host,
@@ -123,7 +136,9 @@ class Rank:
 
     def admit(self, room: int, bootstrap: str) -> None:
         """Begin a request: prefill fills its pages, and decode clears and publishes its own."""
-        self._room, self._is_bare_target, self._is_reclaimed = room, False, False
+        self._room = room
+        self._is_bare_target = False
+        self._is_reclaimed = False
         if self._is_prefill:
             self._pages.fill(room)
             self._transfer = self._endpoint.admit(room)
@@ -141,7 +156,8 @@ class Rank:
 
     def send(self, waits: bool) -> float:
         """Send all pages. With ``waits``, returns the seconds until the transfer has ended."""
-        is_ready, began_s = self._is_ready(), time.perf_counter()
+        is_ready = self._is_ready()
+        began_s = time.perf_counter()
         if is_ready:
             self._transfer.send(self._pages.numbers, last=True, first_token=self._room)
             if waits:
@@ -163,21 +179,22 @@ class Rank:
         return cause
 
     def finish(self, aborts: bool) -> dict[str, Any]:
-        """Await the end of decode's request, and reuse its pages at the first moment that this is
-        allowed.
+        """Wait for the end of decode's request, and reuse its pages as soon as that is allowed.
 
         Returns the fields of ``checks.Outcome``.
         """
-        transfer, began_s = self._transfer, time.monotonic()
+        transfer = self._transfer
+        began_s = time.monotonic()
         if aborts:
             transfer.abort()
-        arrived, poll = self._pages.written_bytes(), self._wait(KVPoll.Success)
-        wrong = self._pages.wrong_bytes(self._room) if poll is KVPoll.Success else 0
-        failure = (
-            None
-            if poll is KVPoll.Success
-            else transfer.failure or f"no end within {self._limit_s:g} s"
-        )
+        arrived = self._pages.written_bytes()
+        poll = self._wait(KVPoll.Success)
+        if poll is KVPoll.Success:
+            wrong = self._pages.wrong_bytes(self._room)
+            failure = None
+        else:
+            wrong = 0
+            failure = transfer.failure or f"no end within {self._limit_s:g} s"
         is_free = self.reclaim(self._limit_s)
         took_s = time.monotonic() - began_s
         return {
@@ -203,20 +220,20 @@ class Rank:
     # -- the path
 
     def path(self) -> list[str]:
-        """Decode's protection from the prefill rank, the way that the bytes have taken, and the
-        reason for it.
-        """
+        """Return decode's protection from late writes, the way that the bytes took, and why."""
         host = self._endpoint.host
-        protection, reason, _ = host.data_path(*next(iter(host.lookups.features)))
-        taken = next(
-            iter(self._endpoint.health().get("paths", {}).values()),
-            {"way": "tcp", "reason": reason},
-        )
-        return [protection, taken["way"], taken["reason"] if taken["way"] in FALLBACKS else reason]
+        prefill_rank = next(iter(host.lookups.features))
+        protection, reason, _ = host.data_path(*prefill_rank)
+        paths = list(self._endpoint.health().get("paths", {}).values())
+        if not paths:
+            return [protection, "tcp", reason]
+        way = paths[0]["way"]
+        return [protection, way, paths[0]["reason"] if way in FALLBACKS else reason]
 
     def _bare_of(self, way: str) -> BareLibrary | BareSocket:
-        """A library that kvpoll has stopped using is not called: its read may be emulated, or
-        stale.
+        """Return the baseline for a way.
+
+        A library that kvpoll has stopped using is not called: its read may be emulated, or stale.
         """
         if way != "tcp":
             return BareLibrary(self._endpoint.host.transport, self._pages.addresses, self._nbytes)
@@ -231,7 +248,8 @@ class Rank:
 
     def bare_target(self, way: str) -> list[Any]:
         """Become the target of a transfer without kvpoll, until the next request."""
-        self._is_bare_target, self._bare = True, self._bare_of(way)
+        self._is_bare_target = True
+        self._bare = self._bare_of(way)
         return self._bare.target()
 
     def bare_seconds(self, target: list[Any], way: str) -> float:
@@ -239,7 +257,7 @@ class Rank:
         return self._bare_of(way).seconds(target, way)
 
     def step(self) -> None:
-        """Called between two calls."""
+        """Drive the library of a bare transfer's target. The worker calls this while it is idle."""
         until_s = time.monotonic() + 0.05
         while self._is_bare_target and self._bare.progress() and time.monotonic() < until_s:
             time.sleep(0)

@@ -1,6 +1,4 @@
-"""The server that a qualification stands in for: its options, read by the code that its adapter
-uses.
-"""
+"""Reads the options of the server that a test process stands in for, as its adapter would."""
 
 from __future__ import annotations
 
@@ -16,7 +14,11 @@ from kvpoll.spec.source import BadInput
 
 
 class Server(NamedTuple):
-    """engine: "vllm" or "sglang". source: where its options came from; "" if they are assumed."""
+    """The configuration of a serving engine.
+
+    * engine: "vllm" or "sglang".
+    * source: where its options came from, or "" if they are assumed.
+    """
 
     engine: str
     source: str
@@ -27,14 +29,16 @@ class Server(NamedTuple):
 def read_server(
     vllm_config: str | None, ib_device: str | None, flags: Mapping[str, Any], address: str
 ) -> Server:
-    """The server on this host, from vLLM's ``--kv-transfer-config`` or SGLang's variable. Raises
-    BadInput.
+    """The server on this host, from vLLM's ``--kv-transfer-config`` or SGLang's variable.
 
-    flags: options from the command line, which take precedence. address: this host's in
-    ``--hosts``.
+    Raises BadInput.
+
+    * flags: options from the command line, which take precedence.
+    * address: this host's in ``--hosts``.
     """
     if vllm_config is not None:
-        engine, source = "vllm", "--kv-transfer-config"
+        engine = "vllm"
+        source = "--kv-transfer-config"
         config = recipes.json_object(vllm_config, source)
         given = config.get("kv_connector_extra_config") or {}
         if config.get("kv_connector") != "KvpollConnector" or not isinstance(given, dict):
@@ -43,38 +47,39 @@ def read_server(
                 'in which kv_connector is "KvpollConnector"'
             )
     elif recipes.VARIABLE in os.environ:
-        engine, source = "sglang", recipes.VARIABLE
+        engine = "sglang"
+        source = recipes.VARIABLE
         given = recipes.json_object(os.environ[source], source)
     else:
-        is_vllm = find_spec("vllm") or any(name.startswith("VLLM_") for name in os.environ)
-        engine, source = (
-            "vllm" if is_vllm and not ib_device and not find_spec("sglang") else "sglang",
-            "",
-        )
+        has_vllm = find_spec("vllm") or any(name.startswith("VLLM_") for name in os.environ)
+        is_vllm = has_vllm and not ib_device and not find_spec("sglang")
+        engine = "vllm" if is_vllm else "sglang"
+        source = ""
         given = {"host": _assumed_host(address, "advertise" in flags)}
     if engine == "vllm" and ib_device:
         raise BadInput(
             "--disaggregation-ib-device is SGLang's flag; with --kv-transfer-config, "
             "set device_name in it"
         )
-    own, added = given.get("options"), flags.get("options")
+    own = given.get("options")
+    added = flags.get("options")
     given = {**given, **flags}
-    # the server's other transport options still apply
+    # The server's other transport options still apply.
     if isinstance(own, dict) and isinstance(added, dict):
         given["options"] = own | added
-    return Server(
-        engine,
-        source,
-        *(recipes.of_vllm(given) if engine == "vllm" else recipes.of_sglang(given, ib_device)),
-    )
+    if engine == "vllm":
+        return Server(engine, source, *recipes.of_vllm(given))
+    return Server(engine, source, *recipes.of_sglang(given, ib_device))
 
 
 def _assumed_host(address: str, is_advertised: bool) -> str:
-    """Every interface, as in the recipes, where that makes a difference: it advertises the default
-    route's address.
+    """Return the host on which a server without options is assumed to listen.
+
+    The recipes listen on every interface, and so advertise the default route's address. That is
+    assumed wherever it makes a difference.
     """
     wildcard = WILDCARDS[":" in address]
-    # without a default route, such a server says so and does not start
+    # Without a default route, such a server reports that and does not start.
     with contextlib.suppress(BadInput):
         if not is_loopback(address) and (is_advertised or advertised(wildcard) != address):
             return wildcard

@@ -1,5 +1,6 @@
-"""One run of ``kvpoll doctor --hosts`` on one host. Both hosts show the same progress and get the
-same report.
+"""One run of ``kvpoll doctor --hosts`` on one host.
+
+Both hosts show the same progress and get the same report.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.causes import cause_in
 
 FORMAT: Final = 1
-"""Of the report."""
+"""The version of the report's format."""
 
 GPU_MIB: Final = 1024
 HOST_MIB: Final = 256
@@ -28,12 +29,19 @@ HOST_MIB: Final = 256
 
 
 class Session:
-    """say: prints a line. status: shows what is being done. report: is up to date at any moment."""
+    """Runs this host's part.
+
+    * print_line: prints a result.
+    * status: shows what is being done.
+    * report: is up to date at any moment, so an interrupted run has one too.
+    """
 
     def __init__(
-        self, setup: Setup, say: Callable[[str], None], status: Callable[[str], None]
+        self, setup: Setup, print_line: Callable[[str], None], status: Callable[[str], None]
     ) -> None:
-        self._setup, self._say, self._status = setup, say, status
+        self._setup = setup
+        self._print_line = print_line
+        self._status = status
         self._other: Call | None = None
         self.report: dict[str, Any] = {
             "format": FORMAT,
@@ -46,10 +54,12 @@ class Session:
         }
 
     def run(self, prefill_host: str, both: Setup | None, mib: int | None) -> None:
-        """Play this host's role; with ``both``, prefill's too. Raises BadInput if the hosts do not
-        meet.
+        """Play this host's role; with ``both``, prefill's too.
+
+        Raises BadInput if the hosts do not meet.
         """
-        setup, address = self._setup, Address(prefill_host, self._setup.port("link"))
+        setup = self._setup
+        address = Address(prefill_host, self._setup.port("link"))
         with ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvpoll-doctor-")))
             own = Side(setup, folder)
@@ -60,15 +70,14 @@ class Session:
                     stack.callback(prefill.kill)
                     self._lead(prefill, own, mib)
                     return
-                self._say(
+                self._print_line(
                     f"this host is {setup.role}; "
                     f"waiting at {address} for the same command on the other host"
                 )
                 if setup.role == "prefill":
-                    self._follow(
-                        stack.enter_context(closing(link.accept(address, setup.secret, self._say))),
-                        own,
-                    )
+                    leader = link.accept(address, setup.secret, self._print_line)
+                    stack.callback(leader.close)
+                    self._follow(leader, own)
                 else:
                     self._other = stack.enter_context(closing(link.connect(address, setup.secret)))
                     self._lead(self._other, own, mib)
@@ -79,16 +88,21 @@ class Session:
                 }
 
     def _follow(self, leader: link.Link, own: Side) -> None:
+        """Serve the calls of decode's host until the report is complete."""
+
+        def dispatch(method: str, *arguments: Any) -> Any:
+            if method == "show":
+                return self._show(*arguments)
+            return own(method, *arguments)
+
         while not self.report["complete"]:
-            leader.answer(
-                lambda method, *rest: self._show(*rest) if method == "show" else own(method, *rest)
-            )
+            leader.answer(dispatch)
 
     def _show(self, line: str = "", status: str = "", report: dict[str, Any] | None = None) -> None:
         """Show progress on both hosts, and give the other one the report."""
         self.report = report or self.report
         if line:
-            self._say(line)
+            self._print_line(line)
         if status:
             self._status(status)
         if self._other is not None:
@@ -97,14 +111,14 @@ class Session:
     def _lead(self, prefill: Call, decode: Call, mib: int | None) -> None:
         sides = {"prefill": prefill, "decode": decode}
         try:
-            hosts = self.report["hosts"] = {role: side("describe") for role, side in sides.items()}
+            hosts = {role: side("describe") for role, side in sides.items()}
+            self.report["hosts"] = hosts
             pairs = _pairs(hosts["prefill"], hosts["decode"], is_alone=self._other is None)
             for number, devices in enumerate(pairs, 1):
-                self._show(
-                    f"{' to '.join(devices)} over {self._setup.transport} ({number} of "
-                    f"{len(pairs)})"
-                )
-                self._check(sides, devices, mib or (HOST_MIB if "cpu" in devices else GPU_MIB))
+                path = " to ".join(devices)
+                self._show(f"{path} over {self._setup.transport} ({number} of {len(pairs)})")
+                default_mib = HOST_MIB if "cpu" in devices else GPU_MIB
+                self._check(sides, devices, mib or default_mib)
         except Failed as error:
             self.report["problem"] = str(error)
         self.report |= {
@@ -126,37 +140,48 @@ class Session:
         for name, check in checks.steps.items():
             self._show(status=name)
             try:
-                result, note = "ok", check()
+                result = "ok"
+                note = check()
             except Skipped as error:
-                result, note = "unproven", str(error)
+                result = "unproven"
+                note = str(error)
             except Failed as error:
-                result, note = "failed", str(error)
+                result = "failed"
+                note = str(error)
             pair["steps"].append({"step": name, "result": result, "note": note})
             self._show(f"  {name:<15}{result:<10}{note}")
-            if result == "failed" and name != "memory":  # after which both ranks still work
+            if result == "failed" and name != "memory":  # Both ranks survive that failure.
                 break
         for side in sides.values():
             side("kill")
         pair["logs"] = {role: side("log") for role, side in sides.items()}
         # Once faults have been injected, the libraries' errors are expected.
-        for role, lines in pair["logs"].items() if len(pair["steps"]) == 1 else ():
-            if (cause := cause_in("\n".join(lines))) is not None:
-                self._show(
-                    f"  From {role}'s log: {cause.means} Check: {cause.check}. Remedy: "
-                    f"{cause.remedy}."
-                )
+        if len(pair["steps"]) == 1:
+            self._explain_logs(pair["logs"])
+
+    def _explain_logs(self, logs: dict[str, list[str]]) -> None:
+        for role, lines in logs.items():
+            cause = cause_in("\n".join(lines))
+            if cause is not None:
+                advice = f"Check: {cause.check}. Remedy: {cause.remedy}."
+                self._show(f"  From {role}'s log: {cause.means} {advice}")
 
     def steps(self, result: str) -> list[str]:
         """The steps that had this result, each with decode's device."""
-        found = ((pair["decode"], step) for pair in self.report["pairs"] for step in pair["steps"])
-        return [f"{step['step']} ({device})" for device, step in found if step["result"] == result]
+        return [
+            f"{step['step']} ({pair['decode']})"
+            for pair in self.report["pairs"]
+            for step in pair["steps"]
+            if step["result"] == result
+        ]
 
 
 def _pairs(
     prefill: dict[str, Any], decode: dict[str, Any], is_alone: bool
 ) -> list[tuple[str, str]]:
-    """Pairs that use every device of both hosts. On one host, each sends to the next. Raises
-    Failed.
+    """Pairs that use every device of both hosts.
+
+    On one host, each sends to the next. Raises Failed.
     """
     for name in ("kvpoll", "transport"):
         if prefill[name] != decode[name]:
@@ -164,8 +189,10 @@ def _pairs(
                 f"prefill has {name} {prefill[name]} and decode has {decode[name]}; "
                 "use the same on both hosts"
             )
-    sources, targets = prefill["devices"], decode["devices"]
+    sources = prefill["devices"]
+    targets = decode["devices"]
     count = max(len(sources), len(targets))
+    shift = 1 if is_alone else 0
     return [
-        (sources[at % len(sources)], targets[(at + is_alone) % len(targets)]) for at in range(count)
+        (sources[at % len(sources)], targets[(at + shift) % len(targets)]) for at in range(count)
     ]

@@ -1,6 +1,4 @@
-"""One host's part in a qualification: it describes the host, and starts, pauses and kills its own
-test process.
-"""
+"""One host's supervisor: describes the host, and starts, pauses and kills its test process."""
 
 from __future__ import annotations
 
@@ -39,7 +37,8 @@ class Side:
     """A ``Call`` on this host. folder: for the log of its test processes."""
 
     def __init__(self, setup: Setup, folder: Path) -> None:
-        self._setup, self._log = setup, folder / f"{setup.role}.log"
+        self._setup = setup
+        self._log = folder / f"{setup.role}.log"
         self._log.touch()
         self._worker = Worker(
             "test process", Place(log=self._log), 2 * setup.limit_s + START_LIMIT_S
@@ -50,25 +49,26 @@ class Side:
         if method not in (*OWN_CALLS, *RANK_CALLS):
             raise Failed(f"{role} has no call {method!r}; install the same kvpoll on both hosts")
         try:
-            return (
-                getattr(self, method)(*arguments)
-                if method in OWN_CALLS
-                else self._worker.call(method, *arguments)
-            )
+            if method in OWN_CALLS:
+                return getattr(self, method)(*arguments)
+            return self._worker.call(method, *arguments)
         except WorkerEnded as error:
-            last = "".join(self._lines()[-1:])
-            raise Failed(
-                f"{role}: {last.split(': ', 2)[-1] if last.startswith('kvpoll: ') else error}"
-            ) from None
+            # A child that ends with an exception prints "kvpoll: TYPE: MESSAGE" last.
+            last_line = "".join(self._lines()[-1:])
+            has_raised = last_line.startswith("kvpoll: ")
+            reason = last_line.split(": ", 2)[-1] if has_raised else str(error)
+            raise Failed(f"{role}: {reason}") from None
         except (RuntimeError, TimeoutError) as error:
             raise Failed(f"{role}: {error}") from None
 
     def describe(self) -> dict[str, Any]:
         """What a report states about this host."""
-        setup, gpus = self._setup, []
+        setup = self._setup
+        gpus = []
         if set(setup.devices) != {"cpu"} and find_spec("torch"):
             self._worker.start(_report_gpus)
             gpus = self._worker.receive()
+        all_gpus = [f"cuda:{index}" for index in range(len(gpus))]
         active = nics.active(nics.present())
         return {
             "host": setup.host,
@@ -77,17 +77,15 @@ class Side:
             "options": setup.server.options.get("options", {}),
             "engine": setup.server.engine,
             "server_options": setup.server.options,
-            "devices": list(setup.devices)
-            or [f"cuda:{index}" for index in range(len(gpus))]
-            or ["cpu"],
+            "devices": list(setup.devices) or all_gpus or ["cpu"],
             "gpus": gpus,
             "rdma": {name: "up" if name in active else "down" for name in nics.present()},
             "leads": setup_checks.observed(),
             "system": f"{platform.platform()}, Python {platform.python_version()}",
             "packages": {
-                each.name: each.version
-                for each in metadata.distributions()
-                if PACKAGES.fullmatch(each.name or "")
+                package.name: package.version
+                for package in metadata.distributions()
+                if PACKAGES.fullmatch(package.name or "")
             },
             "environment": {
                 name: value
@@ -112,7 +110,7 @@ class Side:
         self._worker.kill()
 
     def traffic(self) -> dict[str, int]:
-        """The bytes that each NIC has moved in the direction of the KV."""
+        """The bytes that package NIC has moved in the direction of the KV."""
         return nics.traffic(is_sent=self._setup.role == "prefill")
 
     def log(self) -> list[str]:
@@ -122,10 +120,8 @@ class Side:
         return lines
 
     def _lines(self) -> list[str]:
-        return [
-            line[:1000]
-            for line in self._log.read_text("utf-8", "replace").splitlines()[-LOG_LINES:]
-        ]
+        lines = self._log.read_text("utf-8", "replace").splitlines()
+        return [line[:1000] for line in lines[-LOG_LINES:]]
 
 
 def _report_gpus(report: Callable[[list[str]], None]) -> None:

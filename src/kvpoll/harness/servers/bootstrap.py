@@ -1,5 +1,7 @@
-"""Faults of the bootstrap server inside a real prefill server. The two ends talk through a file
-beside the traces, because the server may have to be down from its first moment.
+"""Faults of the bootstrap server inside a real prefill server.
+
+The two ends talk through a file beside the traces, because the server may have to be down from its
+first moment.
 """
 
 from __future__ import annotations
@@ -8,9 +10,9 @@ import json
 import threading
 import time
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from kvpoll.harness.cluster.server import StagedServer
+from kvpoll.harness.cluster.server import FaultyBootstrapServer
 from kvpoll.spec.protocol import REFERENCE, load
 
 FILE: Final = "bootstrap.json"
@@ -20,13 +22,22 @@ HIT: Final = "bootstrap.hit"
 POLL_S: Final = 0.02
 
 
-class Remote:
-    """The bootstrap server, as a fault injector sees it."""
+class _State(NamedTuple):
+    """The content of the control file."""
+
+    is_down: bool = False
+    slow_s: float = 0.0
+
+
+class BootstrapControl:
+    """The injector's ``FaultServer``. It writes the control file, which ``Controlled`` obeys."""
 
     name = "B0"
 
     def __init__(self, folder: Path) -> None:
-        self._file, self._is_down, self._slow_s = folder / FILE, False, 0.0
+        self._file = folder / FILE
+        self._is_down = False
+        self._slow_s = 0.0
         self._write()
 
     @property
@@ -61,18 +72,17 @@ class Remote:
 
     def _write(self) -> None:
         new = self._file.with_suffix(".new")
-        new.write_text(json.dumps([self._is_down, self._slow_s]), encoding="utf-8")
+        new.write_text(json.dumps(_State(self._is_down, self._slow_s)), encoding="utf-8")
         new.replace(self._file)
 
 
 class Controlled:
-    """Runs a bootstrap server in a thread, and stops, starts or slows it as the control file
-    requires.
-    """
+    """Runs a bootstrap server in a thread, and stops, starts or slows it as the file requires."""
 
     def __init__(self, folder: Path, host: str, port: int) -> None:
-        self._address, self._file = (host, port), folder / FILE
-        self._server: StagedServer | None = None
+        self._address = (host, port)
+        self._file = folder / FILE
+        self._server: FaultyBootstrapServer | None = None
         # A new prefill process has none of its predecessor's tables.
         (folder / JOURNAL).unlink(missing_ok=True)
         self._obey()
@@ -84,13 +94,12 @@ class Controlled:
             self._obey()
 
     def _obey(self) -> None:
-        is_down, slow_s = (
-            json.loads(self._file.read_text(encoding="utf-8"))
-            if self._file.exists()
-            else (False, 0.0)
-        )
+        state = _State()
+        if self._file.exists():
+            state = _State(*json.loads(self._file.read_text(encoding="utf-8")))
+        is_down, slow_s = state
         if self._server is None and not is_down:
-            self._server = StagedServer(
+            self._server = FaultyBootstrapServer(
                 load(),
                 load().profile(REFERENCE),
                 *self._address,

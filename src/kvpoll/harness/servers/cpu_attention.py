@@ -1,5 +1,4 @@
-"""Attention in plain torch for SGLang with a draft, a window pool, sparse attention (DSA) or
-context parallelism.
+"""Plain torch attention for drafts, window pools, sparse attention (DSA) and context parallelism.
 
 SGLang's ``torch_native`` backend has none of these. Its AMX backend has the logic, so that one runs
 here with its two operators replaced. The DSA indexer is a toy. It keeps its keys in SGLang's real
@@ -17,8 +16,9 @@ SELECTED: Final = 32
 """How many earlier tokens the toy indexer lets a query see."""
 
 INDEX_BYTES: Final = 128
-"""The key of one token. A page of the index pool holds the keys of its tokens, and then their
-scales.
+"""The key of one token.
+
+A page of the index pool holds the keys of its tokens, and then their scales.
 """
 
 FIRST_LAYER_FROM: Final = "full_attention_layer_id_mapping"
@@ -26,8 +26,10 @@ FIRST_LAYER_FROM: Final = "full_attention_layer_id_mapping"
 
 
 class _Layer(NamedTuple):
-    """What is the same for all requests of a call. keys, values: [slots, KV heads, dim]. sinks:
-    [heads] or None.
+    """What is the same for all requests of a call.
+
+    * keys, values: [slots, KV heads, dim].
+    * sinks: [heads] or None.
     """
 
     keys: Any
@@ -46,36 +48,33 @@ def install(is_sparse: bool) -> None:
     ATTENTION_BACKENDS["torch_native"] = ATTENTION_BACKENDS["intel_amx"] = Backend
     for name, operator in (("extend", _extend), ("decode", _decode)):
         setattr(torch.ops.sgl_kernel, f"{name}_attention_cpu", None)
-        setattr(
-            Backend,
-            f"forward_{name}",
-            _with_operator(getattr(Backend, f"forward_{name}"), name, operator),
-        )
+        forward = getattr(Backend, f"forward_{name}")
+        setattr(Backend, f"forward_{name}", _with_operator(forward, name, operator))
     Backend.forward_extend = _over_cp_ranks(Backend.forward_extend)
     Backend.__init__ = _on_any_stage(Backend.__init__)
     vars(torch.cuda).update(
         synchronize=lambda device=None: None, current_stream=lambda device=None: None
     )
     if is_sparse:
-        # SGLang derives DSA's settings from it
+        # SGLang derives DSA's settings from the GPU's generation.
         torch.cuda.get_device_capability = lambda device=None: (9, 0)
         import_module("sglang.srt.layers.attention.dsa.dsa_indexer").Indexer.forward = _index
 
 
 def _on_any_stage(start: Any) -> Any:
-    """Before SGLang 1.0, the backend reads the head size from layer 0, which a later stage's window
-    pool lacks.
+    """Wrap the backend's constructor, so that it works on a later pipeline stage.
+
+    Before SGLang 1.0, it reads the head size from layer 0, which such a stage's window pool lacks.
     """
 
     def started(backend: Any, runner: Any, *rest: Any, **more: Any) -> None:
         pool = runner.token_to_kv_pool
-        lacks_it = 0 not in getattr(pool, "layers_mapping", (0,)) and not hasattr(
-            pool, FIRST_LAYER_FROM
-        )
-        if lacks_it:
+        has_layer_zero = 0 in getattr(pool, "layers_mapping", (0,))
+        needs_hint = not has_layer_zero and not hasattr(pool, FIRST_LAYER_FROM)
+        if needs_hint:
             setattr(pool, FIRST_LAYER_FROM, pool.layers_mapping)
         start(backend, runner, *rest, **more)
-        if lacks_it:
+        if needs_hint:
             delattr(pool, FIRST_LAYER_FROM)
 
     return started
@@ -92,8 +91,9 @@ def _with_operator(forward: Any, name: str, operator: Any) -> Any:
 
 
 def _over_cp_ranks(forward: Any) -> Any:
-    """With context parallelism a rank has some of the tokens. Attend to all of them, and keep this
-    rank's outputs.
+    """With context parallelism a rank has some of the tokens.
+
+    Attend to all of them, and keep this rank's outputs.
     """
     from sglang.srt.layers.cp.base import get_cp_strategy
     from sglang.srt.layers.cp.utils import is_cp_active
@@ -123,77 +123,52 @@ def _over_cp_ranks(forward: Any) -> Any:
 def _extend(
     selected: Any, q: Any, k: Any, v: Any, out: Any, keys: Any, values: Any, *rest: Any
 ) -> None:
+    """The operator for prompts. After ``selected``, it has the arguments of SGLang's own."""
     _, _, table, rows, lengths, counts, _, _, scale, cap, _, window, _, sinks, *_ = rest
-    layer, first = _Layer(keys, values, scale, cap, window, sinks), 0
-    for slots, length, count in zip(
-        table[rows.long()], lengths.tolist(), counts.tolist(), strict=True
-    ):
+    layer = _Layer(keys, values, scale, cap, window, sinks)
+    _attend_batch(layer, selected, q, out, table[rows.long()], lengths, counts)
+
+
+def _attend_batch(
+    layer: _Layer, selected: Any, q: Any, out: Any, slots: Any, lengths: Any, counts: Any
+) -> None:
+    """Fill ``out``. Each request has a row of ``slots``, a length and a count of queries."""
+    first = 0
+    for own_slots, length, count in zip(slots, lengths.tolist(), counts.tolist(), strict=True):
         own = slice(first, first + count)
-        out[own] = _attend(
-            layer, q[own], slots[:length], None if selected is None else selected[own]
-        )
+        own_selected = None if selected is None else selected[own]
+        out[own] = _attend(layer, q[own], own_slots[:length], own_selected)
         first += count
 
 
 def _decode(selected: Any, q: Any, keys: Any, values: Any, *rest: Any) -> None:
-    """One query per request. This operator also stores the new key and value."""
-    (
-        key_scale,
-        value_scale,
-        out,
-        k,
-        v,
-        new,
-        _,
-        table,
-        rows,
-        lengths,
-        scale,
-        cap,
-        is_cross,
-        window,
-        *tail,
-    ) = rest
-    for cache, fresh in ((keys, k), (values, v)):
-        cache[new] = fresh.reshape(len(new), *cache.shape[1:]).to(cache.dtype)
-    batch = table, rows, lengths, torch.ones_like(lengths), None, None
-    _extend(
-        selected,
-        q,
-        k,
-        v,
-        out,
-        keys,
-        values,
-        key_scale,
-        value_scale,
-        *batch,
-        scale,
-        cap,
-        is_cross,
-        window,
-        *tail,
-    )
+    """The operator for one query per request. It also stores the new key and value."""
+    _, _, out, k, v, new_slots, _, table, rows, lengths, scale, cap, _, window, _, sinks, *_ = rest
+    for cache, new in ((keys, k), (values, v)):
+        cache[new_slots] = new.reshape(len(new_slots), *cache.shape[1:]).to(cache.dtype)
+    layer = _Layer(keys, values, scale, cap, window, sinks)
+    _attend_batch(layer, selected, q, out, table[rows.long()], lengths, torch.ones_like(lengths))
 
 
 def _attend(layer: _Layer, q: Any, slots: Any, selected: Any) -> Any:
-    """The output for the last tokens of one request. q: [tokens, heads, dim]. selected: [tokens,
-    positions] or None.
+    """The output for the last tokens of one request.
+
+    * q: [tokens, heads, dim].
+    * selected: [tokens, positions] or None.
     """
     queries = torch.arange(len(slots) - len(q), len(slots))[:, None]
-    # earlier slots may be reused
-    oldest = max(0, int(queries[0]) - layer.window + 1) if layer.window > 0 else 0
+    # The slots before the window may belong to another request by now, so they are not read.
+    has_window = layer.window > 0
+    oldest = max(0, int(queries[0]) - layer.window + 1) if has_window else 0
     positions = torch.arange(oldest, len(slots))
-    is_visible = (positions <= queries) & (
-        (positions > queries - layer.window) | (layer.window <= 0)
-    )
+    is_visible = positions <= queries
+    if has_window:
+        is_visible &= positions > queries - layer.window
     if selected is not None:
         is_visible &= torch.stack([torch.isin(positions, each) for each in selected])
     grouped = q.unflatten(1, (layer.keys.shape[1], -1))
-    k, v = (
-        layer.keys[slots[oldest:].long()].to(q.dtype),
-        layer.values[slots[oldest:].long()].to(q.dtype),
-    )
+    k = layer.keys[slots[oldest:].long()].to(q.dtype)
+    v = layer.values[slots[oldest:].long()].to(q.dtype)
     logits = torch.einsum("tghd,pgd->ghtp", grouped, k) * layer.scale
     if layer.cap:
         logits = (logits / layer.cap).tanh() * layer.cap
@@ -207,27 +182,29 @@ def _attend(layer: _Layer, q: Any, slots: Any, selected: Any) -> Any:
 def _index(
     indexer: Any, *, positions: Any, forward_batch: Any, layer_id: int, **unused: Any
 ) -> Any:
-    """Store a key for each token, and select those with the highest keys. Integers, so no rounding
-    can change that.
+    """Store a key for each token, and select those with the highest keys.
+
+    Integers, so no rounding can change that.
     """
     from sglang.srt.model_executor.forward_context import get_attn_backend
 
-    backend, slots = get_attn_backend(), forward_batch.out_cache_loc.long()
-    pool, table = backend.token_to_kv_pool, backend.req_to_token_pool.req_to_token
+    backend = get_attn_backend()
+    slots = forward_batch.out_cache_loc.long()
+    pool = backend.token_to_kv_pool
+    table = backend.req_to_token_pool.req_to_token
     pages = pool.index_k_with_scale_buffer[layer_id - pool.start_layer]
     keys = pages[:, : pool.page_size * INDEX_BYTES].unflatten(1, (pool.page_size, INDEX_BYTES))
     own = (forward_batch.input_ids * 37 + positions * 11 + layer_id) % 251 + 1
     keys[slots // pool.page_size, slots % pool.page_size] = own.to(torch.uint8)[:, None]
-    rows, selected = forward_batch.req_pool_indices, torch.full((len(slots), SELECTED), -1)
+    rows = forward_batch.req_pool_indices
+    selected = torch.full((len(slots), SELECTED), -1)
     is_prompt = forward_batch.forward_mode.is_extend_without_speculative()
-    owners = rows.repeat_interleave(
-        forward_batch.extend_seq_lens if is_prompt else len(slots) // len(rows)
-    )
+    tokens_per_request = forward_batch.extend_seq_lens if is_prompt else len(slots) // len(rows)
+    owners = rows.repeat_interleave(tokens_per_request)
     for out, row, position in zip(selected, owners.tolist(), positions.tolist(), strict=True):
         earlier = table[row, :position].long()
-        order = keys[earlier // pool.page_size, earlier % pool.page_size, 0].argsort(
-            descending=True, stable=True
-        )
+        earlier_keys = keys[earlier // pool.page_size, earlier % pool.page_size, 0]
+        order = earlier_keys.argsort(descending=True, stable=True)
         best = [position, *order[: SELECTED - 1].tolist()]
         out[: len(best)] = torch.tensor(best)
     return selected

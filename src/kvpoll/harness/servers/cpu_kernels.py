@@ -1,5 +1,4 @@
-"""Plain torch in place of what SGLang has only for GPUs and AMX, so that more of its features run
-on any CPU.
+"""Plain torch in place of the kernels that SGLang has only for GPUs and AMX.
 
 This concerns computing alone. Scheduling, memory pools and disaggregation stay SGLang's own.
 """
@@ -18,19 +17,16 @@ import torch
 
 
 def install(model: Path, arguments: Sequence[str] = ()) -> None:
-    """Patch SGLang in this process, for the model in this folder and a server with
-    these arguments.
-    """
+    """Patch SGLang in this process, for the model in this folder and the server's arguments."""
     install_scheduling()
     if "--enable-lora" in arguments:
         ignore_pinning()
     config = model / "config.json"
-    kind = json.loads(config.read_text(encoding="utf-8"))["model_type"] if config.exists() else ""
-    if {"--speculative-algorithm", "--enable-prefill-cp"} & {*arguments} or kind in (
-        "gemma2",
-        "gpt_oss",
-        "deepseek_v32",
-    ):
+    kind = ""
+    if config.exists():
+        kind = json.loads(config.read_text(encoding="utf-8"))["model_type"]
+    has_drafts_or_cp = "--speculative-algorithm" in arguments or "--enable-prefill-cp" in arguments
+    if has_drafts_or_cp or kind in ("gemma2", "gpt_oss", "deepseek_v32"):
         from kvpoll.harness.servers import cpu_attention, cpu_drafts
 
         cpu_attention.install(is_sparse=kind == "deepseek_v32")
@@ -45,7 +41,8 @@ def install(model: Path, arguments: Sequence[str] = ()) -> None:
         declare_missing_operators()
         from sglang.srt.models import lfm2
 
-        lfm2.causal_conv1d_fn, lfm2.causal_conv1d_update = _convolve_prompts, _convolve_tokens
+        lfm2.causal_conv1d_fn = _convolve_prompts
+        lfm2.causal_conv1d_update = _convolve_tokens
 
 
 def install_scheduling() -> None:
@@ -67,8 +64,9 @@ class _Event:
 
 
 def ignore_pinning() -> None:
-    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which needs
-    a GPU.
+    """Ignore requests for pinned memory, which needs a GPU.
+
+    SGLang's LoRA layers make them, and so does DP attention in older releases.
     """
 
     def unpinned(make: Any) -> Any:
@@ -79,8 +77,9 @@ def ignore_pinning() -> None:
 
 
 def _replace_allocation_kernels() -> None:
-    """Up to 0.5.21, SGLang allocates pages only with Triton kernels, which are called as
-    ``kernel[grid](...)``.
+    """Replace the Triton kernels with which SGLang allocates pages up to 0.5.21.
+
+    They are called as ``kernel[grid](...)``.
     """
     from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator
 
@@ -96,15 +95,14 @@ def _replace_allocation_kernels() -> None:
     def decode(seq_lens: Any, *rest: Any) -> None:
         extend(seq_lens - 1, seq_lens, *rest)
 
-    paged.alloc_extend_kernel, paged.alloc_decode_kernel = (
-        defaultdict(lambda: extend),
-        defaultdict(lambda: decode),
-    )
+    paged.alloc_extend_kernel = defaultdict(lambda: extend)
+    paged.alloc_decode_kernel = defaultdict(lambda: decode)
 
 
 def declare_missing_operators() -> None:
-    """SGLang's linear attention and Qwen3.5 look these up when they are imported. The tiny models
-    never call them.
+    """SGLang's linear attention and Qwen3.5 look these up when they are imported.
+
+    The tiny models never call them.
     """
     for name in (
         "causal_conv1d_fwd",
@@ -122,8 +120,9 @@ def declare_missing_operators() -> None:
 
 
 def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
-    """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``. x:
-    [dim, tokens].
+    """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``.
+
+    x: [dim, tokens].
     """
     whole = torch.cat([states[slot].to(x.dtype), x], dim=1)
     states[slot] = whole[:, -states.shape[2] :]
@@ -131,11 +130,14 @@ def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
 
 
 def _convolve_prompts(x: Any, weight: Any, bias: Any, **batch: Any) -> Any:
-    states, slots, outputs = batch["conv_states"], batch["cache_indices"].tolist(), []
-    for at, (begin, end) in enumerate(pairwise(batch["query_start_loc"].tolist())):
-        if not batch["has_initial_state"][at]:
-            states[slots[at]] = 0
-        outputs.append(_convolve(x[:, begin:end], states, slots[at], weight, bias))
+    states = batch["conv_states"]
+    outputs = []
+    spans = pairwise(batch["query_start_loc"].tolist())
+    for request, (begin, end) in enumerate(spans):
+        slot = int(batch["cache_indices"][request])
+        if not batch["has_initial_state"][request]:
+            states[slot] = 0
+        outputs.append(_convolve(x[:, begin:end], states, slot, weight, bias))
     return torch.cat(outputs, dim=1)
 
 

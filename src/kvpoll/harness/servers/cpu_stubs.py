@@ -1,5 +1,4 @@
-"""Stands in for packages that SGLang imports and that do not exist for a CPU: importing this is
-enough.
+"""Stands in for the packages that SGLang imports and a CPU lacks. Importing this installs them.
 
 Every name in them is an empty class, so that it may be inherited from, compared with and annotated
 with. SGLang's own code is as it was installed.
@@ -30,7 +29,7 @@ class Anything(type):
         if name.startswith("__"):
             raise AttributeError(name)
         found = Anything(name, (), {})
-        setattr(cls, name, found)  # the same one when it is asked for again
+        setattr(cls, name, found)  # The same one when it is asked for again.
         return found
 
 
@@ -52,11 +51,9 @@ class Finder(MetaPathFinder, Loader):
     """Finds the stubs."""
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        return (
-            ModuleSpec(fullname, self, is_package=True)
-            if fullname.split(".")[0] in MISSING
-            else None
-        )
+        if fullname.partition(".")[0] not in MISSING:
+            return None
+        return ModuleSpec(fullname, self, is_package=True)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return Stub(spec.name)
@@ -73,9 +70,7 @@ def implement(package: str, **functions: Any) -> None:
 
 
 def _allow_model_types_again() -> None:
-    """Older SGLang releases register model types that the installed transformers has gained since,
-    which it refuses.
-    """
+    """Let older SGLang releases register model types that transformers has gained since."""
     configs = importlib.import_module("transformers").AutoConfig
     configs.register = partial(configs.register, exist_ok=True)
 

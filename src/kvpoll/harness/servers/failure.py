@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 LEADING_LINES: Final = 3
-"""How many lines before a traceback are shown. If native code has crashed, only these name the
-cause.
+"""How many lines before a traceback are shown.
+
+If native code has crashed, only these name the cause.
 """
 
 FRAME_LINES_MAX: Final = 12
@@ -39,14 +40,13 @@ HARMLESS_TEXT: Final = re.compile(r"Exception ignored|Ignore import error")
 
 
 class NotStarted(RuntimeError):
-    """A server has exited or timed out while it was starting. ``log`` is the path of its
-    whole log.
+    """A server has exited or timed out while it was starting.
+
+    ``log`` is the path of its whole log.
     """
 
     def __init__(self, summary: str, log: Path, offset: int = 0) -> None:
-        """Only the log from byte ``offset`` on is read, because a restarted server appends to its
-        predecessor's.
-        """
+        """Read the log from byte ``offset`` on. A restarted server appends to its predecessor's."""
         text = log.read_bytes()[offset:].decode(errors="replace") if log.exists() else ""
         parts = [f"{summary}. Its whole log is {log}"]
         if cause := first_exception(text):
@@ -65,9 +65,7 @@ class _Line(NamedTuple):
 
 
 def first_exception(log: str) -> str:
-    """Return the first traceback of a log that is not a warning, with those chained to it, or "" if
-    it has none.
-    """
+    """Return a log's first traceback that is not a warning, with those chained to it, or ""."""
     lines = [_parse(line) for line in COLOR.sub("", log).splitlines()]
     start = 0
     while start < len(lines):
@@ -81,9 +79,8 @@ def first_exception(log: str) -> str:
         ]
         chain = _chain([lines[number].text for number in own])
         leading = [line.text for line in lines[max(0, start - LEADING_LINES) : start]]
-        is_harmless = first.level in HARMLESS_LEVELS or HARMLESS_TEXT.search(
-            "".join([*leading[-1:], first.text])
-        )
+        introduction = "".join([*leading[-1:], first.text])
+        is_harmless = first.level in HARMLESS_LEVELS or HARMLESS_TEXT.search(introduction)
         if not is_harmless:
             return "\n".join([*leading, *_shorten_stacks(chain)])
         start = own[len(chain) - 1] + 1
@@ -97,19 +94,17 @@ def _parse(line: str) -> _Line:
 
 
 def _chain(lines: list[str]) -> list[str]:
-    """Given lines that begin with a traceback, return those that belong to it and to the tracebacks
-    chained to it.
-    """
+    """Return the traceback with which these lines begin, and the tracebacks chained to it."""
     end = 1
     while True:
-        while end < len(lines) and _is_indented(lines[end]):  # the stack
+        while end < len(lines) and _is_indented(lines[end]):  # The stack.
             end += 1
-        end += 1  # the exception
-        while end < len(lines) and _is_indented(lines[end]):  # the rest of its message
+        end += 1  # The exception.
+        while end < len(lines) and _is_indented(lines[end]):  # The rest of its message.
             end += 1
-        if not any(line.startswith(CHAIN_LINKS) for line in lines[end : end + 1]):
+        if end >= len(lines) or not lines[end].startswith(CHAIN_LINKS):
             return lines[:end]
-        end += 3  # the link, an empty line, and the heading of the next traceback
+        end += 3  # The link, an empty line, and the heading of the next traceback.
 
 
 def _is_indented(line: str) -> bool:

@@ -1,6 +1,4 @@
-"""A tiny model with random weights and a tokenizer of numbered words, for engines that must run on
-a laptop's CPU.
-"""
+"""A tiny model with random weights and a tokenizer of numbered words, for a laptop's CPU."""
 
 from __future__ import annotations
 
@@ -38,13 +36,16 @@ STRONGER: Final = {
     "q_norm.weight": 6,
     "conv.conv.weight": 6,
 }
-"""With the usual weights a random model soon repeats one token, and a small mistake in its KV would
-go unseen.
+"""Factors for the weights whose names end so.
+
+With the usual weights a random model soon repeats one token, and a small error in its KV would go
+unseen.
 """
 
 ROUNDING: Final = 1e-3
-"""Logits that are closer than this are a tie. float32 puts them up to 2e-4 off, depending on the
-batch.
+"""Logits that are closer than this are a tie.
+
+float32 puts them up to 2e-4 off, depending on the batch.
 """
 
 
@@ -56,9 +57,7 @@ def exact(folder: Path) -> Any:
 
 
 def shortfall(folder: Path, prompt: Tokens, answer: Tokens) -> float:
-    """How far the logit of any token of an answer is below the best one, computed in float64
-    without an engine.
-    """
+    """Return the most by which the logit of an answer's token is below the best one, in float64."""
     return shortfall_in(exact(folder), prompt, answer)
 
 
@@ -71,23 +70,22 @@ def shortfall_in(model: Any, prompt: Tokens, answer: Tokens) -> float:
 
 
 def make(folder: Path, seed: int = 11, kind: str = "llama", **settings: Any) -> None:
-    """Write a model to a folder; by default 4 layers, 4 heads, 2 KV heads of 64, and 2.9 million
-    weights.
+    """Write a model to a folder. By default it has ``SIZES``, which gives 2.9 million weights.
 
-    kind: a ``model_type`` of transformers. settings: overrides of its configuration.
+    * kind: a ``model_type`` of transformers.
+    * settings: overrides of its configuration.
     """
     disable_progress_bar()
     torch.manual_seed(seed)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **SIZES | settings)).eval()
     with torch.no_grad():
         for name, weights in model.named_parameters():
-            weights.mul_(
-                next((factor for end, factor in STRONGER.items() if name.endswith(end)), 1)
-            )
+            factors = [factor for end, factor in STRONGER.items() if name.endswith(end)]
+            if factors:
+                weights.mul_(factors[0])
     model.save_pretrained(folder)
-    words = {"<pad>": 0, "<s>": 1, "</s>": 2, "<unk>": 3} | {
-        f"w{number}": number for number in range(4, WORDS)
-    }
+    words = {"<pad>": 0, "<s>": 1, "</s>": 2, "<unk>": 3}
+    words |= {f"w{number}": number for number in range(4, WORDS)}
     tokenizer = Tokenizer(models.WordLevel(words, unk_token="<unk>"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     special = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>", "pad_token": "<pad>"}

@@ -1,5 +1,6 @@
-"""Hides AMX and AVX-512 BF16 from an engine, so that it runs as on a CPU without them. Import this
-before the engine.
+"""Hides AMX and AVX-512 BF16 from an engine, so that it runs as on a CPU without them.
+
+Import this before the engine.
 
 Both engines choose their kernels by asking ``torch.cpu``. Some kernels for these instructions take
 only 16-bit floats, such as vLLM's ``causal_conv1d``, and the test servers compute in float32. The

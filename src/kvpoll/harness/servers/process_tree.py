@@ -19,8 +19,7 @@ class _Process(NamedTuple):
 
 
 def kill_session(leader: int) -> None:
-    """Kill a process, the members of its session and all their descendants, and wait until they
-    have exited.
+    """Kill a process, the members of its session and their descendants, and wait for their exit.
 
     A signal to the process group is not enough: the ranks under vLLM's supervisor have groups of
     their own. Only Linux lists its processes in ``/proc``, so elsewhere this finds none.
@@ -39,12 +38,15 @@ def family_of(leader: int) -> set[int]:
 
 
 def _with_descendants(pids: set[int], session: int) -> set[int]:
-    """Return those of these processes that still run, the members of a session, and the descendants
-    of both.
-    """
+    """Return those of ``pids`` that still run, the members of a session, and their descendants."""
     processes = _running()
-    found = {each.pid for each in processes if each.pid in pids or each.session == session}
-    while children := {each.pid for each in processes if each.parent in found} - found:
+    found = {
+        process.pid for process in processes if process.pid in pids or process.session == session
+    }
+    while True:
+        children = {process.pid for process in processes if process.parent in found}
+        if children <= found:
+            break
         found |= children
     return found
 
@@ -55,7 +57,7 @@ def _running() -> list[_Process]:
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             status = (folder / "stat").read_bytes()
-        except OSError:  # it has exited meanwhile
+        except OSError:  # It has exited meanwhile.
             continue
         # The name comes before these fields. It is in parentheses, and can contain any character.
         state, parent, _group, session, *_ = status.rpartition(b")")[2].split()

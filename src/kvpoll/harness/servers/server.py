@@ -1,5 +1,4 @@
-"""The engine-independent part of real test servers: one server with its processes, a group of them,
-and a pair.
+"""Test servers of any engine: one server with its processes, a group of them, and a pair.
 
 A server is two or three processes that each import the whole engine, which takes minutes on a
 laptop. Here one process imports it once, and every server is forked from that process within
@@ -36,6 +35,7 @@ from kvpoll.harness.workers.ports import free_port
 from kvpoll.statemachine.mapping import Sizes
 
 START_S: Final = 600.0
+"""How long a server may take to start."""
 ANSWER_S: Final = 120.0
 """How long a client waits for a response."""
 
@@ -43,12 +43,17 @@ WORDS: Final = 1000
 """The size of the model's vocabulary. The first four tokens are special."""
 
 DELAY: Final = "STAGED_STEP_DELAY_FILE"
+"""The environment variable that names the file from which ``delayed`` reads its delay."""
+
+TRANSFERS_METRIC: Final = re.compile(
+    r'^kvpoll_transfers_total\{.*cause="([^"]*)".*\} (\S+)', re.MULTILINE
+)
 
 IMPORTER: Final = multiprocessing.get_context("forkserver")
 """The fork server. Its process starts with the first server, and ends with this process."""
 
 Tokens = list[int]
-Tell = Callable[[str], None]
+ShowStatus = Callable[[str], None]
 Main = Callable[..., None]
 """The main function of a server. It takes the command line, and then any further strings."""
 
@@ -69,9 +74,7 @@ class Unreached(Refused):
 
 
 def prompt(length: int, seed: int | str = 0, begin: Tokens | None = None) -> Tokens:
-    """Return ``begin`` followed by ``length`` random tokens, which depend only on the seed and the
-    length.
-    """
+    """Return ``begin`` and ``length`` random tokens, which depend only on seed and length."""
     draw = random.Random(f"{seed}/{length}")
     return [*(begin or []), *(draw.randrange(4, WORDS) for _ in range(length))]
 
@@ -105,8 +108,9 @@ def run_python(arguments: list[str]) -> None:
 
 
 def _code_that_calls(main: Main, more: Sequence[str]) -> str:
-    """Write a program for ``python -c``. It runs this release's ``plain_cpu`` by path, as earlier
-    ones have none.
+    """Write a program for ``python -c``.
+
+    It runs this release's ``plain_cpu`` by path, as earlier ones have none.
     """
     plain_cpu = str(Path(__file__).with_name("plain_cpu.py"))
     # Every release knows the harness by this name: the earlier ones know no other.
@@ -124,7 +128,7 @@ def _run(
     main: Main, log: Path, arguments: list[str], environment: Variables, more: Sequence[str]
 ) -> None:
     """The main process of a server, from which its other processes are forked."""
-    gc.freeze()  # or each collection would walk, and so copy, all that the fork server has imported
+    gc.freeze()  # A collection would visit, and so copy, all that the fork server has imported.
     os.setsid()
     out = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
     os.dup2(out, 1)
@@ -141,9 +145,7 @@ def _run(
 
 
 def enable_fault_injection() -> None:
-    """Make the engine option ``stage`` work in this process and in the workers that are forked from
-    it.
-    """
+    """Make the engine option ``stage`` work in this process and in those forked from it."""
     # Imported here, so that the engine is loaded before the libraries that it configures, such as
     # prometheus_client.
     from kvpoll.engines import options
@@ -153,9 +155,7 @@ def enable_fault_injection() -> None:
 
 
 def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap an engine's forward pass, so that it takes the extra time that ``Server.slow_down``
-    sets.
-    """
+    """Wrap an engine's forward pass, so that it takes the extra time of ``Server.slow_down``."""
 
     @functools.wraps(step)
     def slow_step(*arguments: Any, **more: Any) -> Any:
@@ -163,7 +163,7 @@ def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
         with contextlib.suppress(FileNotFoundError, ValueError):
             if delay_s := float(setting.read_text(encoding="ascii")):
                 with setting.with_suffix(".slowed").open("ab") as passes:
-                    passes.write(b".")
+                    passes.write(b".")  # The file's size is the count, for all ranks together.
                 time.sleep(delay_s)
         return step(*arguments, **more)
 
@@ -193,9 +193,7 @@ class Server:
         self._is_closed = False
 
     def start(self, main: Main, arguments: list[str], environment: Variables, *more: str) -> None:
-        """Run ``main(arguments, *more)`` in a process of its own, with the changes
-        of ``launch``.
-        """
+        """Run ``main(arguments, *more)`` in a new process, with the changes of ``launch``."""
         main = self.launch.main or main
         environment = {**environment, **self.launch.variables}
         if self.launch.source:
@@ -220,9 +218,7 @@ class Server:
         return self.process.exitcode is not None
 
     def held(self) -> int | None:
-        """How many tokens of the KV cache are held by requests, or None if the server does not
-        answer.
-        """
+        """Return the tokens of KV cache that requests hold, or None without an answer."""
         try:
             answer = requests.get(self.url + self.LOADS, timeout=5)
         except requests.RequestException:
@@ -231,49 +227,43 @@ class Server:
 
     def transfers(self) -> Counter[str]:
         """The transfers that have ended on all of its ranks, by cause, as its /metrics has them."""
-        found = Counter[str]()
-        text = requests.get(f"{self.url}/metrics", timeout=ANSWER_S).text
-        for cause, count in re.findall(
-            r'^kvpoll_transfers_total\{.*cause="([^"]*)".*\} (\S+)', text, re.MULTILINE
-        ):
-            found[cause] += round(float(count))
-        return found
+        counts = Counter[str]()
+        metrics = requests.get(f"{self.url}/metrics", timeout=ANSWER_S).text
+        for cause, count in TRANSFERS_METRIC.findall(metrics):
+            counts[cause] += round(float(count))
+        return counts
 
     def read_held(self, text: str) -> int:
-        """Parse the number of held tokens from the response of ``LOADS``. Only an engine's subclass
-        can.
+        """Parse the number of held tokens from the response of ``LOADS``.
+
+        Only an engine's subclass can.
         """
         raise NotImplementedError(f"{self.name} does not report its KV cache usage")
 
-    def wait_ready(self, tell: Tell = lambda text: None) -> None:
-        """Block until the server is healthy. Raises NotStarted, with the cause, if it exits or
-        times out.
+    def wait_ready(self, show_status: ShowStatus = lambda text: None) -> None:
+        """Block until the server is healthy.
+
+        Raises NotStarted, with the cause, if it exits or times out.
         """
-        self._wait(self.is_ready, tell)
+        self._wait(self.is_ready, show_status)
 
     def wait_live(self) -> None:
-        """``wait_ready`` for a server that cannot become ready, such as a prefill whose bootstrap
-        server is down.
-        """
+        """Wait for a server that cannot become ready, such as prefill without its bootstrap."""
         self._wait(self.is_live, lambda text: None)
 
-    def _wait(self, has_started: Callable[[], bool], tell: Tell) -> None:
-        begun = time.monotonic()
+    def _wait(self, has_started: Callable[[], bool], show_status: ShowStatus) -> None:
+        began_s = time.monotonic()
         while not has_started():
-            taken_s = time.monotonic() - begun
-            if statuses := [
-                each.process.exitcode for each in (self, *self.nodes) if each.has_ended()
-            ]:
-                summary = (
-                    f"{self.name} did not start: "
-                    f"it exited with status {statuses[0]} after {taken_s:.0f} s"
-                )
-                raise NotStarted(summary, self.log, self._log_offset)
+            taken_s = time.monotonic() - began_s
+            exited = [node for node in (self, *self.nodes) if node.has_ended()]
+            if exited:
+                ending = f"it exited with status {exited[0].process.exitcode} after {taken_s:.0f} s"
+                raise NotStarted(f"{self.name} did not start: {ending}", self.log, self._log_offset)
             if taken_s > START_S:
                 raise NotStarted(
                     f"{self.name} did not start within {START_S:g} s", self.log, self._log_offset
                 )
-            tell(f"{self.name} starts, {taken_s:.0f} s")
+            show_status(f"{self.name} starts, {taken_s:.0f} s")
             time.sleep(0.5)
 
     def is_live(self) -> bool:
@@ -282,10 +272,9 @@ class Server:
 
     def is_ready(self) -> bool:
         """Whether ``/health`` succeeds, and ``/ready`` too if the server has that route."""
-        return self.is_live() and self._status("ready") not in (
-            None,
-            HTTPStatus.SERVICE_UNAVAILABLE,
-        )
+        if not self.is_live():
+            return False
+        return self._status("ready") not in (None, HTTPStatus.SERVICE_UNAVAILABLE)
 
     def _status(self, route: str) -> int | None:
         try:
@@ -294,8 +283,9 @@ class Server:
             return None
 
     async def post(self, route: str, body: Mapping[str, Any]) -> Any:
-        """POST a JSON body, and return the JSON response. Cancelling closes the connection. Raises
-        Refused.
+        """POST a JSON body, and return the JSON response.
+
+        Cancelling closes the connection. Raises Refused.
         """
         limit = aiohttp.ClientTimeout(total=ANSWER_S)
         try:
@@ -310,8 +300,9 @@ class Server:
         except (aiohttp.ClientError, ValueError) as error:
             raise Refused(f"{self.name}: {type(error).__name__}") from None
         if not answer.ok:
-            # ids come first
-            text = str(found.get("error", found).get("message", found)).rpartition("): ")[2]
+            # Some routes nest their message under "error".
+            message = found.get("error", found).get("message", found)
+            text = without_request_ids(str(message))
             raise Rejected(text) if answer.status == HTTPStatus.BAD_REQUEST else Refused(text)
         return found
 
@@ -340,16 +331,14 @@ class Server:
         is_pid_reused = self.has_ended() and Path(f"/proc/{self.pid}").exists()
         if not self._is_closed and not is_pid_reused:
             kill_session(self.pid)
-            self.signal(signal.SIGKILL)  # for a system on which that finds no process
+            self.signal(signal.SIGKILL)  # For a system on which that finds no process.
         self._is_closed = True
         while not self.has_ended():
             time.sleep(0.01)
 
 
 class Command(Server):
-    """A server or router that runs ``main(arguments, *more)``, and listens on the ``--port`` among
-    its arguments.
-    """
+    """A server or router that runs ``main(arguments, *more)``, and listens on their ``--port``."""
 
     def __init__(
         self,
@@ -368,8 +357,9 @@ AnyServer = TypeVar("AnyServer", bound=Server)
 
 
 class ServerGroup:
-    """Servers that are stopped together. As a context manager, it stops them at the end of the
-    block.
+    """Servers that are stopped together.
+
+    As a context manager, it stops them at the end of the block.
 
     ``started`` lists every server that was added, including those that have been closed since.
     """
@@ -388,10 +378,10 @@ class ServerGroup:
         self.started.append(server)
         return server
 
-    def wait_ready(self, tell: Tell = lambda text: None) -> None:
+    def wait_ready(self, show_status: ShowStatus = lambda text: None) -> None:
         """Block until all servers are healthy. Raises NotStarted."""
         for server in self.started:
-            server.wait_ready(tell)
+            server.wait_ready(show_status)
 
     def close(self) -> None:
         """Kill all servers with their children, even if this call is interrupted."""
@@ -405,12 +395,18 @@ Startable = TypeVar("Startable", bound=Server | ServerGroup)
 
 @contextlib.contextmanager
 def running(servers: Startable) -> Iterator[Startable]:
-    """Wait until a server or a group is healthy, yield it, and kill it afterwards. Raises
-    NotStarted.
+    """Wait until a server or a group is healthy, yield it, and kill it afterwards.
+
+    Raises NotStarted.
     """
     with contextlib.closing(servers):
         servers.wait_ready()
         yield servers
+
+
+def without_request_ids(message: str) -> str:
+    """Drop the start of an engine's error message, which names the request in parentheses."""
+    return message.rpartition("): ")[2]
 
 
 def flag(arguments: Sequence[str], name: str, default: int = 1) -> int:
@@ -419,17 +415,21 @@ def flag(arguments: Sequence[str], name: str, default: int = 1) -> int:
 
 
 def on_node(options: Mapping[str, Any], node: int) -> dict[str, Any]:
-    """kvpoll's options on a node of an engine. Each further node stands for another host, by a
-    loopback address.
+    """Return kvpoll's options for a node of an engine.
+
+    Each further node stands for another host, and gets its own loopback address.
     """
-    return {**options, "host": f"127.0.0.{node + 1}"} if node else dict(options)
+    if node == 0:
+        return dict(options)
+    return {**options, "host": f"127.0.0.{node + 1}"}
 
 
 class Pair(ServerGroup, ABC):
     """A prefill and a decode server, and a client that behaves like the engine's own proxies.
 
-    * CONNECTORS: the supported connectors, kvpoll first. ROOMLESS: those whose requests carry no
-      room.
+    * CONNECTORS: the supported connectors, kvpoll first.
+    * ROOMLESS: those whose requests carry no room.
+    * CAN_DISTURB_BOOTSTRAP: whether faults can reach the bootstrap server alone.
     * LONGEST: the most tokens in a prompt.
     * CAN_ABORT: whether a request can be aborted on one side alone.
     * bootstrap: the address of prefill's bootstrap server, if it has one.
@@ -462,15 +462,17 @@ class Pair(ServerGroup, ABC):
     def arguments_for(
         cls, prefill: Sizes, decode: Sizes, load_balance: str
     ) -> dict[str, list[str]] | None:
-        """The arguments that give "prefill" and "decode" these sizes, scaled down to fit on one
-        small machine. None if this engine cannot be run so.
+        """Return the arguments of "prefill" and "decode" for these sizes, if there are any.
+
+        The sizes are scaled down to fit on one small machine.
         """
         return {} if prefill == decode == Sizes() else None
 
     @abstractmethod
     def start(self, name: str, *more: str) -> Server:
-        """Start "prefill" or "decode", or restart it with the same bootstrap address. more:
-        arguments of the engine.
+        """Start "prefill" or "decode", or restart it with the same bootstrap address.
+
+        more: arguments of the engine.
         """
 
     @abstractmethod
@@ -481,8 +483,9 @@ class Pair(ServerGroup, ABC):
     async def answer(
         self, prompt: Tokens, count: int, room: int | None = None, **more: Any
     ) -> dict[str, Any]:
-        """Send a request through prefill and decode. Cancelling closes the connections. Raises
-        Refused.
+        """Send a request through prefill and decode.
+
+        Cancelling closes the connections. Raises Refused.
         """
 
     async def abort(self, name: str, rid: str) -> None:
@@ -493,9 +496,9 @@ class Pair(ServerGroup, ABC):
     def tokens(self, answer: dict[str, Any]) -> Tokens:
         """Extract the generated tokens from a response."""
 
-    def wait_ready(self, tell: Tell = lambda text: None) -> None:
+    def wait_ready(self, show_status: ShowStatus = lambda text: None) -> None:
         """Block until the servers that are in use are healthy. Raises NotStarted."""
-        ServerGroup(*self.servers).wait_ready(tell)
+        ServerGroup(*self.servers).wait_ready(show_status)
 
     def close(self) -> None:
         """Kill all servers, including any that the pair did not start itself."""

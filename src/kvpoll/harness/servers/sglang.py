@@ -1,4 +1,4 @@
-"""Two real SGLang servers on loopback, prefill and decode, and a client that asks both at once.
+"""A prefill and a decode server of SGLang, and a client that asks both at once.
 
 The client does what SGLang's router does: the same request goes to both, with one room. A third
 server answers alone.
@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-import kvpoll.harness.servers.cpu_stubs  # noqa: F401  # before SGLang is imported, here or there
+import kvpoll.harness.servers.cpu_stubs  # noqa: F401  # Before SGLang is imported, here or there.
 from kvpoll.harness.servers.server import (
     IMPORTER,
     USUAL,
@@ -34,6 +34,7 @@ from kvpoll.harness.servers.server import (
     delayed,
     flag,
     on_node,
+    without_request_ids,
 )
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.statemachine.mapping import Sizes
@@ -67,28 +68,17 @@ QUIET: Final = {
 
 PAGE_TOKENS: Final = 16
 CPU: Final = [
-    "--device",
-    "cpu",
-    "--dtype",
-    "float32",
-    "--host",
-    "127.0.0.1",
-    "--page-size",
-    str(PAGE_TOKENS),
-    "--max-total-tokens",
-    "4096",
-    "--max-running-requests",
-    "8",
-    "--attention-backend",
-    "torch_native",
-    "--sampling-backend",
-    "pytorch",
-    "--grammar-backend",
-    "none",
-    "--cuda-graph-backend-decode",
-    "disabled",
-    "--cuda-graph-backend-prefill",
-    "disabled",
+    *("--device", "cpu"),
+    *("--dtype", "float32"),
+    *("--host", "127.0.0.1"),
+    *("--page-size", str(PAGE_TOKENS)),
+    *("--max-total-tokens", "4096"),
+    *("--max-running-requests", "8"),
+    *("--attention-backend", "torch_native"),
+    *("--sampling-backend", "pytorch"),
+    *("--grammar-backend", "none"),
+    *("--cuda-graph-backend-decode", "disabled"),
+    *("--cuda-graph-backend-prefill", "disabled"),
     "--sleep-on-idle",
 ]
 """The flags of a small server on any CPU."""
@@ -119,18 +109,20 @@ USED: Final = {
     "utils",
     "__init__",
 }
-UNUSED: Final = sorted({each.stem for each in MODELS.glob("*.py")} - USED)
-os.environ.update(QUIET, SGLANG_DISABLED_MODEL_ARCHS=",".join(UNUSED))  # before SGLang is imported
+UNUSED: Final = sorted({path.stem for path in MODELS.glob("*.py")} - USED)
+"""SGLang would import these model files too, which slows its start."""
+os.environ.update(QUIET, SGLANG_DISABLED_MODEL_ARCHS=",".join(UNUSED))  # Before SGLang is imported.
 
 IMPORTER.set_forkserver_preload(IMPORTED)
 
 
 def serve(arguments: list[str], mistake: str) -> None:
-    """The main process of a server. mistake: the name of a module that injects a defect when it is
-    imported.
+    """The main process of a server.
+
+    mistake: the name of a module that injects a defect when it is imported.
     """
     ranks = math.prod(flag(arguments, f"--{name}-size") for name in ("tp", "pp", "dp"))
-    if ranks > 1:  # else there may be no more ranks than sockets
+    if ranks > 1:  # Without a binding, SGLang allows only one rank for each CPU socket.
         os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(["0-1"] * ranks)
     model = Path(arguments[arguments.index("--model-path") + 1])
     import_module("kvpoll.harness.servers.cpu_kernels").install(model, arguments)
@@ -149,27 +141,30 @@ def serve(arguments: list[str], mistake: str) -> None:
 
     Scheduler.run_batch = delayed(Scheduler.run_batch)
     kill_itself_when_parent_died()
-    # multiprocessing's replacement does not exist in uvicorn's workers
+    # The stdin that multiprocessing has put in its place does not exist in uvicorn's workers.
     sys.stdin = os.fdopen(0, closefd=False)
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = lambda *_, **__: None
     load_plugins()
-    if "mooncake" in arguments:  # it copies page numbers through pinned memory, which needs a GPU
+    if "mooncake" in arguments:  # It copies page numbers through pinned memory, which needs a GPU.
         from sglang.srt.disaggregation.mooncake.conn import MooncakeKVSender
 
         MooncakeKVSender.supports_host_tensor_indices = False
     try:
         run_server(prepare_server_args(arguments))
     finally:
-        # as SGLang's own main does; otherwise an error would wait for the children, and never be
-        # printed
+        # SGLang's own main does this too. Otherwise an error would wait for the children, and never
+        # be printed.
         kill_process_tree(os.getpid(), include_parent=False)
 
 
 class SGLang(Server):
-    """One SGLang server. name: "prefill", "decode", or "single" for one that does both. more:
-    arguments.
-    variables: added to its environment. has_tokenizer: whether it takes text as well as tokens.
+    """One SGLang server.
+
+    * name: "prefill", "decode", or "single" for one that does both.
+    * more: arguments.
+    * variables: added to its environment.
+    * has_tokenizer: whether it takes text as well as tokens.
     """
 
     LOADS: ClassVar = "/v1/loads"
@@ -199,30 +194,16 @@ class SGLang(Server):
             *more,
         ]
         node = flag(more, "--node-rank", 0)
-        if flag(more, "--nnodes") > 1 and not node:
-            meeting = ["--dist-init-addr", f"127.0.0.1:{free_port()}"]
-            arguments += meeting
-            for rank in range(1, flag(more, "--nnodes")):
-                others = [*more, *meeting, "--node-rank", str(rank)]
-                self.nodes.append(
-                    SGLang(
-                        name,
-                        model,
-                        folder,
-                        others,
-                        options,
-                        mistake,
-                        variables,
-                        launch,
-                        has_tokenizer,
-                    )
-                )
-        self.start(
-            serve,
-            arguments,
-            {"KVPOLL_OPTIONS": json.dumps(on_node(options, node)), **(variables or {})},
-            mistake,
-        )
+        node_count = flag(more, "--nnodes")
+        if node_count > 1 and node == 0:
+            rendezvous = ["--dist-init-addr", f"127.0.0.1:{free_port()}"]
+            arguments += rendezvous
+            same = (options, mistake, variables, launch, has_tokenizer)
+            for rank in range(1, node_count):
+                of_node = [*more, *rendezvous, "--node-rank", str(rank)]
+                self.nodes.append(SGLang(name, model, folder, of_node, *same))
+        environment = {"KVPOLL_OPTIONS": json.dumps(on_node(options, node)), **(variables or {})}
+        self.start(serve, arguments, environment, mistake)
 
     def read_held(self, text: str) -> int:
         return sum(int(each["num_used_tokens"]) for each in json.loads(text)["loads"])
@@ -230,10 +211,10 @@ class SGLang(Server):
     async def complete(self, prompt: Tokens, count: int, **more: Any) -> dict[str, Any]:
         """POST to ``/generate``, and return the response. Raises Refused."""
         sampling = {"temperature": 0, "max_new_tokens": count, "ignore_eos": True}
-        found: dict[str, Any] = await self.post(
+        response: dict[str, Any] = await self.post(
             "/generate", {"input_ids": prompt, "sampling_params": sampling, **more}
         )
-        return found
+        return response
 
 
 class SGLangPair(Pair):
@@ -264,8 +245,13 @@ class SGLangPair(Pair):
         has_single: bool = True,
     ) -> None:
         super().__init__()
-        self.variables, self.arguments, self.has_single = variables, arguments or {}, has_single
-        self.model, self.folder, self.options, self.mistake = model, folder, options or {}, mistake
+        self.variables = variables
+        self.arguments = arguments or {}
+        self.has_single = has_single
+        self.model = model
+        self.folder = folder
+        self.options = options or {}
+        self.mistake = mistake
         port = free_port()
         self.bootstrap = f"127.0.0.1:{port}"
         self.backend = [
@@ -276,25 +262,27 @@ class SGLangPair(Pair):
         ]
         if has_single:
             self.third = self.start("single")
-        self.prefill, self.decode = self.start("prefill"), self.start("decode")
-        self._others: set[asyncio.Task[Any]] = set()
+        self.prefill = self.start("prefill")
+        self.decode = self.start("decode")
+        self._prefill_legs: set[asyncio.Task[Any]] = set()
 
     @classmethod
     def arguments_for(
         cls, prefill: Sizes, decode: Sizes, load_balance: str
     ) -> dict[str, list[str]] | None:
         """At most two ranks in each dimension. DP ranks are plain replicas of one TP rank."""
-        found = {"prefill": ["--load-balance-method", load_balance], "decode": []}
+        arguments = {"prefill": ["--load-balance-method", load_balance], "decode": []}
         for side, sizes in (("prefill", prefill), ("decode", decode)):
-            if sizes.cp > 1 or min(sizes.dp, sizes.pp) > 1:
+            if sizes.cp > 1 or (sizes.dp > 1 and sizes.pp > 1):
                 return None
-            for name, size in (
-                ("dp", sizes.dp),
-                ("pp", sizes.pp),
-                ("tp", sizes.tp if sizes.dp == 1 else 1),
-            ):
-                found[side] += [f"--{name}-size", "2"] * (size > 1)
-        return found
+            if sizes.dp > 1:
+                arguments[side] += ["--dp-size", "2"]
+                continue
+            if sizes.pp > 1:
+                arguments[side] += ["--pp-size", "2"]
+            if sizes.tp > 1:
+                arguments[side] += ["--tp-size", "2"]
+        return arguments
 
     @property
     def servers(self) -> list[Server]:
@@ -313,7 +301,7 @@ class SGLangPair(Pair):
         return self.tokens(await self.third.complete(prompt, count))
 
     def meeting(self, room: int | None = None) -> dict[str, Any]:
-        """The bootstrap fields of a request, by which its two sides find each other."""
+        """The bootstrap fields of a request, by which its two sides find each leg."""
         host, _, port = self.bootstrap.partition(":")
         number = random.getrandbits(62) if room is None else room
         return {"bootstrap_host": host, "bootstrap_port": int(port), "bootstrap_room": number}
@@ -321,42 +309,46 @@ class SGLangPair(Pair):
     async def answer(
         self, prompt: Tokens, count: int, room: int | None = None, **more: Any
     ) -> dict[str, Any]:
-        """Return decode's response, without waiting for prefill's. If prefill is unreachable or
-        rejects the request, raise at once. ``routed_dp_rank`` goes only to prefill.
+        """Return decode's response, without waiting for prefill's.
+
+        If prefill is unreachable or rejects the request, raise at once. ``routed_dp_rank`` goes
+        only to prefill.
         """
-        assert isinstance(self.prefill, SGLang) and isinstance(self.decode, SGLang)
-        more |= self.meeting(room)
-        sides = (self.prefill, more), (self.decode, more | {"routed_dp_rank": None})
-        other, answer = (
-            asyncio.create_task(side.complete(prompt, count, **fields)) for side, fields in sides
-        )
-        self._others.add(other)  # the event loop keeps only a weak reference
-        other.add_done_callback(self._forget)
+        assert isinstance(self.prefill, SGLang)
+        assert isinstance(self.decode, SGLang)
+        fields = more | self.meeting(room)
+        decode_fields = fields | {"routed_dp_rank": None}
+        prefill_leg = asyncio.create_task(self.prefill.complete(prompt, count, **fields))
+        decode_leg = asyncio.create_task(self.decode.complete(prompt, count, **decode_fields))
+        self._prefill_legs.add(prefill_leg)  # The event loop keeps only a weak reference.
+        prefill_leg.add_done_callback(self._forget)
         try:
-            await asyncio.wait((other, answer), return_when=asyncio.FIRST_COMPLETED)
-            if other.done() and isinstance(error := other.exception(), Unreached | Rejected):
-                if isinstance(error, Rejected) and "dp_conflict" in str(error) and "rid" in more:
-                    # only the router can tell decode, which looks elsewhere
-                    await self.abort("decode", more["rid"])
-                answer.cancel()
-                raise error
-            return await answer
+            await asyncio.wait((prefill_leg, decode_leg), return_when=asyncio.FIRST_COMPLETED)
+            error = prefill_leg.exception() if prefill_leg.done() else None
+            if not isinstance(error, Unreached | Rejected):
+                return await decode_leg
+            if isinstance(error, Rejected) and "dp_conflict" in str(error) and "rid" in fields:
+                # Decode waits for another DP rank, so only the router can notify it.
+                await self.abort("decode", fields["rid"])
+            decode_leg.cancel()
+            raise error
         except asyncio.CancelledError:
-            other.cancel()
-            answer.cancel()
+            prefill_leg.cancel()
+            decode_leg.cancel()
             raise
 
-    def _forget(self, other: asyncio.Task[Any]) -> None:
+    def _forget(self, leg: asyncio.Task[Any]) -> None:
         """Drop a finished request to prefill, and ignore its outcome."""
-        self._others.discard(other)
-        if not other.cancelled():
-            other.exception()
+        self._prefill_legs.discard(leg)
+        if not leg.cancelled():
+            leg.exception()
 
     async def abort(self, name: str, rid: str) -> None:
         server = self.prefill if name == "prefill" else self.decode
         await server.post("/abort_request", {"rid": rid})
 
     def tokens(self, answer: dict[str, Any]) -> Tokens:
-        if answer["meta_info"]["finish_reason"]["type"] == "abort":
-            raise Refused(answer["meta_info"]["finish_reason"]["message"].rpartition("): ")[2])
+        finish_reason = answer["meta_info"]["finish_reason"]
+        if finish_reason["type"] == "abort":
+            raise Refused(without_request_ids(finish_reason["message"]))
         return list(answer["output_ids"])

@@ -1,5 +1,4 @@
-"""Turns on what vLLM's CPU platform turns off or cannot import, so that more of its features run on
-any CPU.
+"""Turns on the features that vLLM's CPU platform turns off or cannot import.
 
 Scheduling, block pools and the connector interface stay vLLM's own.
 """
@@ -51,8 +50,9 @@ def install(arguments: Sequence[str]) -> None:
 
 
 def import_text_model(module: str) -> ModuleType:
-    """Import a model's module that needs torchvision, which does not load beside the CPU build,
-    only for images.
+    """Import a model's module without torchvision, which it needs only for images.
+
+    torchvision does not load beside the CPU build.
     """
     missing = ("torchvision", "torchvision.transforms", "torchvision.transforms.v2")
     sys.modules.update(dict.fromkeys(missing, mock.MagicMock()))
@@ -64,8 +64,9 @@ def import_text_model(module: str) -> ModuleType:
 
 
 def _inspect_models_in_this_process() -> None:
-    """To leave CUDA untouched, vLLM inspects a new kind of model in another interpreter, which
-    doubles the startup.
+    """Stop vLLM from inspecting a model in another interpreter, which doubles the startup.
+
+    It does so only to leave CUDA untouched.
     """
     registry: Any = import_module("vllm.model_executor.models.registry")
     registry._run_in_subprocess = lambda inspect: inspect()
@@ -100,8 +101,9 @@ def keep_nixl_unpinned() -> None:
 
 
 def _let_nixl_sleep() -> None:
-    """Make NIXL's progress thread wait for events. By default it spins, which takes a core from the
-    model.
+    """Make NIXL's progress thread wait for events.
+
+    By default it spins, which takes a core from the model.
     """
     bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
     make_agent = bindings.nixlAgent
@@ -126,9 +128,7 @@ def _keep_async_scheduling() -> None:
 
 
 def _add_uneven_collectives() -> None:
-    """Expert parallelism exchanges batches of unequal length, for which the CPU's communicator has
-    no calls.
-    """
+    """Give the CPU's communicator the calls for unequal batches that expert parallelism needs."""
     import torch
     from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
 
@@ -138,10 +138,9 @@ def _add_uneven_collectives() -> None:
         return found
 
     def all_gatherv(communicator: Any, own: Any, dim: int = 0, sizes: Any = None) -> Any:
-        ranks = of_all_ranks(
-            communicator, [each.clone() for each in (own if isinstance(own, list) else [own])]
-        )
-        joined = [torch.cat(parts, dim) for parts in zip(*ranks, strict=True)]
+        tensors = own if isinstance(own, list) else [own]
+        by_rank = of_all_ranks(communicator, [tensor.clone() for tensor in tensors])
+        joined = [torch.cat(parts, dim) for parts in zip(*by_rank, strict=True)]
         return joined if isinstance(own, list) else joined[0]
 
     def reduce_scatterv(communicator: Any, own: Any, dim: int = -1, sizes: Any = None) -> Any:
@@ -151,12 +150,14 @@ def _add_uneven_collectives() -> None:
         )
         return shares[communicator.rank_in_group]
 
-    CpuCommunicator.all_gatherv, CpuCommunicator.reduce_scatterv = all_gatherv, reduce_scatterv
+    CpuCommunicator.all_gatherv = all_gatherv
+    CpuCommunicator.reduce_scatterv = reduce_scatterv
 
 
 def _skip_foreign_experts() -> None:
-    """The CPU's kernel ignores ``expert_map``. So it gets local numbers, and no weight for another
-    rank's experts.
+    """Give the CPU's kernel local expert numbers, and a weight of 0 for another rank's experts.
+
+    It ignores ``expert_map``.
     """
     from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 
@@ -168,10 +169,8 @@ def _skip_foreign_experts() -> None:
         if expert_map is not None:
             topk_ids = expert_map.to(topk_ids.dtype)[topk_ids]
             is_foreign = topk_ids < 0
-            topk_ids, topk_weights = (
-                topk_ids.masked_fill(is_foreign, 0),
-                topk_weights.masked_fill(is_foreign, 0),
-            )
+            topk_ids = topk_ids.masked_fill(is_foreign, 0)
+            topk_weights = topk_weights.masked_fill(is_foreign, 0)
         return apply(
             experts, topk_ids=topk_ids, topk_weights=topk_weights, expert_map=expert_map, **more
         )
@@ -180,8 +179,9 @@ def _skip_foreign_experts() -> None:
 
 
 def _release_memory_in_sleep() -> None:
-    """As on a GPU, the KV cache keeps its addresses and loses its contents. Any access while it
-    sleeps is a crash.
+    """As on a GPU, the KV cache keeps its addresses and loses its contents.
+
+    Any access while it sleeps is a crash.
     """
     from vllm.distributed.kv_transfer import get_kv_transfer_group
     from vllm.platforms.cpu import CpuPlatform
@@ -191,8 +191,10 @@ def _release_memory_in_sleep() -> None:
 
     def protect(worker: Any, access: int) -> None:
         layers = worker.vllm_config.compilation_config.static_forward_context.values()
-        storage = next(each.kv_cache for each in layers if hasattr(each, "impl")).untyped_storage()
-        begin = -(-storage.data_ptr() // mmap.PAGESIZE) * mmap.PAGESIZE
+        attention = next(layer for layer in layers if hasattr(layer, "impl"))
+        storage = attention.kv_cache.untyped_storage()
+        # Only the pages that lie wholly inside the storage can be protected.
+        begin = (storage.data_ptr() + mmap.PAGESIZE - 1) // mmap.PAGESIZE * mmap.PAGESIZE
         end = (storage.data_ptr() + storage.nbytes()) // mmap.PAGESIZE * mmap.PAGESIZE
         pages = ctypes.c_void_p(begin), ctypes.c_size_t(end - begin)
         if libc.madvise(*pages, mmap.MADV_DONTNEED) or libc.mprotect(*pages, access):
@@ -206,7 +208,7 @@ def _release_memory_in_sleep() -> None:
         protect(worker, mmap.PROT_READ | mmap.PROT_WRITE)
         getattr(get_kv_transfer_group(), "restore_kv_caches", lambda: None)()
 
-    CpuPlatform.is_sleep_mode_available = CpuPlatform.is_cumem_allocator_available = lambda self: (
-        True
-    )
-    CPUWorker.sleep, CPUWorker.wake_up = sleep, wake_up
+    CpuPlatform.is_sleep_mode_available = lambda self: True
+    CpuPlatform.is_cumem_allocator_available = lambda self: True
+    CPUWorker.sleep = sleep
+    CPUWorker.wake_up = wake_up

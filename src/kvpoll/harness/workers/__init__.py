@@ -1,13 +1,12 @@
-"""The harness on real endpoints that the soak, attack, two-host and RDMA tests share.
+"""Child processes that a test drives through method calls, and what they usually run.
 
-==========
-==============================================================================================
-``worker`` a child process whose object is called through a pipe, optionally in another network
-namespace ``engine`` a minimal engine around one endpoint, which checks every byte of its pages
-``ports``  free ports for servers that start later ==========
-==============================================================================================
+Read in this order:
 
-Processes are started, paused and killed by ``cluster.child``, like those of ``kvpoll run --real``.
-The fuzzer and the conformance suites use ``worker`` too. Nothing here may import torch, simpy or
-scipy: the RDMA guest lacks them.
+* ``worker``: a child process whose object is called through a pipe, optionally in another network
+  namespace. It is started, paused and killed by ``cluster.child``.
+* ``engine``: a minimal engine around one endpoint, which checks every byte of its pages.
+* ``ports``: free ports for servers that start later.
+
+The fuzzer, the conformance suites and the soak, attack, two-host and RDMA tests share these.
+Nothing here may import torch, simpy or scipy, because the RDMA guest lacks them.
 """

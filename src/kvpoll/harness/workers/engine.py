@@ -1,5 +1,4 @@
-"""A minimal engine around one real endpoint: it takes requests through the public API and checks
-every byte.
+"""A minimal engine around one real endpoint, which uses the public API and checks every byte.
 
 Prefill fills each page with a word that names its request, plane and position in the prompt, and
 both sides compare the pages at Success. A free page holds ``FREE``, which is checked before its
@@ -18,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.api.endpoint import DecodeEndpoint, PrefillEndpoint
-from kvpoll.runtime.api.transfer import KVPoll
+from kvpoll.runtime.api.transfer import KVPoll, Transfer
 from kvpoll.runtime.pools.pool import KVPool, bytes_of
 from kvpoll.spec.trace import Pair
 
@@ -29,17 +28,21 @@ ABORT_CAUSE: Final = "scripted"
 """The failure cause of a request that is aborted because of its ``Script``."""
 
 Moment = Literal["admitted", "waiting", "given"]
-"""Right after admission; at WaitingForInput, before it has pages; right after its pages were sent
-or published.
+"""When a side aborts a request.
+
+* admitted: right after its admission.
+* waiting: at WaitingForInput, before it has pages.
+* given: right after its pages were sent or published.
 """
 
 
 class Script(NamedTuple):
     """What an engine does with one request.
 
-    pages: its length. chunks: into how many ``send`` calls prefill splits it. abort_at: when this
-        side aborts it.
-    is_held: it never gets pages, and so stays at WaitingForInput.
+    * pages: its length.
+    * chunks: the number of ``send`` calls in which prefill sends it.
+    * abort_at: when this side aborts it.
+    * is_held: it never gets pages, and so stays at WaitingForInput.
     """
 
     pages: int
@@ -51,9 +54,10 @@ class Script(NamedTuple):
 class Ended(NamedTuple):
     """A request has reached Success or Failed on this side.
 
-    failure: None at Success. t: ``time.monotonic()``. intact: at Success, for each page, whether
-        every byte is right.
-    has_row: decode has the request's aux row.
+    * failure: None at Success.
+    * t: ``time.monotonic()``.
+    * intact: at Success, for each page, whether every byte is right.
+    * has_row: decode has the request's aux row.
     """
 
     pair: Pair
@@ -76,8 +80,9 @@ class Over(NamedTuple):
 
 
 class Pages:
-    """The allocator and the contents of a pool in host memory. order: the free list at the start;
-    default ascending.
+    """Allocates, fills and checks the pages of a pool in host memory.
+
+    order: the initial order of the free list, which is otherwise ascending.
     """
 
     def __init__(self, pool: KVPool, order: Iterable[int] | None = None) -> None:
@@ -101,18 +106,19 @@ class Pages:
         self._words[:, pages] = self._prompt(pair, len(pages))
 
     def intact(self, pages: Sequence[int], pair: Pair) -> list[bool]:
-        """For each page, whether all its planes hold what ``fill`` writes for this request."""
-        return list(
-            map(bool, (self._words[:, pages] == self._prompt(pair, len(pages))).all(axis=(0, 2)))
-        )
+        """Return for each page whether it holds what ``fill`` writes for this request."""
+        is_word_right = self._words[:, pages] == self._prompt(pair, len(pages))
+        return [bool(is_right) for is_right in is_word_right.all(axis=(0, 2))]
 
     def written(self, pages: Sequence[int]) -> int:
-        """How many of these pages have a byte that differs from ``FREE``."""
-        return int((self._words[:, pages] != FREE).any(axis=(0, 2)).sum())
+        """Count the pages that have a byte which differs from ``FREE``."""
+        is_word_written = self._words[:, pages] != FREE
+        return int(is_word_written.any(axis=(0, 2)).sum())
 
     def _prompt(self, pair: Pair, count: int) -> NDArray[np.int64]:
-        """[planes, count, 1]. Distinct for rooms below 2**31, 256 attempts, 256 planes and 65,536
-        pages.
+        """Return the word for each plane and page of a prompt, in the shape [planes, count, 1].
+
+        The words are distinct for rooms below 2**31, 256 attempts, 256 planes and 65,536 pages.
         """
         room, attempt = pair
         planes, positions = np.ix_(np.arange(len(self._words)), np.arange(count))
@@ -132,12 +138,11 @@ class Request:
 
 
 class Engine:
-    """Drives the requests of one endpoint; ``step`` must be called again and again, as a ``Worker``
-    does.
+    """Drives the requests of one endpoint. Its owner calls ``step`` in a loop, as ``Worker`` does.
 
-    report: receives every ``Ended``, ``Overwritten`` and ``Over``. order: see ``Pages``.
-    wrong_pages: how many pages were not intact at Success, or were found overwritten when they were
-        allocated.
+    * report: receives every ``Ended``, ``Overwritten`` and ``Over``.
+    * order: see ``Pages``.
+    * wrong_pages: counts the pages that were wrong at Success, or overwritten while they were free.
     """
 
     def __init__(
@@ -146,22 +151,23 @@ class Engine:
         report: Callable[[Ended | Overwritten | Over], None],
         order: Iterable[int] | None = None,
     ) -> None:
-        self.endpoint, self.report = endpoint, report
+        self.endpoint = endpoint
+        self.report = report
         self.is_prefill = isinstance(endpoint, PrefillEndpoint)
         self.pages = Pages(endpoint.pool, order)
         self.requests: dict[Pair, Request] = {}
         self.wrong_pages = 0
 
     def admit_request(self, room: int, attempt: int | None, bootstrap: str, script: Script) -> None:
-        """Admit a request. Without an attempt number it is known here as (room, 0). Prefill ignores
-        ``bootstrap``.
+        """Admit a request. Prefill ignores ``bootstrap``.
+
+        A request without an attempt number is known here as (room, 0).
         """
-        endpoint = self.endpoint
-        transfer = (
-            endpoint.admit(room, attempt)
-            if isinstance(endpoint, PrefillEndpoint)
-            else endpoint.admit(room, bootstrap, attempt)
-        )
+        transfer: Transfer
+        if isinstance(self.endpoint, PrefillEndpoint):
+            transfer = self.endpoint.admit(room, attempt)
+        else:
+            transfer = self.endpoint.admit(room, bootstrap, attempt)
         self.requests[room, attempt or 0] = Request(transfer, script)
         if script.abort_at == "admitted":
             transfer.abort(ABORT_CAUSE)
@@ -174,7 +180,9 @@ class Engine:
     def step(self) -> None:
         """Poll every request once, and take its next step."""
         for pair, request in list(self.requests.items()):
-            transfer, script, poll = request.transfer, request.script, request.transfer.poll()
+            transfer = request.transfer
+            script = request.script
+            poll = transfer.poll()
             if request.has_ended:
                 self._clean_up(pair, request)
             elif poll in (KVPoll.Success, KVPoll.Failed):
@@ -191,30 +199,41 @@ class Engine:
         self.endpoint.close()
 
     def _begin(self, pair: Pair, request: Request) -> None:
-        transfer, script = request.transfer, request.script
+        """Allocate a request's pages, and send or publish them."""
+        script = request.script
         request.has_begun = True
-        pages = request.pages = self.pages.take(script.pages)
-        if overwritten := self.pages.written(pages):
+        request.pages = self.pages.take(script.pages)
+        if overwritten := self.pages.written(request.pages):
             self.wrong_pages += overwritten
             self.report(Overwritten(pair))
         if self.is_prefill:
-            self.pages.fill(pages, pair)
-            for chunk in range(script.chunks):
-                first, end = (len(pages) * each // script.chunks for each in (chunk, chunk + 1))
-                transfer.send(pages[first:end], last=end == len(pages))
+            self.pages.fill(request.pages, pair)
+            self._send_in_chunks(request)
         else:
-            transfer.publish(pages)
+            request.transfer.publish(request.pages)
         if script.abort_at == "given":
-            transfer.abort(ABORT_CAUSE)
+            request.transfer.abort(ABORT_CAUSE)
+
+    def _send_in_chunks(self, request: Request) -> None:
+        pages = request.pages
+        chunks = request.script.chunks
+        for chunk in range(chunks):
+            first = len(pages) * chunk // chunks
+            end = len(pages) * (chunk + 1) // chunks
+            request.transfer.send(pages[first:end], last=end == len(pages))
 
     def _end(self, pair: Pair, request: Request, poll: KVPoll) -> None:
-        transfer, has_succeeded = request.transfer, poll is KVPoll.Success
+        """Check the pages of a request that has succeeded, report its end, and release it."""
+        transfer = request.transfer
         request.has_ended = True
-        intact = self.pages.intact(request.pages, pair) if has_succeeded else []
-        self.wrong_pages += intact.count(False)
-        has_row = has_succeeded and not self.is_prefill and transfer.aux() is not None
-        failure = None if has_succeeded else transfer.failure or "failed"
-        self.report(Ended(pair, failure, time.monotonic(), intact, has_row))
+        if poll is KVPoll.Success:
+            intact = self.pages.intact(request.pages, pair)
+            self.wrong_pages += intact.count(False)
+            has_row = not self.is_prefill and transfer.aux() is not None
+            self.report(Ended(pair, None, time.monotonic(), intact, has_row))
+        else:
+            failure = transfer.failure or "failed"
+            self.report(Ended(pair, failure, time.monotonic(), intact=[], has_row=False))
         transfer.release()
 
     def _clean_up(self, pair: Pair, request: Request) -> None:

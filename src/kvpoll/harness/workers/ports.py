@@ -6,19 +6,19 @@ import contextlib
 import random
 import socket
 from collections import deque
-from itertools import filterfalse
 
 _promised: deque[int] = deque(maxlen=1000)
 """The ports that ``free_port`` has returned last. Their servers may not listen yet."""
 
 
 def free_port() -> int:
-    """A free loopback port below the ephemeral range, so that no client connection takes it. Raises
-    OSError.
+    """Return a free loopback port, or raise OSError.
+
+    It lies below the ephemeral range, so no client connection takes it before its server listens.
     """
-    for port in filterfalse(
-        _promised.__contains__, random.SystemRandom().sample(range(20_000, 32_000), 100)
-    ):
+    for port in random.SystemRandom().sample(range(20_000, 32_000), 100):
+        if port in _promised:
+            continue
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             _promised.append(port)

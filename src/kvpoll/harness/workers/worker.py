@@ -1,6 +1,4 @@
-"""A child process that serves method calls on one object, and can be paused, killed
-and restarted.
-"""
+"""A child process that serves method calls on one object, and can be paused and restarted."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ class WorkerEnded(RuntimeError):
 
 
 class CallFailed(RuntimeError):
-    """A method has raised an exception in a worker. traceback: the worker's, as text."""
+    """A method has raised an exception in a worker. ``traceback`` is the worker's, as text."""
 
     traceback = ""
 
@@ -46,13 +44,24 @@ class Place(NamedTuple):
     log: Path | None = None
 
 
-class Worker(Child):
-    """A ``Child`` with a pipe. Results and reports share that pipe, so receive all reports before a
-    ``call``.
+class _Call(NamedTuple):
+    """A method call on its way to a worker."""
 
-    name: used in errors. limit_s: the longest wait for a result or a report, or None. fork: see
-        ``Child``.
-    step_s: the longest pause between two calls of the served object's ``step``.
+    method: str
+    arguments: tuple[Any, ...]
+    keywords: dict[str, Any]
+    wants_result: bool
+
+
+class Worker(Child):
+    """A ``Child`` with a pipe to its parent.
+
+    Results and reports share that pipe, so receive all reports before a ``call``.
+
+    * name: what errors call it.
+    * limit_s: the longest wait for a result or a report, or None.
+    * step_s: the longest pause between two calls of the served object's ``step``.
+    * fork: see ``Child``.
     """
 
     def __init__(
@@ -64,37 +73,37 @@ class Worker(Child):
         fork: Callable[[], int] | None = None,
     ) -> None:
         super().__init__(fork)
-        self.name, self.place, self.limit_s, self.step_s = name, place or Place(), limit_s, step_s
+        self.name = name
+        self.place = place or Place()
+        self.limit_s = limit_s
+        self.step_s = step_s
         self.pipe: Connection | None = None
 
     def start(self, build: Callable[..., Any], *arguments: Any, explains: bool = False) -> None:
-        """Start a process that calls ``build(report, *arguments)``, without waiting for it.
-        Everything is pickled.
+        """Start a process that calls ``build(report, *arguments)``, and do not wait for it.
 
         If ``build`` returns None, the process ends. Otherwise it serves calls on the returned
         object until the pipe is closed. If the object has them, its ``step`` runs between calls and
-        its ``close`` at the end.
+        its ``close`` at the end. Arguments and results are pickled.
 
         explains: an exception in ``build`` or ``step`` becomes the failure of the next call.
         """
-        self.connect(_serve_or_explain if explains else _serve, self.step_s, build, arguments)
+        main = _serve_or_explain if explains else _serve
+        self.connect(main, self.step_s, build, arguments)
 
     def connect(self, main: Callable[..., None], *arguments: Any) -> None:
-        """Start a process that calls ``main(pipe, *arguments)``, for an exchange that is not made
-        of calls.
-        """
-        # the fuzzer replaces the ``socket`` module's, which ``Pipe`` would use
-        ends = _socket.socketpair()
-        for end in ends:
-            end.setblocking(True)
-        self.pipe, theirs = (Connection(end.detach()) for end in ends)
-        place = (
-            self.place
-            if self.fork
-            else self.place._replace(environment=dict(self.place.environment or os.environ))
-        )
-        with theirs:
-            self.begin(place.log, _run, theirs, place, main, arguments)
+        """Start a process that calls ``main(pipe, *arguments)``, and uses the pipe as it likes."""
+        # ``Pipe`` would use ``socket.socketpair``, which the fuzzer replaces.
+        own_end, child_end = _socket.socketpair()
+        own_end.setblocking(True)
+        child_end.setblocking(True)
+        self.pipe = Connection(own_end.detach())
+
+        place = self.place
+        if self.fork is None:
+            place = place._replace(environment=dict(place.environment or os.environ))
+        with Connection(child_end.detach()) as child_pipe:
+            self.begin(place.log, _run, child_pipe, place, main, arguments)
 
     def send(self, message: Any) -> None:
         """Send a message. If the process has ended, ``receive`` reports that."""
@@ -103,25 +112,28 @@ class Worker(Child):
             self.pipe.send(message)
 
     def post(self, method: str, *arguments: Any) -> None:
-        """Call a method without waiting, unless the process is down. An exception in the method
-        ends the process.
+        """Call a method without waiting for it, unless the process is down.
+
+        An exception in the method ends the process.
         """
         if self.pipe is not None:
-            self.pipe.send((method, arguments, {}, False))
+            self.pipe.send(_Call(method, arguments, {}, wants_result=False))
 
     def call(self, method: str, /, *arguments: Any, **named: Any) -> Any:
-        """Call a method and return its result. Raises CallFailed if the method raises, and what
-        ``receive`` does.
+        """Call a method, and return its result.
+
+        Raises CallFailed if the method raises an exception, and otherwise what ``receive`` does.
         """
-        self.send((method, arguments, named, True))
+        self.send(_Call(method, arguments, named, wants_result=True))
         result = self.receive(method)
         if isinstance(result, Exception):
             raise result
         return result
 
     def expect(self, method: str, /, *arguments: Any, **named: Any) -> Any:
-        """``call`` in a conformance suite: it is an AssertionError if the method raises, blocks or
-        ends the process.
+        """Like ``call``, but raise AssertionError if the method raises, blocks or ends the process.
+
+        In a conformance suite, each of these is a defect of the code under test.
         """
         try:
             return self.call(method, *arguments, **named)
@@ -137,8 +149,9 @@ class Worker(Child):
         raise AssertionError(problem)
 
     def receive(self, during: str = "its start") -> Any:
-        """The next report. Raises TimeoutError after ``limit_s``, or WorkerEnded; both name
-        ``during``.
+        """Return the next report.
+
+        Raises TimeoutError after ``limit_s``, or WorkerEnded. Their messages name ``during``.
         """
         assert self.pipe is not None, f"the {self.name} is down"
         if self.limit_s is not None and not self.pipe.poll(self.limit_s):
@@ -172,17 +185,17 @@ def enter_namespace(holder: int) -> None:
     second thread.
     """
     for kind in ("user", "net"):
-        theirs = Path(f"/proc/{holder}/ns/{kind}")
-        if not theirs.samefile(f"/proc/self/ns/{kind}"):
-            with theirs.open("rb") as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-                    raise OSError(
-                        ctypes.get_errno(), f"cannot enter the {kind} namespace of process {holder}"
-                    )
+        path = Path(f"/proc/{holder}/ns/{kind}")
+        if path.samefile(f"/proc/self/ns/{kind}"):
+            continue
+        with path.open("rb") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
+                problem = f"cannot enter the {kind} namespace of process {holder}"
+                raise OSError(ctypes.get_errno(), problem)
 
 
 def failure(during: str, error: BaseException) -> CallFailed:
-    """What the parent gets in the place of an exception, which may not be picklable."""
+    """Describe an exception for the parent. The exception itself may not be picklable."""
     failed = CallFailed(f"{during}: {error!r}")
     failed.traceback = "".join(traceback.format_exception(error))
     return failed
@@ -196,7 +209,7 @@ def _run(
         if place.namespace is not None:
             enter_namespace(place.namespace)
         if place.environment is not None:
-            os.environ.clear()  # it is the fork server's, which may have been started long ago
+            os.environ.clear()  # It is the fork server's, which may have been started long ago.
             os.environ.update(place.environment)
         os.chdir(place.folder or ".")
         main(pipe, *arguments)
@@ -208,33 +221,43 @@ def _run(
 def _serve(
     pipe: Connection, step_s: float, build: Callable[..., Any], arguments: tuple[Any, ...]
 ) -> None:
+    """Build the object, and serve calls on it until the pipe is closed."""
     served = build(pipe.send, *arguments)
-    while served is not None:
-        wait_s = step_s
-        while not hasattr(served, "step") or pipe.poll(wait_s):
-            try:
-                method, given, named, wants_result = pipe.recv()
-            except (EOFError, ConnectionError):
-                if hasattr(served, "close"):
-                    served.close()
-                return
-            try:
-                result = getattr(served, method)(*given, **named)
-            except Exception as error:
-                if not wants_result:
-                    raise
-                result = failure(method, error)
-            if wants_result:
-                pipe.send(result)
-            wait_s = 0.0
-        served.step()
+    if served is None:
+        return
+    wait_s = step_s
+    while True:
+        if hasattr(served, "step") and not pipe.poll(wait_s):
+            served.step()
+            wait_s = step_s
+            continue
+        try:
+            call = _Call(*pipe.recv())
+        except (EOFError, ConnectionError):
+            break
+        _execute(call, served, pipe)
+        wait_s = 0.0  # Step as soon as no further call is queued.
+    if hasattr(served, "close"):
+        served.close()
+
+
+def _execute(call: _Call, served: object, pipe: Connection) -> None:
+    try:
+        result = getattr(served, call.method)(*call.arguments, **call.keywords)
+    except Exception as error:
+        if not call.wants_result:
+            raise
+        result = failure(call.method, error)
+    if call.wants_result:
+        pipe.send(result)
 
 
 def _serve_or_explain(pipe: Connection, *arguments: Any) -> None:
+    """Like ``_serve``, but send the parent an exception that is raised outside a call."""
     try:
         _serve(pipe, *arguments)
     except Exception as error:
         pipe.send(failure("outside a call", error))
         with contextlib.suppress(EOFError, OSError):
-            while True:  # an exit with unread calls would reset the connection
+            while True:  # An exit with unread calls would reset the connection.
                 pipe.recv_bytes()

@@ -6,7 +6,7 @@ from support.fault_cases import fault_entry, kinds_of, topology_for
 from kvpoll.fuzzing.api import replay_all
 from kvpoll.fuzzing.case import Case, Fault, Request, Wait
 from kvpoll.harness.engine_run import serving, stage
-from kvpoll.harness.incident import SERVED, Result
+from kvpoll.harness.incident_result import SERVED, Result
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.inputs.faults import table
 from kvpoll.sim.inputs.scenario_text import write

@@ -20,7 +20,7 @@ from engines.support.asking import answered
 from engines.support.deployments import COUNT, PROMPTS, Models, served
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.engine_run import serving, stage
-from kvpoll.harness.incident import Result
+from kvpoll.harness.incident_result import Result
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.sglang import SGLang, SGLangPair
 

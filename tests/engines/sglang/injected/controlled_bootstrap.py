@@ -1,4 +1,4 @@
-"""Lets a test stop and start the bootstrap server of SGLang's prefill, through ``Remote`` in the
+"""Lets a test stop and start the bootstrap server of SGLang's prefill, through ``BootstrapControl`` in the
 folder of the trace.
 """
 

@@ -12,7 +12,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.manual_clock import ManualClock
 from support.waiting import until
 
-from kvpoll.harness.cluster.injection import Faults, Staged
+from kvpoll.harness.cluster.injection import Faults, HostFaults
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
@@ -31,11 +31,11 @@ def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
     with ManualClock() as clock, Stage(transport="tcp", numbers=SOON) as stage:
         stage.served()
         ends, faults = (stage.prefill, stage.decode), Faults()
-        staged = [Staged(end.host, lambda kind, **content: None) for end in ends]
+        staged = [HostFaults(end.host, lambda kind, **content: None) for end in ends]
 
         def change() -> None:
             for end, each in zip(ends, staged, strict=True):
-                end.do(each.order, "faults", faults.told(0.0))
+                end.do(each.execute, "faults", faults.snapshot(0.0))
 
         faults.severed.append((stage.prefill.node, stage.decode.node))
         change()

@@ -12,7 +12,7 @@ import pytest
 
 from kvpoll import sim
 from kvpoll.harness.incident import Incident
-from kvpoll.harness.real_run import Staging
+from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.workload import WorkloadFile
 from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.sim.simulator.run import Run
@@ -93,7 +93,7 @@ def test_named_fields_are_whole_prompts(tmp_path):
 
 @pytest.mark.slow
 def test_turns_wait_on_real_processes(tmp_path):
-    run = run_of(tmp_path, "aiperf", Staging, hostile_s=40)
+    run = run_of(tmp_path, "aiperf", RealRun, hostile_s=40)
     assert run().requests == 3 and min(pauses_s(run)) > PAUSE_S - 1e-3
 
 
