@@ -2,7 +2,7 @@
 
 Most of them apply to a client until it has shown a credential. A full port never refuses a new
 connection, because it cannot know yet whether that is a real peer. It closes an old one, so holding
-connections open locks nobody out. docs/deployment.md lists these numbers, and a test compares the
+connections open locks nobody out. docs/security.md lists these numbers, and a test compares the
 two.
 """
 

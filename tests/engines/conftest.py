@@ -52,6 +52,7 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]
     pair of its own.
     """
     from engines.support.asking import answered
+
     from kvpoll.harness.servers.server import prompt, running
 
     folder = tmp_path_factory.mktemp("shared")
@@ -61,6 +62,7 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]
         started = VLLMPair(model, folder)
     else:
         from engines.sglang.support.legs import ADMIN_KEY
+
         from kvpoll.harness.servers.sglang import SGLangPair
 
         flags = [*ADMIN_KEY, "--abort-on-priority-when-disabled"]

@@ -12,9 +12,6 @@ from typing import Any
 
 import pytest
 import zmq
-from support.raw_clients import RawClients, has_ended
-from support.waiting import until
-
 from integration.control_stage import (
     CALL_BOUND_S,
     PATIENCE_S,
@@ -26,6 +23,9 @@ from integration.control_stage import (
     numbered,
     read,
 )
+from support.raw_clients import RawClients, has_ended
+from support.waiting import until
+
 from kvpoll.runtime.control import socket_calls
 from kvpoll.runtime.control.incoming import (
     HELLO_BYTES,

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from integration.control_stage import PATIENCE_S, bodies, drops, making_planes, read
+
 from kvpoll.runtime.control.messages import Ping
 from kvpoll.runtime.control.plane import DROPPED, ControlPlane
 from kvpoll.spec.source import BadInput

@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 import pytest
-
 from integration.control_stage import (
     PATIENCE_S,
     bodies,
@@ -21,6 +20,7 @@ from integration.control_stage import (
     numbered,
     read,
 )
+
 from kvpoll.runtime.control.messages import (
     MESSAGE_BYTES_MAX,
     VERSION,

@@ -12,10 +12,10 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from integration.control_stage import CALL_BOUND_S, INTERVAL_S, MISSES, Watch
 from support import processes
 from support.waiting import until
 
-from integration.control_stage import CALL_BOUND_S, INTERVAL_S, MISSES, Watch
 from kvpoll.runtime.control.messages import Command, Goodbye, Missed, Ping, Pong, Reply
 from kvpoll.runtime.control.plane import CLOSE_BOUND_S, ControlPlane
 

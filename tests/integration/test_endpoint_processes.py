@@ -16,11 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import processes
-from support.manual_clock import ManualClock
-from support.slow_transports import SLOW as SLOWED
-from support.waiting import until
-
 from integration.endpoint_rank import (
     ALL,
     LAYOUT,
@@ -35,6 +30,11 @@ from integration.endpoint_rank import (
     served,
     start_rank,
 )
+from support import processes
+from support.manual_clock import ManualClock
+from support.slow_transports import SLOW as SLOWED
+from support.waiting import until
+
 from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.hosting import host

@@ -12,7 +12,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-
 from integration.engine_processes.stage import SOURCE, Stage
 
 SUITE = Path(__file__).parent / "engine_processes" / "conforming.py"

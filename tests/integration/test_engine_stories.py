@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import pytest
-
 from integration.engine_processes.stage import Rank, Stage
+
 from kvpoll.testing import TransportConformance
 
 ENVIRONMENT = {

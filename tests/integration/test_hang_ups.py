@@ -6,10 +6,10 @@ only warms it up.
 """
 
 import pytest
+from integration.endpoint_rank import ALL, LAYOUT, LIMIT_S, published, served, start_rank
 from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
 
-from integration.endpoint_rank import ALL, LAYOUT, LIMIT_S, published, served, start_rank
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 
 NUMBERS = {"heartbeat_interval_s": 3600, "heartbeat_retry_s": 0.2, "heartbeat_max_silent": 2}

@@ -9,8 +9,8 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-
 from integration.real_cluster import MOMENTS, Play
+
 from kvpoll.spec.trace import Marked, Resulted, Stepped
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.engine import EngineShape

@@ -11,8 +11,8 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-
 from integration.real_cluster import MOMENTS, Play
+
 from kvpoll.spec.trace import NodeStarted, Resulted, Stepped
 
 NEED_THE_SERVER = [("P0", "Bootstrapping"), ("D0", "Bootstrapping")]

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from integration.real_cluster import FAST, LAYOUT, MOMENTS, PAGE_TOKENS, Play
+
 from kvpoll.harness.cluster.pattern import is_corrupt
 from kvpoll.spec.trace import Fenced, Marked, PageTag, Released, WritePosted, WriteSettled
 from kvpoll.statemachine.ranks.engine import EngineShape

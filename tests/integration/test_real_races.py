@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import pytest
+from integration.real_cluster import protocol
 from support.real_runs import keeping_up
 
-from integration.real_cluster import protocol
 from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.trace import Admitted, Assigned

@@ -7,8 +7,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-
 from integration.real_cluster import FAST, Play, cut_connections, unread_bytes
+
 from kvpoll.spec.trace import Answered, Delivered, Marked, Sent
 
 

@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from integration.real_cluster import Play, listening, process_state
 from support import processes
 from support.waiting import until
 
-from integration.real_cluster import Play, listening, process_state
 from kvpoll.spec.source import BadInput
 
 

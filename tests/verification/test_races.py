@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from support import processes
 from support.markers import quick
+from verification.played_races import PROTOCOL, SCENARIOS, Played, expectation, play, play_changed
 
 from kvpoll.judge import Trace, judge
 from kvpoll.reports.drawing.races import FIGURES
@@ -28,7 +29,6 @@ from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import Profile
-from verification.played_races import PROTOCOL, SCENARIOS, Played, expectation, play, play_changed
 
 DRAWN = "main"
 """The scenario whose faults are drawn by seed; it is ten minutes long and has tests of its own."""

@@ -18,11 +18,11 @@ import pytest
 if find_spec("dynamo") is None:
     pytest.skip("needs Dynamo: make test-dynamo", allow_module_level=True)
 
-from support.waiting import until
-
 from engines.sglang.support.legs import metric, traced
 from engines.support.asking import counting, first_tokens
 from engines.support.dynamo_cluster import IS_VLLM, Frontend, Worker, single_answers, words
+from support.waiting import until
+
 from kvpoll.harness.servers.server import ServerGroup, prompt, running
 
 SERVED = [prompt(length) for length in (5, 33, 64, 127, 200, 301)]

@@ -14,10 +14,10 @@ import pytest
 if not (IS_VLLM := bool(find_spec("vllm"))) and not find_spec("sglang"):
     pytest.skip("needs an engine: make test-load-formats", allow_module_level=True)
 
-from safetensors.torch import load_file
-
 from engines.support.asking import answered
 from engines.support.load_formats import mistral, plain, sharded
+from safetensors.torch import load_file
+
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import prompt, running
 

@@ -3,7 +3,6 @@
 from importlib.util import find_spec
 
 import pytest
-
 from engines.support import patched_names
 
 ENGINE = next(filter(find_spec, ["vllm", "sglang"]), None)

@@ -10,6 +10,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from engines.sglang.pools.pools import HookedRank, describe, hybrid, linear_states, select_kvpoll
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
 from support.emulated_cuda.memory import backing
 from support.emulated_cuda.mutants import mutated
@@ -18,7 +19,6 @@ from support.emulated_cuda.torch_api import install
 from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
 
-from engines.sglang.pools.pools import HookedRank, describe, hybrid, linear_states, select_kvpoll
 from kvpoll.engines.sglang import backend, caches, hooks
 from kvpoll.runtime import BootstrapServer, KVPoll
 from kvpoll.testing.sglang_backends import Kvpoll

@@ -1,5 +1,5 @@
 """Wherever one SGLang server ends a request, the other ends it too. No router cancels anything, and
-the timeouts are SGLang's 300 s. The list of places is in docs/sglang.md.
+the timeouts are SGLang's 300 s. The list of places is in docs/sglang-reference.md.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
-from support.waiting import until
-
 from engines.sglang.support.legs import has_traced
 from engines.sglang.support.rejections import (
     ASKED,
@@ -36,6 +34,8 @@ from engines.sglang.support.rejections import (
     post,
     statuses,
 )
+from support.waiting import until
+
 from kvpoll.harness.servers.server import running
 from kvpoll.harness.servers.sglang import SGLangPair
 

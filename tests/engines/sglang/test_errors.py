@@ -23,10 +23,10 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import requests
-from support.waiting import until
-
 from engines.sglang.support.legs import ADMIN_KEY, administer, leg, metric
 from engines.support.asking import answered, is_free
+from support.waiting import until
+
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.runtime import Layout

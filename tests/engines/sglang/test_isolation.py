@@ -25,10 +25,10 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import requests
-from support.waiting import until
-
 from engines.sglang.support.legs import has_traced, leg, listening, metric
 from engines.support.asking import is_free
+from support.waiting import until
+
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import prompt
 from kvpoll.harness.servers.sglang import SGLangPair

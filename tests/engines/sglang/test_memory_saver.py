@@ -14,10 +14,10 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import requests
-from support.waiting import until
-
 from engines.sglang.support.legs import ADMIN_KEY, administer, half_sent, leg, load
 from engines.support.asking import alone, answered, is_free
+from support.waiting import until
+
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair
 from kvpoll.spec.adapters import ADAPTERS

@@ -20,10 +20,10 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import requests
-from support.waiting import until
-
 from engines.sglang.support.legs import leg, slow_down
 from engines.support.asking import alone, answered, is_free
+from support.waiting import until
+
 from kvpoll.harness.servers.server import Server, Tokens, prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair
 

@@ -22,10 +22,10 @@ if find_spec("sglang") is None:
 
 import psutil
 import requests
-from support.waiting import until
-
 from engines.sglang.support.legs import ADMIN_KEY, administer, listening, traced
 from engines.support.asking import answered, is_free
+from support.waiting import until
+
 from kvpoll.harness.servers.bootstrap import BootstrapControl
 from kvpoll.harness.servers.server import Server, prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair

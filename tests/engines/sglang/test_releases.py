@@ -28,6 +28,7 @@ if find_spec("sglang") is None:
 from engines.sglang.support.legs import ADMIN_KEY, administer
 from engines.support import claimed_amx, renamed_internals
 from engines.support.asking import answered
+
 from kvpoll.engines.sglang import hooks, plugin, releases
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.harness.servers.model import ROUNDING, shortfall

@@ -17,13 +17,13 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from support.markers import in_ci
-from support.waiting import until
-
 from engines.sglang.support import legs as sglang_legs
 from engines.sglang.support.legs import administer, traced
 from engines.support.asking import alone, answered, is_free
 from engines.support.page_bytes import SEEN, compare_pages
+from support.markers import in_ci
+from support.waiting import until
+
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.incident_result import Result

@@ -20,11 +20,11 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import psutil
-from support.waiting import until
-
 from engines.sglang.support.legs import leg, slow_down
 from engines.sglang.support.models import gpt_oss
 from engines.support.asking import alone, answered, is_free
+from support.waiting import until
+
 from kvpoll.harness.servers.server import Rejected, prompt, running
 from kvpoll.harness.servers.sglang import PAGE_TOKENS, SGLangPair
 from kvpoll.spec.adapters import ADAPTERS

@@ -27,13 +27,13 @@ if find_spec("sglang") is None:
 
 import requests
 import torch
-from safetensors.torch import load_file
-from support.waiting import until
-
 from engines.sglang.support.legs import ADMIN_KEY, administer, leg, traced
 from engines.sglang.support.models import eagle, lora
 from engines.support.asking import answered, is_free
 from engines.support.repackaging import repackaged
+from safetensors.torch import load_file
+from support.waiting import until
+
 from kvpoll.engines.weights.stamps import Weights
 from kvpoll.engines.weights.tensors import Loaded
 from kvpoll.harness.servers.model import ROUNDING, make, shortfall

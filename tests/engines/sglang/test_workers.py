@@ -11,10 +11,10 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import requests
-from support.waiting import until
-
 from engines.sglang.support.rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses
 from engines.support.asking import answered
+from support.waiting import until
+
 from kvpoll.harness.servers.bootstrap import BootstrapControl
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import prompt, running

@@ -13,6 +13,7 @@ from typing import Any
 
 from engines.support.asking import answered, is_free
 from engines.support.page_probe import recorded
+
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import Pair, Server, Tokens, prompt, running
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 import requests
-
 from engines.sglang.support.legs import metric
 from engines.support.guides import MODEL, commands
+
 from kvpoll.harness.servers.server import Server, Tokens, run_python, running
 from kvpoll.harness.workers.ports import free_port
 

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import requests
+from engines.support.page_probe import recorded, rooms_in
 from huggingface_hub import try_to_load_from_cache
 
-from engines.support.page_probe import recorded, rooms_in
 from kvpoll.harness.servers.server import Server
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

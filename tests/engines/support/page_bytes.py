@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from engines.support.asking import alone, answered
+
 from kvpoll.harness.servers.server import DELAY, Pair, prompt
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer

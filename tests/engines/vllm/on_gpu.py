@@ -10,6 +10,10 @@ from functools import partial
 
 import pytest
 import torch
+from engines.vllm.deployments.test_caches import CASES, Case, folder, layout_of, wrong_layers  # noqa: F401
+from engines.vllm.support import cache_sets as sets
+from engines.vllm.support import models as vllm_models
+from engines.vllm.support import without_model as harness
 from support.emulated_cuda.memory import backing, bus_address
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
@@ -18,10 +22,6 @@ from support.nixl_double import OPTIONS, Library
 from vllm.model_executor.models import registry
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts
 
-from engines.vllm.deployments.test_caches import CASES, Case, folder, layout_of, wrong_layers  # noqa: F401
-from engines.vllm.support import cache_sets as sets
-from engines.vllm.support import models as vllm_models
-from engines.vllm.support import without_model as harness
 from kvpoll.engines.vllm.workers import PrefillWorker
 from kvpoll.harness.servers.server import prompt
 from kvpoll.runtime.pools.matching import mismatch

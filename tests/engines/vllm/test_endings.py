@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import requests
+from engines.support.asking import counting, is_free
 from support.waiting import until
 
-from engines.support.asking import counting, is_free
 from kvpoll.harness.servers.server import prompt
 
 pytestmark = pytest.mark.ci

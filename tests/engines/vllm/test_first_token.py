@@ -11,13 +11,13 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from engines.vllm.support import by_token as vllm_by_token
+from engines.vllm.support.sampling import SamplingEngine
+from engines.vllm.support.without_model import Pair
 from support.waiting import until
 from vllm import SamplingParams
 from vllm.v1.core.sched.interface import PauseState
 
-from engines.vllm.support import by_token as vllm_by_token
-from engines.vllm.support.sampling import SamplingEngine
-from engines.vllm.support.without_model import Pair
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import releases, snapshots, token_decode
 from kvpoll.harness.servers.server import prompt

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 import requests
 import torch
-from support.waiting import until
-
 from engines.support.asking import counting, is_free
 from engines.support.images import chat, make_seeing
 from engines.vllm.support.dropped_keys import drops, without
+from support.waiting import until
+
 from kvpoll.engines.vllm import prompts
 from kvpoll.engines.vllm.params import MediaItem
 from kvpoll.harness.servers.server import WORDS, Refused, Tokens, prompt, running

@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 import requests
-from support.waiting import until
-
 from engines.support.asking import alone, answered, is_free, settled_transfers
 from engines.support.deployments import MODELS
 from engines.vllm.test_timeouts import ask_decode, fault, paused
+from support.waiting import until
+
 from kvpoll.fuzzing.vllm.connectors import PARTNER
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import Server, Tokens, prompt, running

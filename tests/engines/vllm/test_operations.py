@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 import requests
-from support import processes
-from support.waiting import until
-
 from engines.support.asking import alone, answered, counting, is_free, settled_transfers
 from engines.support.guides import commands
 from engines.vllm.support.sidecar import NUMBERS, sidecar
+from support import processes
+from support.waiting import until
+
 from kvpoll.harness.servers.server import Launch, Server, Tokens, prompt, running
 from kvpoll.harness.servers.vllm import VLLM, VLLMPair
 

@@ -17,14 +17,14 @@ from unittest import mock
 
 import pytest
 import vllm
+from engines.vllm.support import cache_sets as sets
+from engines.vllm.support.without_model import LIMIT_S, Engine
 from support.waiting import until
 from vllm.model_executor.layers.attention import Attention
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine import EngineCoreRequestType, FinishReason
 from vllm.v1.request import RequestStatus
 
-from engines.vllm.support import cache_sets as sets
-from engines.vllm.support.without_model import LIMIT_S, Engine
 from kvpoll.engines import identity
 from kvpoll.fuzzing.vllm.connectors import PARTNER
 from kvpoll.harness.servers.server import Tokens, prompt

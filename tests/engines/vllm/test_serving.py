@@ -15,9 +15,9 @@ from typing import Any
 from unittest import mock
 
 import pytest
-
 from engines.support.asking import alone, answered, counting, is_free
 from engines.support.page_bytes import SEEN, compare_pages
+
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.incident_result import RIGHT, Result

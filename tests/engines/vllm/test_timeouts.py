@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 import requests
+from engines.support.asking import alone, answered, counting, is_free
 
 import kvpoll
-from engines.support.asking import alone, answered, counting, is_free
 from kvpoll.harness.servers.server import Refused, Server, Tokens, prompt
 from kvpoll.harness.servers.vllm import BLOCK
 from kvpoll.harness.servers.vllm import VLLMPair as Pair

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 import requests
-from safetensors.torch import load_file, save_file
-from support.waiting import until
-
 from engines.support.asking import alone, answered, is_free
 from engines.support.repackaging import repackaged
 from engines.vllm.support import models as vllm_models
+from safetensors.torch import load_file, save_file
+from support.waiting import until
+
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import Refused, Server, Tokens, prompt, running
 from kvpoll.harness.servers.vllm import VLLMPair

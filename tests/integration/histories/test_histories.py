@@ -9,6 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
+from integration.histories.history_player import play
 from support.histories import (
     DEPLOYMENTS,
     FAILOVER_STEPS,
@@ -18,8 +19,6 @@ from support.histories import (
     overlaps,
     schedule,
 )
-
-from integration.histories.history_player import play
 
 HERE = Path(__file__).parent
 REUSE_WAIT_S = 1

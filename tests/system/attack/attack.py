@@ -16,7 +16,6 @@ import time
 from pathlib import Path
 
 from support import processes
-
 from system.attack.attack_stage import AT_END
 
 LIMIT_S = 180

@@ -10,13 +10,6 @@ from dataclasses import replace
 
 import numpy as np
 from support.waiting import until
-
-from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transports import make
-from kvpoll.runtime.transports.interface import PENDING, Copies, Region, Tag
-from kvpoll.runtime.transports.shm import ShmTransport
-from kvpoll.runtime.transports.tcp import wire as tcp_wire
-from kvpoll.spec.vocabulary import Incarnation
 from system.attack import attack_stage as stage
 from system.attack.attack_stage import (
     AT_END,
@@ -29,6 +22,13 @@ from system.attack.attack_stage import (
     reaches,
     ready,
 )
+
+from kvpoll.runtime import KVPoll
+from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.interface import PENDING, Copies, Region, Tag
+from kvpoll.runtime.transports.shm import ShmTransport
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
+from kvpoll.spec.vocabulary import Incarnation
 
 PAGES = range(32)
 PROXY = "127.0.0.9"

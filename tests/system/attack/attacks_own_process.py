@@ -14,13 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from support.waiting import until
+from system.attack import attack_stage as stage
+from system.attack.attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request
 
 from kvpoll.runtime import DecodeTransfer, KVPoll, Layout
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system import wakeups
-from system.attack import attack_stage as stage
-from system.attack.attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request
 
 LONG = Layout((0,), pages=50_000, page_tokens=1, heads=1, head_dim=8, rows=8)
 

@@ -9,12 +9,6 @@ from pathlib import Path
 from unittest import mock
 
 from support.waiting import until
-
-from kvpoll.runtime import KVPoll, Sizes
-from kvpoll.runtime.control.messages import Abort, Pong
-from kvpoll.runtime.control.plane import FILES_A_PEER, ControlPlane
-from kvpoll.runtime.system.own_host import own_secret
-from kvpoll.spec.vocabulary import Incarnation
 from system.attack import attack_stage as stage
 from system.attack.attack_stage import (
     SMALL,
@@ -27,6 +21,12 @@ from system.attack.attack_stage import (
     reaches,
     request,
 )
+
+from kvpoll.runtime import KVPoll, Sizes
+from kvpoll.runtime.control.messages import Abort, Pong
+from kvpoll.runtime.control.plane import FILES_A_PEER, ControlPlane
+from kvpoll.runtime.system.own_host import own_secret
+from kvpoll.spec.vocabulary import Incarnation
 
 FOUR_ROWS = {"layout": replace(SMALL, rows=4), "transport": "tcp"}
 

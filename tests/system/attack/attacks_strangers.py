@@ -14,14 +14,6 @@ import numpy as np
 import zmq
 from support import processes
 from support.waiting import until
-
-from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
-from kvpoll.runtime.control import messages
-from kvpoll.runtime.system.own_host import own_token
-from kvpoll.runtime.system.port_limits import BOOTSTRAP
-from kvpoll.runtime.transports.tcp import wire as tcp_wire
-from kvpoll.runtime.transports.writing import descriptors
-from kvpoll.spec.vocabulary import Incarnation
 from system.attack import attack_stage as stage
 from system.attack.attack_stage import (
     AT_END,
@@ -34,6 +26,14 @@ from system.attack.attack_stage import (
     new_server,
     ready,
 )
+
+from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
+from kvpoll.runtime.control import messages
+from kvpoll.runtime.system.own_host import own_token
+from kvpoll.runtime.system.port_limits import BOOTSTRAP
+from kvpoll.runtime.transports.tcp import wire as tcp_wire
+from kvpoll.runtime.transports.writing import descriptors
+from kvpoll.spec.vocabulary import Incarnation
 
 
 def keyless(kind):

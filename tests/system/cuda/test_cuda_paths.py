@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from support.emulated_cuda import driver
 from support.waiting import until
-
 from system.cuda.cuda_ranks import (
     FABRIC,
     LAYOUT,

@@ -11,9 +11,6 @@ from typing import NamedTuple
 import pytest
 from support.emulated_cuda import driver
 from support.waiting import until
-
-from kvpoll.engines import library_settings
-from kvpoll.runtime.transports.agents.libraries import library_of
 from system.cuda.cuda_ranks import (
     FABRIC,
     LAYOUT,
@@ -23,6 +20,9 @@ from system.cuda.cuda_ranks import (
     with_a_nic,
     with_nvlink_between_nodes,
 )
+
+from kvpoll.engines import library_settings
+from kvpoll.runtime.transports.agents.libraries import library_of
 
 pytestmark = [
     pytest.mark.engines,

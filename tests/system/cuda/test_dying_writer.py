@@ -7,10 +7,10 @@ import time
 import pytest
 from support.emulated_cuda import driver
 from support.waiting import until
+from system.cuda.cuda_ranks import Cluster, on_another_machine, outcome, paths
 
 from kvpoll.harness.workers.engine import Script
 from kvpoll.runtime.transports.agents import agent_peer
-from system.cuda.cuda_ranks import Cluster, on_another_machine, outcome, paths
 
 pytestmark = [
     pytest.mark.engines,

@@ -9,7 +9,6 @@ import subprocess
 
 import pytest
 from support.emulated_cuda import driver
-
 from system.cuda.cuda_ranks import LAYOUT, Cluster, paths
 
 pytestmark = [

@@ -7,7 +7,6 @@ from typing import NamedTuple
 import pytest
 from support.emulated_cuda import driver
 from support.waiting import until
-
 from system.cuda.cuda_ranks import NUMBERS, Cluster, on_another_machine, paths, with_a_nic
 
 pytestmark = [

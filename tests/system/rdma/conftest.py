@@ -52,9 +52,9 @@ def fork_server() -> Iterator[None]:
     loopback for them.
     """
     from support.host_network import Namespace
+    from system.rdma.fabric import LOGS
 
     from kvpoll.harness.cluster.child import PRELOAD, Child
-    from system.rdma.fabric import LOGS
 
     loopback = Namespace("unshare", "-rn")
     loopback.sh("ip link set lo up")

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from support import host_engine, waiting
 from support.host_network import Host, Network
+from system.rdma.fabric import LOGS, NICS, switch
 
 from kvpoll.harness.workers.worker import Report
 from kvpoll.runtime import (
@@ -26,7 +27,6 @@ from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.transports.nixl import agent as nixl
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.mapping import Sizes
-from system.rdma.fabric import LOGS, NICS, switch
 
 NUMBERS = {
     "heartbeat_interval_s": 2, "heartbeat_max_failure": 2, "heartbeat_max_silent": 8, "drain_timeout_s": 2,

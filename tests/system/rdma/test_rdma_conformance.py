@@ -6,6 +6,8 @@ from typing import Any, ClassVar
 
 import pytest
 from support import host_engine
+from system.rdma.fabric import LOGS, NEEDS_SWITCH, NICS, packets, switch
+from system.rdma.rdma_hosts import tune_nixl
 
 from kvpoll.harness.workers.worker import Place, Report, Worker, WorkerEnded, enter_namespace
 from kvpoll.runtime.transports import make
@@ -17,8 +19,6 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing import TransportConformance
 from kvpoll.testing.conformance import OWNER, WRITER
 from kvpoll.testing.party import Party
-from system.rdma.fabric import LOGS, NEEDS_SWITCH, NICS, packets, switch
-from system.rdma.rdma_hosts import tune_nixl
 
 FENCES = 50
 

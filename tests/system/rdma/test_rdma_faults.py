@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 from support.host_soak import settled, until
-
 from system.rdma.fabric import NEEDS_SWITCH, PACKET_BYTES_MAX, packets, switch
 from system.rdma.rdma_hosts import NUMBERS, WHOLE, Engine, Group, RdmaNetwork
 

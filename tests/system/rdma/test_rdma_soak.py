@@ -1,7 +1,6 @@
 """The two-host soak over RDMA: processes are killed, paused and cut off in the middle of writes."""
 
 from support.host_soak import Pace, soak
-
 from system.rdma.fabric import NEEDS_SWITCH, TRANSPORTS, packets
 from system.rdma.rdma_hosts import NUMBERS, RdmaNetwork
 

@@ -34,6 +34,17 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from system.soak.hostile import damaged, deliver, whole
+from system.soak.soak_engine import (
+    REQUEST_BYTES,
+    Ready,
+    SoakEngine,
+    SoakServer,
+    Survey,
+    fate,
+    weight,
+)
+
 from kvpoll.harness.workers.engine import Ended, Over, Overwritten
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Place, Worker
@@ -52,16 +63,6 @@ from kvpoll.spec.trace import (
     Surveyed,
 )
 from kvpoll.spec.vocabulary import Incarnation
-from system.soak.hostile import damaged, deliver, whole
-from system.soak.soak_engine import (
-    REQUEST_BYTES,
-    Ready,
-    SoakEngine,
-    SoakServer,
-    Survey,
-    fate,
-    weight,
-)
 
 ROUTER, OUTAGE, CUT = "R", "bootstrap_amnesia", "message_drop"
 WINDOW, REUSED_SHARE, PROBES = 96, 0.05, 16

@@ -24,6 +24,7 @@ import numpy as np
 import pytest
 import zmq
 from support.waiting import until
+from system.soak.hostile import damaged, deliver, whole
 
 from kvpoll.runtime import (
     BootstrapServer,
@@ -35,7 +36,6 @@ from kvpoll.runtime import (
 )
 from kvpoll.runtime.control import messages, socket_setup
 from kvpoll.spec.protocol import load
-from system.soak.hostile import damaged, deliver, whole
 
 LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
 LIMIT_S = 60.0

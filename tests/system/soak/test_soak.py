@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from system.soak import soak
+from system.soak.soak_engine import LAYOUT, PAGES_EACH, fate
 
 from kvpoll.harness.workers.engine import Pages
 from kvpoll.runtime import KVPool
-from system.soak import soak
-from system.soak.soak_engine import LAYOUT, PAGES_EACH, fate
 
 HOUSE = Path(__file__).resolve().parents[3]
 

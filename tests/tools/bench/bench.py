@@ -19,10 +19,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.commands.options import counted, open_to_write
-from kvpoll.commands.screen import HOLDS, Screen, plural
-from kvpoll.spec import RELEASE
-from kvpoll.spec.source import BadInput, nearest
 from tools.bench.campaigns import campaigns
 from tools.bench.end_to_end import serving
 from tools.bench.engines import busy_prefill, engines
@@ -40,6 +36,11 @@ from tools.bench.scheduler_cost import scheduler_cost
 from tools.bench.simulation import simulation
 from tools.bench.steps import steps
 from tools.bench.transfers import transfers
+
+from kvpoll.commands.options import counted, open_to_write
+from kvpoll.commands.screen import HOLDS, Screen, plural
+from kvpoll.spec import RELEASE
+from kvpoll.spec.source import BadInput, nearest
 
 PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "serving": serving,

@@ -8,10 +8,11 @@ from collections.abc import Iterable, Iterator
 from importlib.util import find_spec
 from typing import Final
 
+from tools.bench.measured import Rounds, Row
+
 from kvpoll.sim.campaigns.campaign import Record, played
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.campaigns.ray_campaign import connected, played_on_ray
-from tools.bench.measured import Rounds, Row
 
 SEEDS_PER_CORE: Final = 20
 WHAT: Final = "campaign on Ray"

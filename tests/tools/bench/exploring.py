@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from statistics import median
 from typing import Final
 
+from tools.bench.measured import Rounds, Row
+
 from kvpoll.reports.model_checking import tlc
 from kvpoll.spec.protocol import load
-from tools.bench.measured import Rounds, Row
 
 TITLE: Final = f"every order of a pair of ranks, {len(tlc.PROFILES)} profiles, {len(tlc.INVARIANTS)} invariants"
 

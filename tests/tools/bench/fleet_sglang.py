@@ -20,12 +20,12 @@ import numpy as np
 import torch.distributed as dist
 from sglang.srt.disaggregation import utils
 from sglang.srt.disaggregation.pp_consensus_store import PPConsensusStore
+from tools.bench.fleet_ranks import Remote, together, until
 
 from kvpoll.engines.sglang import releases, stages
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import KVPoll
 from kvpoll.testing.sglang_backends import BUILT_IN
-from tools.bench.fleet_ranks import Remote, together, until
 
 TOKENS, OPEN, TP, PP = 131_072, 4000, 8, 4
 

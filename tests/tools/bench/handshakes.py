@@ -30,6 +30,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from tools.bench import children
+from tools.bench.measured import ENGINES, Rounds, Row, highest_percentile, percentile
+
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -40,8 +43,6 @@ from kvpoll.runtime import (
 )
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from tools.bench import children
-from tools.bench.measured import ENGINES, Rounds, Row, highest_percentile, percentile
 
 SHAPES: Final = {
     "small": (range(4), Layout((0, 1), pages=1024, page_tokens=1, heads=1, head_dim=128, rows=256)),

@@ -24,6 +24,8 @@ from statistics import median
 from types import SimpleNamespace
 
 import numpy as np
+from tools.bench import children
+from tools.bench.measured import Rounds, Row, number
 
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier, is_finely_sliced
@@ -35,8 +37,6 @@ from kvpoll.runtime.transports.interface import DONE, Tag
 from kvpoll.runtime.transports.nixl import agent as nixl
 from kvpoll.runtime.transports.reading import proving_peer, samples
 from kvpoll.spec.vocabulary import Incarnation
-from tools.bench import children
-from tools.bench.measured import Rounds, Row, number
 
 ROOT = Path(__file__).resolve().parents[3]
 TOKENS, LAYERS, HEADS, HEAD_DIM = 8192, 80, 8, 128

@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-
 from tools.bench import children
 from tools.bench.measured import ENGINES, Rounds, Row
 from tools.bench.transfers import BATCH, LONELY

@@ -23,6 +23,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from tools.bench import children
+from tools.bench.measured import Rounds, Row
+
 from kvpoll.runtime import (
     BootstrapServer,
     DecodeEndpoint,
@@ -34,8 +37,6 @@ from kvpoll.runtime import (
 )
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from tools.bench import children
-from tools.bench.measured import Rounds, Row
 
 LAYOUT: Final = Layout((0, 1), pages=4, page_tokens=1, heads=1, head_dim=128, rows=4)
 PEERS: Final = (1, 10, 100, 500, 1000, 1001)

@@ -16,6 +16,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 import simpy
+from tools.bench.measured import Rounds, Row
 
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.sim.inputs.scenario import Scenario, Timing
@@ -24,7 +25,6 @@ from kvpoll.sim.inputs.workload import read_mooncake, synthetic
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.ranks.engine import EngineShape
-from tools.bench.measured import Rounds, Row
 
 DELAYS_S: Final = tuple(0.001 * 7919 * number % 1.0 + 0.001 for number in range(1, 98))
 """Delays in no order, so that SimPy's heap has to work."""

@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
+from tools.bench.measured import Rounds, Row
 from transitions import Machine
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import Machines, Room
-from tools.bench.measured import Rounds, Row
 
 FIRST_ROOM: Final = 1 << 62
 """Room numbers have 63 bits, so each is an object of its own; small ones would be shared."""

@@ -29,7 +29,6 @@ from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
-
 from tools.bench import children
 from tools.bench.measured import ENGINES, Rounds, Row
 

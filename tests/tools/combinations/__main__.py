@@ -8,10 +8,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from kvpoll.harness.servers.server import Refused
 from tools.combinations import pages, results
 from tools.combinations.run import DEPLOYMENTS, Runner
 from tools.combinations.table import rows_of
+
+from kvpoll.harness.servers.server import Refused
 
 
 def main():

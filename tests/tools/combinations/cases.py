@@ -6,9 +6,9 @@ import json
 from collections import defaultdict
 
 import requests
+from tools.day.fleet import at_once
 
 from kvpoll.harness.servers.server import Refused, prompt
-from tools.day.fleet import at_once
 
 COUNT = 5
 POOL_TOKENS = 1024

@@ -9,13 +9,13 @@ from importlib import import_module
 from itertools import count
 
 from support.release_source import LAST_COMMIT, LAST_VERSION, unpacked
-
-import kvpoll
-from kvpoll.harness.servers.server import Refused
 from tools.combinations import results
 from tools.combinations.cases import CHAT_TEMPLATE, Client, texts
 from tools.combinations.results import BUILT_IN, KVPOLL, LAST_RELEASE, OTHERS, RIGHT
 from tools.combinations.servers import CHECKS
+
+import kvpoll
+from kvpoll.harness.servers.server import Refused
 
 DEPLOYMENTS = {"vllm": "VLLMDeployment", "sglang": "SGLangDeployment"}
 AT_ONCE = 4

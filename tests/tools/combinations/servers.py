@@ -13,12 +13,12 @@ import requests
 from engines.support.asking import is_free
 from engines.support.page_probe import recorded, rooms_in
 from engines.support.routers import start_router
-
-from kvpoll.harness.servers.server import Refused, ServerGroup
-from kvpoll.harness.workers.ports import free_port
 from tools.combinations.cases import CASES
 from tools.combinations.results import KVPOLL
 from tools.combinations.table import SIDES
+
+from kvpoll.harness.servers.server import Refused, ServerGroup
+from kvpoll.harness.workers.ports import free_port
 
 
 class Deployment(ServerGroup, ABC):

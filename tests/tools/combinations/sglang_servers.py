@@ -1,12 +1,13 @@
 """SGLang's servers behind sglang-router."""
 
-from kvpoll.harness.servers.server import Launch
-from kvpoll.harness.servers.sglang import SGLang
 from tools.combinations import launch
 from tools.combinations.cases import POOL_TOKENS
 from tools.combinations.host_caches import LOADED, STORED
 from tools.combinations.results import BUILT_IN
 from tools.combinations.servers import Deployment
+
+from kvpoll.harness.servers.server import Launch
+from kvpoll.harness.servers.sglang import SGLang
 
 COMMON = f"--served-model-name tiny --max-total-tokens {POOL_TOKENS} --num-reserved-decode-tokens 32 --enable-metrics --grammar-backend xgrammar"
 HOST_CACHE = (

@@ -8,9 +8,6 @@ from contextlib import contextmanager, suppress
 from typing import ClassVar
 
 import requests
-
-from kvpoll.harness.servers.server import Launch, Refused
-from kvpoll.harness.servers.vllm import BLOCK, EXTRA, ROLES, VLLM
 from tools.combinations import launch
 from tools.combinations.cases import POOL_TOKENS, SAMPLES, texts, words
 from tools.combinations.host_caches import LOADED, STORED
@@ -18,6 +15,9 @@ from tools.combinations.results import BUILT_IN
 from tools.combinations.servers import Deployment
 from tools.day.fleet import at_once
 from tools.day.vllm_fleet import CONNECTORS
+
+from kvpoll.harness.servers.server import Launch, Refused
+from kvpoll.harness.servers.vllm import BLOCK, EXTRA, ROLES, VLLM
 
 SLOTS = 4
 COMMON = f"--num-gpu-blocks-override {POOL_TOKENS // BLOCK} --max-model-len 512 --max-num-batched-tokens 128 --max-num-seqs {SLOTS}"

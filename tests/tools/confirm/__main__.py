@@ -12,8 +12,9 @@ from collections import Counter
 from importlib import import_module
 from pathlib import Path
 
-from kvpoll.harness.servers.server import running
 from tools.confirm import CONTROL, COUNT
+
+from kvpoll.harness.servers.server import running
 
 
 async def counted(probe, pair, single, references):

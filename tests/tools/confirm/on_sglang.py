@@ -8,9 +8,9 @@ from kvpoll.harness.servers.sglang import SGLang, SGLangPair
 
 # isort: split
 from engines.sglang.support.models import SGLangModels
+from tools.confirm import CONTROL, COUNT, Deployment, outcome
 
 from kvpoll.harness.servers.server import prompt
-from tools.confirm import CONTROL, COUNT, Deployment, outcome
 
 TITLE = f"SGLang {version('sglang')}"
 VARIABLES = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": "30" for name in ("BOOTSTRAP", "WAITING")}

@@ -11,6 +11,7 @@ from importlib import import_module
 from kvpoll.harness.servers.vllm import ROLES, VLLM, VLLMPair, serve
 
 # isort: split
+from tools.confirm import CONTROL, COUNT, Deployment, outcome
 from vllm.version import __version__
 
 from kvpoll.fuzzing.vllm.catalogue import DECLARED
@@ -18,7 +19,6 @@ from kvpoll.fuzzing.vllm.declaration import HOST, Call, Site
 from kvpoll.fuzzing.vllm.transfer_connectors import side_channels
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import Launch, prompt
-from tools.confirm import CONTROL, COUNT, Deployment, outcome
 
 TITLE = f"vLLM {__version__}"
 FLAGS = ("--max-num-batched-tokens", "32", "--num-gpu-blocks-override", "200")

@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 
 from builders import day
-
 from tools.day.play import fleet_class, play
 
 

@@ -8,7 +8,6 @@ from contextlib import nullcontext, suppress
 from functools import partial
 
 from support.waiting import until
-
 from tools.day.fleet import SIDES, SLOTS
 
 IDLE_S, LONG_PAUSE_S = 125, 190

@@ -14,11 +14,11 @@ import requests
 from builders.day import ABORTED, RIGHT, WRONG, Episode
 from support.equal_cores import require_all_cores
 from support.release_source import LAST_COMMIT, LAST_VERSION, unpacked
-
-from kvpoll.harness.servers.server import prompt
 from tools.day import episodes
 from tools.day.fleet import LIMIT_S, at_once
 from tools.day.models import Models
+
+from kvpoll.harness.servers.server import prompt
 
 GAP_S, PROBE_S = 1.0, 1.0
 """Between two requests of the steady traffic, and between two probes of a URL."""

@@ -6,13 +6,13 @@ from typing import ClassVar
 
 import requests
 from engines.sglang.support.legs import ADMIN_KEY
+from tools.day import launch
+from tools.day.fleet import SIDES, SLOTS, Fleet
+from tools.day.models import ADAPTER
 
 from kvpoll.harness.servers.server import Launch
 from kvpoll.harness.servers.sglang import SGLang
 from kvpoll.harness.workers.ports import free_port
-from tools.day import launch
-from tools.day.fleet import SIDES, SLOTS, Fleet
-from tools.day.models import ADAPTER
 
 FLAGS = [
     *ADMIN_KEY, "--enable-lora", "--lora-backend", "torch_native", "--max-lora-rank", "8",

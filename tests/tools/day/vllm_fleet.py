@@ -5,13 +5,13 @@ with experts.
 from typing import ClassVar
 
 from support.waiting import until
+from tools.day import launch
+from tools.day.fleet import LIMIT_S, SIDES, SLOTS, Fleet
+from tools.day.models import ADAPTER
 
 from kvpoll.harness.servers.server import IMPORTER, Launch
 from kvpoll.harness.servers.vllm import IMPORTED, ROLES, VLLM
 from kvpoll.harness.workers.ports import free_port
-from tools.day import launch
-from tools.day.fleet import LIMIT_S, SIDES, SLOTS, Fleet
-from tools.day.models import ADAPTER
 
 FLAGS = [
     "--num-gpu-blocks-override", "200", "--max-num-batched-tokens", "256",

@@ -12,8 +12,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tools import generated
 from support.scripted import FAMILIES, cases
+from tools import generated
+from tools.mutation import aimed_scripts
+from tools.mutation.drawn_scripts import drawn_script
+from tools.mutation.retry_runs import crowded_room, failover_runs, retry_run
+from tools.mutation.small_runs import small_run
+from tools.mutation.trials import Check
 
 from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.explorer.explore import Limits, explore
@@ -24,11 +29,6 @@ from kvpoll.sim.simulator.run import Enough, Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, Profile, load
 from kvpoll.spec.trace import Stream, Violated
-from tools.mutation import aimed_scripts
-from tools.mutation.drawn_scripts import drawn_script
-from tools.mutation.retry_runs import crowded_room, failover_runs, retry_run
-from tools.mutation.small_runs import small_run
-from tools.mutation.trials import Check
 
 PROTOCOL = load()
 TESTS = Path(__file__).parents[2]

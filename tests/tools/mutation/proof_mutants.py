@@ -14,6 +14,8 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
+from tools.mutation.table_switches import IGNORE
+
 from kvpoll.proof.claims import CLAIMS
 from kvpoll.proof.induction import Induction
 from kvpoll.proof.results import TableRow
@@ -26,7 +28,6 @@ from kvpoll.spec.rows import IGNORED, Row
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.tables import Role
 from kvpoll.statemachine.machine import IllegalFact, Machine, RoomMachine
-from tools.mutation.table_switches import IGNORE
 
 BUNDLED = ("one-room-small", "chunks", "write-unsettled", "shared-room-small", "peer-restart-small")
 OWN = ("two-writers.toml", "two-destinations.toml")

@@ -14,7 +14,6 @@ from typing import Any
 
 from support.histories import DEPLOYMENTS, STEP_S, Deployment, histories, schedule
 from support.history_scenarios import ROOM, START_S, aimed, scenario_of
-
 from tools.mutation.small_runs import PASSIVE_ROUTER
 
 HISTORIES = histories()

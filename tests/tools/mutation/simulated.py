@@ -12,13 +12,13 @@ from functools import partial
 
 from support import part_models, proof_model
 from support.scripted import FAMILIES, cases
+from tools.mutation.invariant_checks import bundled
+from tools.mutation.trials import Check
 
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.outcomes.results import deviations
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import REFERENCE, load
-from tools.mutation.invariant_checks import bundled
-from tools.mutation.trials import Check
 
 PROTOCOL = load()
 DEFECTS = {"one-rank-frees-the-group": "group-release"}

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from tools.mutation.switches import Switches
+
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.rows import IGNORED, Row
 from kvpoll.spec.tables import Key, Role
-from tools.mutation.switches import Switches
 
 IGNORE = Row(guards=(), to="", end=IGNORED, cause="", updates=(), actions=())
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 from _pytest.runner import runtestprotocol
-
 from tools.mutation.trials import Check
 
 TESTS = Path(__file__).parents[2]

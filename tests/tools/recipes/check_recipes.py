@@ -13,10 +13,11 @@ from importlib.metadata import version
 from pathlib import Path
 from unittest.mock import patch
 
+from tools.recipes.recipe_files import Server, deployments
+
 from kvpoll.runtime import transports
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput
-from tools.recipes.recipe_files import Server, deployments
 
 PROGRESS_FILES = 200
 NOTHING_CHECKED = 3

@@ -15,12 +15,12 @@ from sglang.srt.arg_groups import pd_disaggregation_hook
 from sglang.srt.disaggregation.base.conn import StateType
 from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
+from tools.recipes import recipe_flags
+from tools.recipes.recipe_files import Server
 
 from kvpoll.engines import recipes
 from kvpoll.engines.sglang import backend, groups, plugin, support
 from kvpoll.spec.source import BadInput
-from tools.recipes import recipe_flags
-from tools.recipes.recipe_files import Server
 
 plugin.register()
 PARSER = argparse.ArgumentParser()

@@ -4,14 +4,14 @@ import json
 from collections.abc import Iterator
 from types import SimpleNamespace
 
+from tools.recipes import recipe_flags
+from tools.recipes.recipe_files import Server, Table
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from kvpoll.engines import recipes
 from kvpoll.engines.vllm import caches, internals, timeouts
 from kvpoll.spec.source import BadInput
-from tools.recipes import recipe_flags
-from tools.recipes.recipe_files import Server, Table
 
 PARSER = AsyncEngineArgs.add_cli_args(FlexibleArgumentParser())
 

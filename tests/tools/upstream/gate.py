@@ -11,6 +11,8 @@ import random
 from collections import Counter
 from pathlib import Path
 
+from tools.upstream.planting import SITES_MAX, Planter
+
 from kvpoll.fuzzing.case import deployment, late_starts
 from kvpoll.fuzzing.findings.causes import causes_of
 from kvpoll.fuzzing.findings.known import load_known
@@ -23,7 +25,6 @@ from kvpoll.fuzzing.searching.worker import Worker
 from kvpoll.fuzzing.system import namespace
 from kvpoll.fuzzing.targets import driver_of
 from kvpoll.spec.source import BadInput
-from tools.upstream.planting import SITES_MAX, Planter
 
 FILES = {
     "NixlConnector": r"/v1/nixl/.*(worker|scheduler)\.py",

@@ -49,7 +49,6 @@ class Bug(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     witness: Case | None = None
     no_witness: str = ""
     tuned: str = ""
-    found_by_0_6_0: bool = False
 
     def shown_in(self, violations):
         """Return the first of these lines that has the bug's symptom, or None."""

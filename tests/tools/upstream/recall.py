@@ -14,10 +14,10 @@ import subprocess
 import sys
 
 import msgspec
-
-from kvpoll.fuzzing.case import Case, count_disturbances, describe
 from tools.upstream import known_bugs, measured_search
 from tools.upstream.known_bugs import BUGS, ROOT, as_lines, in_release
+
+from kvpoll.fuzzing.case import Case, count_disturbances, describe
 
 STORE = ROOT / "reports" / "results" / "recall.json"
 PAGE = ROOT / "reports" / "results" / "recall.md"
@@ -108,10 +108,8 @@ def with_tables(page, results):
         if unsearched:
             counts += f" Not searched for: {unsearched}."
         lines += [f"## {heading}", "", counts, ""]
-        lines += [
-            "| Bug | Release with it, with the fix | CPU time | Found by 0.6.0 | Reported case |"
-        ]
-        lines += ["|---|---|---|---|---|", *map(row, bugs, searches), ""]
+        lines += ["| Bug | Release with it, with the fix | CPU time | Reported case |"]
+        lines += ["|---|---|---|---|", *map(row, bugs, searches), ""]
     lines += ["## Unscreened bugs that show after tuning", ""]
     lines += ["| Bug | Change to the fuzzer | Witness |", "|---|---|---|"]
     lines += [
@@ -137,8 +135,7 @@ def row(bug, search):
         phase = "sweep" if search["swept"] == search["cases"] else "after the sweep"
         result = f"{search['cpu_s']} s, {phase}"
         case = in_words(msgspec.convert(search["case"], Case))
-    earlier = "yes" if bug.found_by_0_6_0 else "no" if bug.group == "known" else "not run"
-    return f"| {title} | {releases} | {result} | {earlier} | {case} |"
+    return f"| {title} | {releases} | {result} | {case} |"
 
 
 def main(action, *words):

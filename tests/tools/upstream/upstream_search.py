@@ -12,7 +12,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
-
 from tools.upstream import measured_search
 from tools.upstream.upstream_races import RACES
 

@@ -15,6 +15,9 @@ import sys
 from pathlib import Path
 
 import msgspec
+from tools.upstream.measured_search import BUDGET_S
+from tools.upstream.upstream_races import RACES
+from tools.upstream.upstream_search import FOLDER, store, stored
 
 from kvpoll import sim
 from kvpoll.fuzzing.api import driver_of, replay, replay_all
@@ -23,9 +26,6 @@ from kvpoll.fuzzing.findings.finding import read_case
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec import invariants
 from kvpoll.spec.protocol import load
-from tools.upstream.measured_search import BUDGET_S
-from tools.upstream.upstream_races import RACES
-from tools.upstream.upstream_search import FOLDER, store, stored
 
 RELEASES = Path(sys.prefix) / "releases"
 SEEDS = 2

@@ -9,13 +9,13 @@ import json
 import re
 
 import pytest
+from unit.fuzzing import toy_engines
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.case import START_FAULTS, Case, Fault, Request, ingredients
 from kvpoll.fuzzing.generation.generator import generate
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
-from unit.fuzzing import toy_engines
 
 
 def words_for(name, tmp_path, *words):

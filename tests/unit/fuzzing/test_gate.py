@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 from support import processes
 from support.waiting import until
+from unit.fuzzing import toy_engines
+from unit.fuzzing.toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.api import replay_all
@@ -24,8 +26,6 @@ from kvpoll.fuzzing.findings.causes import Cause
 from kvpoll.fuzzing.findings.known import add_known
 from kvpoll.fuzzing.findings.markdown import report
 from kvpoll.testing import replay
-from unit.fuzzing import toy_engines
-from unit.fuzzing.toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
 
 FAILED = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
 ABORTED = Case(steps=(Request(), Wait(until="decode"), Abort("decode")))

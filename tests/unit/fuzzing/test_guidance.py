@@ -5,6 +5,8 @@ import sys
 from types import SimpleNamespace
 
 import pytest
+from unit.fuzzing.toy_engines import Correct, SmallBatches
+from unit.fuzzing.toy_recovery import LeaksInOneStep
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Setup, Wait, ingredients
@@ -14,8 +16,6 @@ from kvpoll.fuzzing.guidance.scope import Scope
 from kvpoll.fuzzing.guidance.tracer import Moment
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz
-from unit.fuzzing.toy_engines import Correct, SmallBatches
-from unit.fuzzing.toy_recovery import LeaksInOneStep
 
 NAME = f"{sys.modules[LeaksInOneStep.__module__].__file__}:LeaksInOneStep"
 FAILS = Fault("transfer_fail", "decode", 0.0), Request()

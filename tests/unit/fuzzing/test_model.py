@@ -6,12 +6,12 @@ import os
 from pathlib import Path
 
 import pytest
+from unit.fuzzing import toy_engines
 
 from kvpoll.fuzzing import limits
 from kvpoll.fuzzing.case import Case, Fault, Request, Setup
 from kvpoll.fuzzing.libraries import interface, mooncake, mooncake_store, mori, nixl
 from kvpoll.spec.source import BadInput
-from unit.fuzzing import toy_engines
 
 LIMITS_PAGE = Path(__file__).parents[3] / "docs/fuzz-limits.md"
 GENERATED = "<!-- The rest is generated: REWRITE=1 pytest tests/unit/fuzzing/test_model.py -->\n"

@@ -8,6 +8,7 @@ import subprocess
 from dataclasses import replace
 
 import pytest
+from unit.fuzzing import toy_engines
 
 from kvpoll.fuzzing.case import Case, Fault, Request, Wait
 from kvpoll.fuzzing.findings.causes import FAILED, Cause
@@ -15,7 +16,6 @@ from kvpoll.fuzzing.findings.markdown import report
 from kvpoll.fuzzing.searching.grouping import causes_as_variant, reading_order
 from kvpoll.fuzzing.system.namespace import isolated
 from kvpoll.testing import replay
-from unit.fuzzing import toy_engines
 
 FAILED_READ = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
 POISONED = Cause("R1", "P: _deferred_ack_poisoned_rooms", (FAILED, "transfer_fail"), code="")

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
+from unit.fuzzing import toy_engines
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.api import EngineCluster, Report, configured
@@ -15,7 +16,6 @@ from kvpoll.fuzzing.generation.disturbances import REQUEST, Healthy
 from kvpoll.fuzzing.generation.sweep import Sweep
 from kvpoll.fuzzing.searching.budget import Budget
 from kvpoll.fuzzing.searching.sweep_plan import SweepPlan
-from unit.fuzzing import toy_engines
 
 HEALTHY = Healthy(turns=3, calls=[("decode", "transfer")])
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
+from unit.proof.concrete import checked_step, induction_of
 
 from kvpoll import sim
 from kvpoll.proof.claims import CLAIMS, registry
@@ -17,7 +18,6 @@ from kvpoll.statemachine.machine import ABSENT, RoomMachine
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.states import Registry
 from kvpoll.statemachine.words import GUARDS
-from unit.proof.concrete import checked_step, induction_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.sim.outcomes.doubts.UncheckedWarning")
 

@@ -13,6 +13,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support import processes
+from unit.reports.drawn_traces import (
+    QUEUE,
+    STAGES,
+    Scribe,
+    happy,
+    late_write,
+    mended_pipeline,
+    stuck_pipeline,
+)
 
 from kvpoll.reports import (
     Panel,
@@ -31,15 +40,6 @@ from kvpoll.reports import (
 from kvpoll.reports.drawing.reading import Arrow, Bar, arrows, axes_of, findings, lane_order, lanes
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
-from unit.reports.drawn_traces import (
-    QUEUE,
-    STAGES,
-    Scribe,
-    happy,
-    late_write,
-    mended_pipeline,
-    stuck_pipeline,
-)
 
 # --- time -----------------------------------------------------------------------------------------
 

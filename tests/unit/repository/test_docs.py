@@ -150,9 +150,8 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
         )
         keys = set(endpoint.health())
     alerts = set(re.findall(r"alert: (\w+)", read("examples/prometheus-alerts.yml")))
-    assert {
-        name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))
-    } == metrics | keys | alerts
+    documented = first_column(read("docs/monitoring.md") + read("docs/metrics.md"))
+    assert {name.partition("{")[0] for name in documented} == metrics | keys | alerts
 
 
 HEADLINES = (

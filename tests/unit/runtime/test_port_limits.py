@@ -42,7 +42,7 @@ def test_among_many_hosts_the_oldest_connection_makes_room() -> None:
 
 
 def test_the_manual_states_the_limits() -> None:
-    manual = (Path(__file__).parents[3] / "docs/deployment.md").read_text(encoding="utf-8")
+    manual = (Path(__file__).parents[3] / "docs/security.md").read_text(encoding="utf-8")
     for name, limits in {
         "Control": CONTROL,
         "Bootstrap": BOOTSTRAP,

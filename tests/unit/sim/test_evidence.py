@@ -6,6 +6,8 @@ import string
 from pathlib import Path
 
 import pytest
+from unit.spec.invariants.invariant_traces import BOUNDS
+from unit.spec.invariants.test_invariant_stories import STORIES
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -17,8 +19,6 @@ from kvpoll.spec import trace
 from kvpoll.spec.evidence.rendering import KINDS, from_json
 from kvpoll.spec.invariants import judge
 from kvpoll.spec.protocol import load
-from unit.spec.invariants.invariant_traces import BOUNDS
-from unit.spec.invariants.test_invariant_stories import STORIES
 
 HERE = Path(__file__).parent
 

@@ -7,11 +7,6 @@ test_machine_any_facts.py.
 from __future__ import annotations
 
 import pytest
-
-from kvpoll.spec.protocol import parse
-from kvpoll.spec.source import BadInput, Source
-from kvpoll.spec.vocabulary import Action, Fact, Incarnation
-from kvpoll.statemachine import ABSENT, Local, RoomMachine
 from unit.statemachine.room_stories import (
     ABORT,
     FIRST,
@@ -28,6 +23,11 @@ from unit.statemachine.room_stories import (
     waiting_receiver,
     with_defect,
 )
+
+from kvpoll.spec.protocol import parse
+from kvpoll.spec.source import BadInput, Source
+from kvpoll.spec.vocabulary import Action, Fact, Incarnation
+from kvpoll.statemachine import ABSENT, Local, RoomMachine
 
 STOP_TIMERS = "CancelDeadline(bootstrap) CancelDeadline(transfer)"
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-
-from kvpoll.statemachine import ABSENT, Machines
 from unit.statemachine.room_stories import (
     PROTOCOL,
     REFERENCE,
@@ -15,6 +13,8 @@ from unit.statemachine.room_stories import (
     exposed,
     waiting_receiver,
 )
+
+from kvpoll.statemachine import ABSENT, Machines
 
 
 def test_a_receiver_that_succeeds() -> None:

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 import requests
-from support.waiting import until
-
 from engines.support.asking import answered
 from engines.support.deployments import COUNT, PROMPTS, Models, served
+from support.waiting import until
+
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.engine_run import serving, stage
 from kvpoll.harness.incident_result import Result

@@ -11,13 +11,13 @@ from importlib.metadata import version
 
 import pytest
 import requests
-from support.waiting import until
-
 from engines.sglang.injected.sglang_probe import compared, pieces_of
 from engines.sglang.support.legs import leg
 from engines.sglang.support.models import SGLangModels
 from engines.support.asking import answered, is_free
 from engines.support.deployments import BEGIN, COUNT, PROMPTS, ROOMS
+from support.waiting import until
+
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.sglang import SGLang, SGLangPair
 

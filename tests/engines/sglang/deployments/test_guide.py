@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.waiting import until
-
 from engines.sglang.support.legs import metric
 from engines.support.guides import (
     MODEL,
@@ -17,6 +15,8 @@ from engines.support.guides import (
     equal_transfers,
 )
 from engines.support.routers import MODULES, Router
+from support.waiting import until
+
 from kvpoll.harness.servers.server import Command, ServerGroup, running
 from kvpoll.harness.servers.sglang import CPU, MODES, serve
 from kvpoll.harness.workers.ports import free_port

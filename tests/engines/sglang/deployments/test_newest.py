@@ -6,11 +6,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.waiting import until
-
 from engines.sglang.support.legs import traced
 from engines.support.asking import alone, answered, is_free
 from engines.support.deployments import COUNT, PROMPTS
+from support.waiting import until
+
 from kvpoll.harness.servers.server import running
 from kvpoll.harness.servers.sglang import SGLangPair
 

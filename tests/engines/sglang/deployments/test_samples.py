@@ -5,14 +5,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import requests
+from engines.sglang.support.legs import ADMIN_KEY, administer, half_sent, has_traced, traced
+from engines.support.asking import alone, is_free
+from engines.support.routers import start_router
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 from support.release_source import unpacked
 from support.waiting import until
 
-from engines.sglang.support.legs import ADMIN_KEY, administer, half_sent, has_traced, traced
-from engines.support.asking import alone, is_free
-from engines.support.routers import start_router
 from kvpoll.engines.sglang import refusals, samples
 from kvpoll.harness.servers.server import Launch, prompt, running
 from kvpoll.harness.servers.sglang import SGLang, SGLangPair

@@ -5,6 +5,7 @@ writes fail.
 from typing import Any
 
 from engines.sglang.injected import probed_sender  # noqa: F401
+
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.hosting.writes import Writes
 

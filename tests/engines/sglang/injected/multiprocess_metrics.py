@@ -4,9 +4,8 @@ have it already.
 Also records the pages of the server.
 """
 
-from prometheus_client import values
-
 from engines.support import page_probe
+from prometheus_client import values
 
 values.ValueClass = values.MultiProcessValue()
 page_probe.install()

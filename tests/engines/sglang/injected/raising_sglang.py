@@ -17,9 +17,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from engines.sglang.injected import multiprocess_metrics  # noqa: F401
 from sglang.srt.runtime_context import get_disagg, get_parallel
 
-from engines.sglang.injected import multiprocess_metrics  # noqa: F401
 from kvpoll.engines.sglang import backend as sglang
 from kvpoll.engines.sglang import caches, quarantine, recompute, releases, reporting, stages
 from kvpoll.harness.servers.server import DELAY

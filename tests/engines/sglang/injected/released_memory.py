@@ -9,9 +9,9 @@ import mmap
 from contextlib import nullcontext
 
 import torch
+from engines.support import gated_send  # noqa: F401
 from sglang.srt.utils import torch_memory_saver_adapter
 
-from engines.support import gated_send  # noqa: F401
 from kvpoll.engines.sglang import updates
 from kvpoll.engines.sglang.backend import Manager
 

@@ -2,9 +2,9 @@
 empty heads.
 """
 
+from engines.sglang.injected import probed_sender  # noqa: F401
 from sglang.srt.model_executor import model_runner
 
-from engines.sglang.injected import probed_sender  # noqa: F401
 from kvpoll.engines.sglang import caches
 
 model_runner.adjust_config_with_unaligned_cpu_tp = lambda config, *_: config

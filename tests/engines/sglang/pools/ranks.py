@@ -11,12 +11,12 @@ from importlib import import_module
 
 import numpy as np
 import torch
+from engines.sglang.injected import sglang_probe
+from engines.sglang.pools import pools as sglang_pools
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation import utils
 from sglang.srt.plugins import hook_registry
 
-from engines.sglang.injected import sglang_probe
-from engines.sglang.pools import pools as sglang_pools
 from kvpoll.engines.sglang import caches, releases
 from kvpoll.harness.servers.server import DELAY
 from kvpoll.harness.workers.ports import free_port

@@ -18,13 +18,13 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make engines", allow_module_level=True)
 
+from engines.sglang.pools import pools as models
+from engines.sglang.pools.pools import describe, hybrid, linear_states
+from engines.sglang.pools.ranks import LIMIT_S, Servers, add_windows
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation import utils
 from sglang.srt.disaggregation.base.conn import KVArgs, StateType
 
-from engines.sglang.pools import pools as models
-from engines.sglang.pools.pools import describe, hybrid, linear_states
-from engines.sglang.pools.ranks import LIMIT_S, Servers, add_windows
 from kvpoll.engines.sglang import caches
 from kvpoll.engines.sglang import groups as sglang_groups
 from kvpoll.runtime.pools.matching import mismatch

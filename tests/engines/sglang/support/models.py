@@ -8,9 +8,9 @@ import json
 from pathlib import Path
 
 import torch
+from engines.support.deployments import MLA, MODELS, Models
 from safetensors.torch import load_file, save_file
 
-from engines.support.deployments import MLA, MODELS, Models
 from kvpoll.harness.servers.model import SIZES, make
 
 HIDDEN, LAYERS = SIZES["hidden_size"], SIZES["num_hidden_layers"]

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import requests
+from engines.sglang.support.legs import has_traced
 from support.waiting import until
 
-from engines.sglang.support.legs import has_traced
 from kvpoll.harness.servers.server import prompt
 
 SOON_S = 2.0

@@ -16,13 +16,13 @@ from unittest import mock
 
 import pytest
 import torch
-from support.markers import in_ci
-from vllm.model_executor.layers.mamba import mamba_utils
-
 from engines.vllm.deployments.test_caches import PROMPTS, folder, layout_of, needs_nixl  # noqa: F401
 from engines.vllm.support import by_token
 from engines.vllm.support.dropped_keys import drops, without
 from engines.vllm.support.without_model import Pair
+from support.markers import in_ci
+from vllm.model_executor.layers.mamba import mamba_utils
+
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import block_sizes, releases
 from kvpoll.engines.vllm.scheduler import Scheduler

@@ -20,6 +20,11 @@ from unittest import mock
 
 import pytest
 import torch
+from engines.vllm.injected import moved_internals
+from engines.vllm.injected.unsent_layers import leaving_out
+from engines.vllm.support import cache_sets as sets
+from engines.vllm.support import models as vllm_models
+from engines.vllm.support.without_model import UNWRITTEN, Engine, Pair
 from support import processes
 from support.markers import in_ci
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
@@ -27,11 +32,6 @@ from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.v1 import kv_cache_interface
 from vllm.v1.request import RequestStatus
 
-from engines.vllm.injected import moved_internals
-from engines.vllm.injected.unsent_layers import leaving_out
-from engines.vllm.support import cache_sets as sets
-from engines.vllm.support import models as vllm_models
-from engines.vllm.support.without_model import UNWRITTEN, Engine, Pair
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import internals, releases

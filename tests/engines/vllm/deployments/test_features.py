@@ -16,13 +16,13 @@ from typing import Any
 import psutil
 import pytest
 import requests
-
 from engines.support.asking import answered
 from engines.support.deployments import COUNT, MODELS, PROMPTS, Models, served
 from engines.support.images import chat, make_seeing
 from engines.support.page_probe import recorded
 from engines.support.repackaging import repackaged
 from engines.vllm.support.models import write_adapter
+
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import Refused, prompt, running
 from kvpoll.harness.servers.vllm import VLLM, VLLMPair

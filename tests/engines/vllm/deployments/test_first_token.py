@@ -15,14 +15,14 @@ from contextlib import contextmanager
 import pytest
 import requests
 import torch
-from support.release_source import unpacked
-from support.waiting import until
-
 from engines.support.asking import counting, first_tokens, is_free, metric
 from engines.support.routers import start_router
 from engines.vllm.injected import fused_sampler, gpu_startup
 from engines.vllm.support.models import eagle, write_adapter
 from engines.vllm.support.sidecar import sidecar
+from support.release_source import unpacked
+from support.waiting import until
+
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import releases
 from kvpoll.harness.servers.model import exact, make

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.waiting import until
-
 from engines.sglang.support.legs import metric
 from engines.support import page_probe
 from engines.support.guides import MODEL, QUESTIONS, answers, commands, download, equal_transfers
 from engines.support.routers import Router
+from support.waiting import until
+
 from kvpoll.harness.servers.server import Command, ServerGroup, running
 from kvpoll.harness.servers.vllm import serve
 from kvpoll.harness.workers.ports import free_port

@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 import requests
 import torch
-from support.waiting import until
-
 from engines.support.asking import alone, answered, counting, is_free, metric
 from engines.support.deployments import COUNT, PROMPTS, ROOMS, served
 from engines.support.page_probe import recorded
 from engines.vllm.support import models as vllm_models
 from engines.vllm.support.models import eagle, speculation
+from support.waiting import until
+
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import Refused, prompt, running
 from kvpoll.harness.servers.vllm import VLLM, VLLMPair

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 import requests
+from engines.support import claimed_amx, renamed_internals
+from engines.support.asking import alone, answered, counting
+from engines.support.deployments import BEGIN, COUNT, MODELS, PROMPTS, served
+from engines.support.images import chat, make_placing
 from packaging.version import Version
 from support import processes
 from support.markers import in_ci
 from support.waiting import until
 
-from engines.support import claimed_amx, renamed_internals
-from engines.support.asking import alone, answered, counting
-from engines.support.deployments import BEGIN, COUNT, MODELS, PROMPTS, served
-from engines.support.images import chat, make_placing
 from kvpoll.engines.vllm import releases
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import START_S, Launch, Refused, running

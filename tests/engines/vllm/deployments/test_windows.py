@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from support.release_source import unpacked
-
 from engines.support.asking import alone, metric
 from engines.vllm.support.dropped_keys import drops, without
+from support.release_source import unpacked
+
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import Launch, prompt, running
 from kvpoll.harness.servers.vllm import EXTRA, VLLM, VLLMPair

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import vllm.model_executor.models.llama
 import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and so need not import these)
+from engines.vllm.fuzzing import cache_mistakes
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-from engines.vllm.fuzzing import cache_mistakes
 from kvpoll.fuzzing.api import configured, fuzz, replay, replay_all
 from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Reset, Setup, Topology, Wait
 from kvpoll.fuzzing.findings import markdown
@@ -184,7 +184,7 @@ def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
 
 
 def test_every_registered_connector_runs_or_is_refused_with_the_reason_in_the_manual():
-    page = (ROOT / "docs" / "fuzz-own.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "fuzz-limits.md").read_text(encoding="utf-8")
     for name in KVConnectorFactory._registry:
         (row,) = (
             line

@@ -5,9 +5,9 @@ import re
 import pytest
 import vllm.model_executor.models.llama
 import vllm.v1.engine.core  # noqa: F401  (each replay is forked from here)
+from engines.vllm.fuzzing import cache_mistakes
 from packaging.version import Version
 
-from engines.vllm.fuzzing import cache_mistakes
 from kvpoll.engines.vllm import releases
 from kvpoll.fuzzing.api import configured, replay, replay_all
 from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait

@@ -17,6 +17,7 @@ from typing import Any
 
 from engines.support import page_probe
 from engines.vllm.injected.unsent_layers import leaving_out
+
 from kvpoll.engines.vllm import connector as vllm
 from kvpoll.harness.servers.server import DELAY
 from kvpoll.runtime.pools.plan import Copier

@@ -5,9 +5,9 @@ every feature.
 import importlib
 
 import pytest
-
 from engines.support import page_probe
 from engines.vllm.injected import moved_internals
+
 from kvpoll.engines.vllm import connector, metrics, releases
 
 moved_internals.move(releases.INTERNALS.features, pytest.MonkeyPatch())

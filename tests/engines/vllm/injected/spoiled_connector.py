@@ -5,6 +5,7 @@ written down.
 from typing import Any
 
 from engines.support.page_bytes import note, spoiled
+
 from kvpoll.engines.vllm.connector import KvpollConnector
 
 

@@ -3,8 +3,8 @@
 import pytest
 import vllm.model_executor.models.llama
 import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and so need not import these)
-
 from engines.vllm.fuzzing import cache_mistakes
+
 from kvpoll.testing import fuzz, replay
 
 

@@ -7,15 +7,14 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch
+from engines.vllm.support import cache_sets as sets
+from engines.vllm.support import without_model as vllm_without_model
+from engines.vllm.support.without_model import UNWRITTEN, Engine, Rank
 from vllm.distributed import parallel_state
 from vllm.model_executor.layers.attention.attention import Attention
 from vllm.v1.attention.backends.triton_attn import TritonAttentionBackend
 from vllm.v1.worker.gpu import kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
-
-from engines.vllm.support import cache_sets as sets
-from engines.vllm.support import without_model as vllm_without_model
-from engines.vllm.support.without_model import UNWRITTEN, Engine, Rank
 
 WINDOW = 100
 HEADS = 2

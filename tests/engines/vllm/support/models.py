@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from engines.support.deployments import MODELS as SHARED
 from safetensors.torch import load_file, save_file
 
-from engines.support.deployments import MODELS as SHARED
 from kvpoll.harness.servers.model import SIZES, make
 
 MODELS: dict[str, dict[str, Any]] = SHARED | {

@@ -11,6 +11,7 @@ from support.emulated_cuda.streams import GPUS, current_gpu
 from support.endpoint_stage import LIMIT_S, SOON, Stage
 from support.nixl_double import OPTIONS, Library
 from support.waiting import until
+from system.gpu.emulated.gpu_stage import LAYOUT, hand_over, pool_on
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.pools.plan import Copier
@@ -22,7 +23,6 @@ from kvpoll.runtime.transports.mooncake import nics_of
 from kvpoll.runtime.transports.nixl import bypasses
 from kvpoll.runtime.transports.tcp import payload
 from kvpoll.spec.vocabulary import Incarnation
-from system.gpu.emulated.gpu_stage import LAYOUT, hand_over, pool_on
 
 
 @pytest.fixture

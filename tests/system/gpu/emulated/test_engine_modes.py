@@ -14,13 +14,13 @@ from support.emulated_cuda.memory import bus_address
 from support.emulated_cuda.streams import GPUS
 from support.endpoint_stage import LIMIT_S, Stage, fill, same_bytes
 from support.nixl_double import OPTIONS, Library
+from system.gpu.emulated.gpu_stage import SMALL, deterministic, pool_on
 
 from kvpoll.runtime import KVPoll, KVPool
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.reading import paths
 from kvpoll.spec.vocabulary import Incarnation
-from system.gpu.emulated.gpu_stage import SMALL, deterministic, pool_on
 
 PAGES = tuple(range(1, 15))
 PATHS = {

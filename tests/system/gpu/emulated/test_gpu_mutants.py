@@ -9,12 +9,12 @@ import pytest
 import torch
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import GPUS, gpu_0_unused
+from system.gpu.emulated.gpu_stage import hand_over
 
 from kvpoll.harness.cluster.child import Child
 from kvpoll.runtime import PrefillTransfer
 from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, selector
-from system.gpu.emulated.gpu_stage import hand_over
 
 STALL = "synchronized the model's stream"
 MUTANTS = {

@@ -7,12 +7,12 @@ import pytest
 import torch
 from support.emulated_cuda.memory import backing
 from support.emulated_cuda.streams import GPUS
+from system.gpu import every_transport
+from system.gpu.emulated.gpu_stage import SMALL, hand_over
 
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm import ShmTransport
-from system.gpu import every_transport
-from system.gpu.emulated.gpu_stage import SMALL, hand_over
 
 
 @pytest.mark.parametrize("is_inference", [False, True], ids=["plain", "inference_mode"])

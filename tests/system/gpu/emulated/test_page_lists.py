@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 from support.waiting import until
+from system.gpu.emulated.gpu_stage import deterministic, pool_on
 
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.plan import Copier
@@ -23,7 +24,6 @@ from kvpoll.runtime.transports.tcp import transport as tcp
 from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.runtime.transports.writing.descriptors import decode, encode
 from kvpoll.spec.vocabulary import Incarnation
-from system.gpu.emulated.gpu_stage import deterministic, pool_on
 
 LAYOUT = Layout((0, 1, 2), pages=600, page_tokens=16, heads=2, head_dim=64, rows=1)
 ROOM = Incarnation(1, 0, 0)

@@ -11,6 +11,7 @@ from support.emulated_cuda.memory import bus_address
 from support.emulated_cuda.streams import model_running
 from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage
 from support.nixl_double import OPTIONS, Library
+from system.gpu.emulated.gpu_stage import SMALL, hand_over, pool_on
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.transports.agents import nics
@@ -18,7 +19,6 @@ from kvpoll.runtime.transports.agents.mappings import CLAIMS
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.plans import parts
 from kvpoll.runtime.transports.reading import paths
-from system.gpu.emulated.gpu_stage import SMALL, hand_over, pool_on
 
 NIXL = {"transport": "nixl", "options": OPTIONS}
 NUMBERS = SOON | {"heartbeat_max_silent": 100}

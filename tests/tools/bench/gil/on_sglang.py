@@ -14,13 +14,13 @@ from statistics import median
 from types import SimpleNamespace
 
 import numpy as np
+from tools.bench.gil import nic, steady
+from tools.bench.gil.meter import Meter
 
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Worker
 from kvpoll.testing import sglang_rank
 from kvpoll.testing.sglang_backends import BUILT_IN
-from tools.bench.gil import nic, steady
-from tools.bench.gil.meter import Meter
 
 PAGE_TOKENS, PAGE_BYTES, PAGES = 64, 16 << 10, 256
 WAITING, SUCCESS = 2, 4

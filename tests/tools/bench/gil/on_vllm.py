@@ -13,12 +13,12 @@ import numpy as np
 from engines.vllm.support import cache_sets as vllm_cache_sets
 from engines.vllm.support import models as vllm_models
 from engines.vllm.support import without_model as vllm_without_model
+from tools.bench.gil import nic, steady
 from vllm.v1.request import RequestStatus
 
 from kvpoll.harness.servers.vllm_on_cpu import keep_nixl_unpinned
 from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime.transports.plans import parts
-from tools.bench.gil import nic, steady
 
 PAGE_TOKENS, PAGE_BYTES, LAYERS, CONTEXT, WORDS = 32, 16 << 10, 80, 16384, 128256
 ROLES = {"prefill": "kv_producer", "decode": "kv_consumer"}

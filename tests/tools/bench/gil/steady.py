@@ -10,7 +10,6 @@ from statistics import mean
 from unittest import mock
 
 import zmq
-
 from tools.bench.gil.meter import Meter, spin
 
 NUMBERS = {"tombstone_timeout_s": 0.5, "decode_tombstone_timeout_s": 0.25}

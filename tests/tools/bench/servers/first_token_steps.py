@@ -17,10 +17,10 @@ from pathlib import Path
 import aiohttp
 from support.equal_cores import require_all_cores
 from support.equal_transports import require_tcp
+from tools.bench.servers.emulated_steps import EmulatedPair
 
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import prompt, running
-from tools.bench.servers.emulated_steps import EmulatedPair
 
 STEPS_MS = (30, 60, 120)
 TOKENS = 330

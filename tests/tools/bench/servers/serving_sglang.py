@@ -9,10 +9,11 @@ import sys
 from importlib.machinery import ModuleSpec
 from types import SimpleNamespace
 
+from tools.day.sglang_fleet import SGLangFleet
+
 from kvpoll.harness.servers.server import Command
 from kvpoll.harness.servers.sglang import CPU, MODES, serve
 from kvpoll.harness.workers.ports import free_port
-from tools.day.sglang_fleet import SGLangFleet
 
 CLIENT = [
     "--backend", "sglang", "--dataset-name", "random-ids", "--random-input-len", "96", "--random-output-len", "18",

@@ -2,10 +2,10 @@
 
 from engines.sglang.support.legs import metric
 from support.waiting import until
+from tools.day.vllm_fleet import CONNECTORS, PRELOADED, Replica, VLLMFleet
 
 from kvpoll.harness.servers.server import IMPORTER
 from kvpoll.harness.servers.vllm import EXTRA, ROLES
-from tools.day.vllm_fleet import CONNECTORS, PRELOADED, Replica, VLLMFleet
 
 IMPORTER.set_forkserver_preload(
     [*PRELOADED, "vllm.model_executor.models.qwen3_moe", "vllm.benchmarks.serve"]

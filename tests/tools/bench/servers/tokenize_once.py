@@ -19,11 +19,11 @@ import requests
 from engines.support.asking import counting
 from engines.support.guides import MODEL
 from engines.support.routers import start_router
+from tools.bench.servers.emulated_steps import EmulatedPair
 from transformers import AutoTokenizer
 
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import running
-from tools.bench.servers.emulated_steps import EmulatedPair
 
 LENGTHS = (8000, 32000)
 REQUESTS = 8

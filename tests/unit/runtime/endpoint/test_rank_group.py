@@ -9,9 +9,9 @@ from contextlib import suppress
 import pytest
 from support.endpoint_stage import LIMIT_S
 from support.waiting import until
+from unit.runtime.endpoint.test_endpoint_groups import engines
 
 from kvpoll.runtime import KVPoll, RankGroup, TransferError
-from unit.runtime.endpoint.test_endpoint_groups import engines
 
 
 class Engine:

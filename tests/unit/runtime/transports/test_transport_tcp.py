@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from support.own_process import listening
 from support.raw_clients import RawClients, has_ended, trickle_until_ended
 from support.waiting import LIMIT_S, until
+from unit.runtime.transports.tcp_writes import NBYTES, ROOM, Owner, answer, one, transport
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
@@ -33,7 +34,6 @@ from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.tcp import transport as tcp
 from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
-from unit.runtime.transports.tcp_writes import NBYTES, ROOM, Owner, answer, one, transport
 
 
 @pytest.fixture

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 import pytest
 from support.waiting import until
+from unit.runtime.transports.tcp_writes import NBYTES, ROOM, Owner, one, transport
 
 from kvpoll.runtime.transports.interface import Progress, Tag
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.tcp import TcpTransport, wire
 from kvpoll.runtime.transports.writing import descriptors
-from unit.runtime.transports.tcp_writes import NBYTES, ROOM, Owner, one, transport
 
 # --- silence --------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.quick_and_slow import given_quick_and_slow
 from support.sim_stage import PROTOCOL
+from unit.sim.inputs.scenario_texts import POISSON, REQUESTS, TEXT, changed, parse, refused
 
 from kvpoll.sim.inputs import scenario
 from kvpoll.sim.inputs.scenario import (
@@ -36,7 +37,6 @@ from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, Source
 from kvpoll.statemachine.mapping import Sizes
-from unit.sim.inputs.scenario_texts import POISSON, REQUESTS, TEXT, changed, parse, refused
 
 # ------------------------------------------------------------------------------ what a file may say
 

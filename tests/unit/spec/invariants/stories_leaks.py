@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvpoll.spec import trace
 from unit.spec.invariants.invariant_traces import (
     A_AGAIN,
     A,
@@ -20,6 +19,8 @@ from unit.spec.invariants.invariant_traces import (
     stopped,
     surveyed,
 )
+
+from kvpoll.spec import trace
 
 
 def healthy(t: float, node: str, is_so: bool = True) -> trace.HealthReported:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvpoll.spec import trace
-from kvpoll.spec.trace import Pair
 from unit.spec.invariants.invariant_traces import (
     A_AGAIN,
     BOUNDS,
@@ -36,6 +34,9 @@ from unit.spec.invariants.invariant_traces import (
     timed_out,
     went_on,
 )
+
+from kvpoll.spec import trace
+from kvpoll.spec.trace import Pair
 
 
 def both(t: float) -> list[Any]:

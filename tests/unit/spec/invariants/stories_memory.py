@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from kvpoll.spec import trace
-from kvpoll.spec.trace import PageTag
 from unit.spec.invariants.invariant_traces import (
     A,
     B,
@@ -20,6 +18,9 @@ from unit.spec.invariants.invariant_traces import (
     settled,
     stopped,
 )
+
+from kvpoll.spec import trace
+from kvpoll.spec.trace import PageTag
 
 
 def computed(t: float, *pages: int) -> trace.Computed:

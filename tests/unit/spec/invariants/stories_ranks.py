@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvpoll.spec import trace
 from unit.spec.invariants.invariant_traces import (
     A_AGAIN,
     A,
@@ -27,6 +26,8 @@ from unit.spec.invariants.invariant_traces import (
     stopped,
     taken,
 )
+
+from kvpoll.spec import trace
 
 HEARD = step(1.1, "P0", A, "PeerAborted", "Bootstrapping", "Failed", cause="aborted_by_decode")
 """Prefill hears that decode has failed."""

@@ -7,9 +7,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-
-from kvpoll.spec import trace
-from kvpoll.spec.invariants import judge
 from unit.spec.invariants.invariant_traces import (
     A_AGAIN,
     BOUNDS,
@@ -32,6 +29,9 @@ from unit.spec.invariants.invariant_traces import (
     stopped,
     taken,
 )
+
+from kvpoll.spec import trace
+from kvpoll.spec.invariants import judge
 
 
 def times(invariant: str, *events: Any) -> list[float]:

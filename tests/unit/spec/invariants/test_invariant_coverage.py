@@ -7,11 +7,6 @@ import json
 import tracemalloc
 
 import pytest
-
-from kvpoll import sim
-from kvpoll.cli import main
-from kvpoll.spec.invariants import INVARIANTS, Coverage, judge
-from kvpoll.spec.invariants.coverage import DISTINGUISHED, RunTally, scopes, unchecked
 from unit.spec.invariants.invariant_traces import (
     BOUNDS,
     B,
@@ -22,6 +17,11 @@ from unit.spec.invariants.invariant_traces import (
     resulted,
     severed,
 )
+
+from kvpoll import sim
+from kvpoll.cli import main
+from kvpoll.spec.invariants import INVARIANTS, Coverage, judge
+from kvpoll.spec.invariants.coverage import DISTINGUISHED, RunTally, scopes, unchecked
 
 
 def test_an_exempted_request_is_not_counted_as_checked() -> None:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvpoll.spec import trace
-from kvpoll.spec.invariants import AGREEMENT_WINDOW, REMEMBERED, Recent, judge
-from kvpoll.spec.trace import PageTag
 from unit.spec.invariants.invariant_traces import (
     BOUNDS,
     admitted,
@@ -25,6 +22,10 @@ from unit.spec.invariants.invariant_traces import (
     severed,
     step,
 )
+
+from kvpoll.spec import trace
+from kvpoll.spec.invariants import AGREEMENT_WINDOW, REMEMBERED, Recent, judge
+from kvpoll.spec.trace import PageTag
 
 
 def test_debts_are_forgotten_once_told() -> None:

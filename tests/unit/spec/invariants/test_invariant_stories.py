@@ -5,9 +5,6 @@ from __future__ import annotations
 import io
 
 import pytest
-
-from kvpoll.spec import trace
-from kvpoll.spec.invariants import INVARIANTS, judge
 from unit.spec.invariants import (
     stories_leaks,
     stories_liveness,
@@ -16,6 +13,9 @@ from unit.spec.invariants import (
     stories_rooms,
 )
 from unit.spec.invariants.invariant_traces import BOUNDS, Story, found
+
+from kvpoll.spec import trace
+from kvpoll.spec.invariants import INVARIANTS, judge
 
 SHELVES = (stories_memory, stories_rooms, stories_ranks, stories_liveness, stories_leaks)
 STORIES = {ident: stories for shelf in SHELVES for ident, stories in shelf.STORIES.items()}

@@ -6,11 +6,6 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
-
-from kvpoll.spec import trace
-from kvpoll.spec.invariants import INVARIANTS, RECORDED, InvariantError, Monitor, Watch, judge
-from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Stream, Violated
 from unit.spec.invariants.invariant_traces import (
     BOUNDS,
     A,
@@ -23,6 +18,11 @@ from unit.spec.invariants.invariant_traces import (
     opened,
     surveyed,
 )
+
+from kvpoll.spec import trace
+from kvpoll.spec.invariants import INVARIANTS, RECORDED, InvariantError, Monitor, Watch, judge
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Stream, Violated
 
 
 def emitter(only: Iterable[str] | None = None) -> tuple[Stream, Watch, Callable[[Any], None]]:

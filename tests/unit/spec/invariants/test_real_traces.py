@@ -1,8 +1,6 @@
 """What S1 and S9 excuse in a trace of real processes, and nowhere else."""
 
 import pytest
-
-from kvpoll.spec.invariants import judge
 from unit.spec.invariants.invariant_traces import (
     BOUNDS,
     A,
@@ -15,6 +13,8 @@ from unit.spec.invariants.invariant_traces import (
     resulted,
     stopped,
 )
+
+from kvpoll.spec.invariants import judge
 
 REAL = BOUNDS._replace(is_real=True)
 PUBLISHED = reserved(0, "D0", A, 11, 12)
