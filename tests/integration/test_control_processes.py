@@ -252,7 +252,7 @@ def test_a_restart_faster_than_the_heartbeat_is_noticed(near: ControlPlane, far:
 
 SLEEPER = """
 import sys, time
-from control_stage import Watch
+from integration.control_stage import Watch
 from kvpoll.runtime.control.plane import ControlPlane
 
 class Peer:

@@ -94,7 +94,7 @@ def test_an_exception_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
 DOOMED = """
 import json, sys, time
 from pathlib import Path
-from real_cluster import Play
+from integration.real_cluster import Play
 play = Play(Path(sys.argv[1]))
 play.registered()
 play.served()

@@ -75,7 +75,7 @@ def test_it_notices_a_wrong_runtime(
     monkeypatch: pytest.MonkeyPatch, spoil: Any, episodes: list[str], difference: str
 ) -> None:
     monkeypatch.setattr(launcher, "run_engine", partial(run_wrong_engine, spoil))
-    monkeypatch.setattr("differential.SPEEDS", (10.0,))
+    monkeypatch.setattr("tools.differential.SPEEDS", (10.0,))
     # Each difference shows long before the adapter's timeouts of many minutes.
     monkeypatch.setattr(real_run, "quiet_time_s", lambda timing, protocol, profile: timing.quiet_s)
     monkeypatch.setattr(real_run, "expiry_s", lambda profile: 0.0)

@@ -47,10 +47,12 @@ IN_REAL_TIME = (
 
 LEFT_OUT = {
     "unit/commands/test_cli.py": "compares the output of whole runs",
+    "unit/commands/test_advice.py": "tests imports",
     "unit/proof/test_*.py": "tests the proof, which has mutants of its own",
     "unit/repository/test_*.py": "reads source text and documents",
     "unit/runtime/test_old_c_library.py": "tests imports",
     "unit/sim/campaigns/test_shrink.py": "compares minimized scenarios",
+    "unit/tools/test_*.py": "tests the tools",
     "verification/test_explore_proof.py": "compares state counts",
     "verification/test_page_lifetime.py": "applies mutants of its own",
     "verification/test_*_guards.py": "applies mutants of its own",

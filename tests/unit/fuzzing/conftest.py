@@ -1,4 +1,8 @@
-"""Fixtures that several files of integration tests use."""
+"""Tests of ``kvpoll.fuzzing``, most of them on toy engines.
+
+This folder is no package. The fuzzer measures the coverage of an engine's whole package, and the
+toy engines stand for a user's single file.
+"""
 
 import contextlib
 
@@ -12,7 +16,7 @@ def fuzzer():
     """
     # Most tests of this folder do not need the fuzzer, and some run in environments that cannot
     # import it.
-    from unit.fuzzing.small_process import Fuzzer
+    from small_process import Fuzzer
 
     with contextlib.closing(Fuzzer()) as started:
         yield started

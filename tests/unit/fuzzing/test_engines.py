@@ -9,7 +9,7 @@ import json
 import re
 
 import pytest
-from unit.fuzzing import toy_engines
+import toy_engines
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.case import START_FAULTS, Case, Fault, Request, ingredients
@@ -35,20 +35,20 @@ def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases(fuzzer):
             "FreesEarly",
             "S1",
             {"decode abort"},
-            r"a write from decode \(integration/toy_engines.py:\d+\)",
+            r"a write from decode \(fuzzing/toy_engines.py:\d+\)",
         ),
         (
             "IgnoresErrors",
             "S5",
             {"transfer_fail"},
-            r"logged in failed \(integration/toy_engines.py:\d+\) by D0: ignoring",
+            r"logged in failed \(fuzzing/toy_engines.py:\d+\) by D0: ignoring",
         ),
         ("Leaks", "R1", {"transfer_fail"}, "1 in pages"),
         (
             "Raises",
             "S10",
             None,
-            r"AssertionError in free \(integration/toy_engines.py:\d+\): assert cause is None",
+            r"AssertionError in free \(fuzzing/toy_engines.py:\d+\): assert cause is None",
         ),
     ],
 )
@@ -87,7 +87,7 @@ def test_an_exception_that_a_future_only_logs_is_reported(fuzzer):
     found = fuzzer.replay(
         toy_engines.RaisesInCallback, Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
     )
-    assert found.broken == ["S10"] and "IndexError in <lambda> (integration/toy_engines.py" in repr(
+    assert found.broken == ["S10"] and "IndexError in <lambda> (fuzzing/toy_engines.py" in repr(
         found
     )
 

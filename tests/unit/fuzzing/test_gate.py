@@ -14,10 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import toy_engines
 from support import processes
 from support.waiting import until
-from unit.fuzzing import toy_engines
-from unit.fuzzing.toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
+from toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.api import replay_all
@@ -166,7 +166,7 @@ def test_an_exception_is_reported_only_if_nobody_reads_it():
     aborted = [Case(steps=(request, Wait(until="decode"), Abort("decode"))) for request in requests]
     found = list(replay_all(Forgets, failed + aborted))
     assert [each.broken for each in found] == [["S10"]] * 3 + [[]] * 3
-    assert all("KeyError in fail (integration/" in repr(unread) for unread in found[:3])
+    assert all("KeyError in fail (fuzzing/" in repr(unread) for unread in found[:3])
 
 
 def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(

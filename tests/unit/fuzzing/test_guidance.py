@@ -5,8 +5,8 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from unit.fuzzing.toy_engines import Correct, SmallBatches
-from unit.fuzzing.toy_recovery import LeaksInOneStep
+from toy_engines import Correct, SmallBatches
+from toy_recovery import LeaksInOneStep
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Setup, Wait, ingredients

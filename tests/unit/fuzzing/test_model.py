@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from unit.fuzzing import toy_engines
+import toy_engines
 
 from kvpoll.fuzzing import limits
 from kvpoll.fuzzing.case import Case, Fault, Request, Setup

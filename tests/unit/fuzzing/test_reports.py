@@ -8,7 +8,7 @@ import subprocess
 from dataclasses import replace
 
 import pytest
-from unit.fuzzing import toy_engines
+import toy_engines
 
 from kvpoll.fuzzing.case import Case, Fault, Request, Wait
 from kvpoll.fuzzing.findings.causes import FAILED, Cause

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
-from unit.fuzzing import toy_engines
+import toy_engines
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.api import EngineCluster, Report, configured

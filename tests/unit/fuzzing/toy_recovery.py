@@ -2,7 +2,7 @@
 run or do not.
 """
 
-from unit.fuzzing.toy_engines import Correct
+from toy_engines import Correct
 
 
 class LeaksInOneStep(Correct):

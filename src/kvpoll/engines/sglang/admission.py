@@ -112,7 +112,7 @@ class Admission:
             is_refused = result.name == "NO_TOKEN" and not adder.can_run_list
             self._refused_rid = req.rid if is_refused else None
             if is_refused and _is_refusal_final(adder):
-                _fail(self._oldest_stuck(), "prefill's empty pools")
+                _give_up(self._oldest_stuck(), "prefill's empty pools")
         return result
 
     def step(self, is_paused: bool) -> None:
@@ -127,7 +127,7 @@ class Admission:
             self._stuck = stuck
             self._stuck_since_t = now
         elif now > self._stuck_since_t + self._timeout_s:
-            _fail(stuck, f"an idle {self._side}")
+            _give_up(stuck, f"an idle {self._side}")
 
     def _oldest_stuck(self) -> Sender | Receiver | None:
         # Prefill's quarantine ends with its writes. Decode's may last for good without a fence.
@@ -147,7 +147,7 @@ class Admission:
         return None
 
 
-def _fail(stuck: Sender | Receiver | None, place: str) -> None:
+def _give_up(stuck: Sender | Receiver | None, place: str) -> None:
     if stuck is not None:
         stuck.give_up(
             f"admission_timeout: it does not fit into {place}; shorten it, or enlarge the KV pools"

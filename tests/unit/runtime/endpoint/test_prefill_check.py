@@ -96,7 +96,7 @@ def test_check_names_what_a_request_fails_for(prefill, decode, text):
 )
 def test_check_accepts_a_difference_that_requests_survive(decode):
     with Stage(transport="shm", decode=decode) as stage:
-        stage.decode.check(stage.address)
+        assert stage.decode.check(stage.address) is None
         stage.served()
 
 

@@ -96,6 +96,6 @@ def test_a_build_from_source_starts(start, tmp_path):
 
 def test_the_manual_has_the_table_and_the_suite_installs_the_tested_releases():
     assert libraries.markdown() in (ROOT / "docs/transports.md").read_text()
-    rules = "".join(path.read_text() for path in ROOT.glob("tests/*/*.mk"))
+    rules = "".join(path.read_text() for path in ROOT.glob("tests/**/*.mk"))
     for name, library in libraries.libraries().items():
         assert set(re.findall(rf"\b{name}[\w-]*==([\w.]+)", rules)) == set(library.tested)

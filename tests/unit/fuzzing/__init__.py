@@ -1,1 +1,0 @@
-"""Tests of ``kvpoll.fuzzing``, most of them on toy engines."""
