@@ -10,10 +10,12 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.explorer.host import SURVIVOR
-from kvpoll.sim.explorer.process import Process, Queue, Timer, Write, WriteState
+from kvpoll.sim.explorer.process import Process, Queue, Timer, Write, WriteState, is_turn
 from kvpoll.sim.explorer.system import Channel, channel_name
+from kvpoll.sim.inputs.order import GAP, LINK_RESTORED
+from kvpoll.sim.schedulers.direct import LegalCall
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
-from kvpoll.sim.simulator.ordered import GAP, Ask, submit, without_memory
+from kvpoll.sim.simulator.ordered import Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
 from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.decode.reads import frees_source
@@ -33,7 +35,7 @@ def run_pending(process: Process, index: int, queue: Queue = "soon") -> None:
 
 def take_turns(process: Process) -> None:
     """Run every pending scheduler turn of the process's ranks."""
-    turns = [each for each in process.soon if each.func.__name__ == "begin_turn"]
+    turns = list(filter(is_turn, process.soon))
     for turn in turns:
         process.soon.remove(turn)
         turn()
@@ -56,12 +58,11 @@ def apply_effects(process: Process, effects: tuple[tuple[Any, ...], ...]) -> Non
 
 # -- messages
 
-LINK_RESTORED: Final = "link restored"
-"""The first message on a link that has recovered. Its argument is the engine at the other end."""
-
 
 def deliver(process: Process, to: str, message: tuple[str, Any], begins_turn: bool) -> None:
     """Deliver a message from another rank, the gap that a lost one leaves, or a link's recovery.
+
+    The content of a ``GAP`` is its sender, and that of ``LINK_RESTORED`` the sender's engine.
 
     begins_turn: also run the scheduler's turn that consumes the message.
     """
@@ -166,9 +167,9 @@ def abort_stage(process: Process, node: str, request: Request, cause: str) -> No
     process.body.workers[node].give_up(request, cause)
 
 
-def call(process: Process, node: str, name: str) -> None:
+def call(process: Process, node: str, legal_call: LegalCall) -> None:
     """Let a direct engine make a call that is legal but not due."""
-    process.body.workers[node].call(name)
+    process.body.workers[node].call(legal_call)
 
 
 # -- memory

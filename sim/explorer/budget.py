@@ -50,9 +50,7 @@ def is_spent(left: Budget) -> bool:
     return dict(left)["total"] < 1
 
 
-def fault(
-    name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]
-) -> Move:
+def fault(kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]) -> Move:
     """Return a move that costs one fault of its kind.
 
     The budget becomes the last cell of its scope, which ``act`` neither gets nor returns.
@@ -73,7 +71,6 @@ def fault(
             )
 
     return Move(
-        name=name,
         kind="fault",
         scope=(*scope, CELL),
         act=spending,

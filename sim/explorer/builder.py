@@ -3,8 +3,8 @@
 ``add`` gives a move the scope (one process, ``MEMBERS``, further cells). So the function of a move
 takes ``(state, members, *further values)``, and ``Outcome.after`` has the same order.
 
-The names of moves and the labels of outcomes are a file format: they are the lines of a scenario's
-``order`` (``sim/inputs/order.py``). "R" is the router.
+Each outcome is labelled with the step of an ``order`` that replays it (``sim/inputs/order.py``).
+"R" is the router.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any, ClassVar, Final, cast
+
+from msgspec.structs import replace
 
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import SURVIVOR, Host, Members, Step
@@ -34,6 +36,7 @@ from kvpoll.sim.explorer.system import (
     channel_name,
     has_messages,
 )
+from kvpoll.sim.inputs.order import LINK_RESTORED, OrderStep, PendingCall
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.node_name import NodeName
@@ -128,7 +131,6 @@ class MoveBuilder:
 
     def add(
         self,
-        name: str,
         kind: str,
         node: str,
         act: MoveFunction,
@@ -148,7 +150,7 @@ class MoveBuilder:
         """
         scope = (node, MEMBERS, *others)
         if kind not in OWED:
-            self.add_fault(name, kind, scope, act)
+            self.add_fault(kind, scope, act)
             return
         last_cell = scope[-1]
         delivers = last_cell in self.channels
@@ -159,36 +161,36 @@ class MoveBuilder:
             needs = (node, attrgetter(waits))
         self.moves.append(
             Move(
-                name=name,
                 kind=cast(Kind, kind),
                 scope=scope,
                 act=act,
                 optional=optional,
                 delivers=delivers,
+                retries_again=waits == "again",
                 needs=needs,
             )
         )
 
-    def add_for_engine(self, name: str, kind: str, engine: str, act: MoveFunction) -> None:
+    def add_for_engine(self, kind: str, engine: str, act: MoveFunction) -> None:
         """Add a move whose scope has all ``cells_of`` an engine."""
         first, *others = self.cells_of(engine)
-        self.add(name, kind, first, act, *others)
+        self.add(kind, first, act, *others)
 
-    def add_fault(self, name: str, kind: str, scope: tuple[str, ...], act: MoveFunction) -> None:
+    def add_fault(self, kind: str, scope: tuple[str, ...], act: MoveFunction) -> None:
         """Add a fault with any scope, if the budget allows its kind."""
         if self.faults.get(kind, 0):
-            self.moves.append(budget.fault(name, kind, scope, act))
+            self.moves.append(budget.fault(kind, scope, act))
 
     # -- outcomes
 
-    def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
+    def outcome(self, step: Step, label: OrderStep, *others: Any) -> Outcome:
         """Convert a process's step to an ``Outcome``.
 
         others: the new values of the further cells in the scope.
         """
         step, hidden_names = with_hidden_steps(self.host, step, self.reductions)
         if hidden_names:
-            label = " + ".join([label, *hidden_names])
+            label = replace(label, then=tuple(map(PendingCall, hidden_names)))
         after = (step.state, step.members, *others)
         # This is ``Outcome(...)``, without the Python call in a named tuple's constructor.
         return tuple.__new__(Outcome, (after, label, step.sent, step.events, step.marks))
@@ -238,4 +240,4 @@ def are_opposite(left: str, right: str) -> bool:
 
 def restored_channel(sender: str) -> Channel:
     """Return the channel of a link that has lost its messages, and has recovered."""
-    return ((acts.LINK_RESTORED, engine_of(sender)),)
+    return ((LINK_RESTORED, engine_of(sender)),)

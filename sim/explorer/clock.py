@@ -19,9 +19,10 @@ from kvpoll.sim.explorer.builder import MEMBERS, are_opposite, restored_channel
 from kvpoll.sim.explorer.clock_host import LINKS, ClockedHost
 from kvpoll.sim.explorer.host import Members
 from kvpoll.sim.explorer.judges import TimePassed
-from kvpoll.sim.explorer.moves import Cluster
+from kvpoll.sim.explorer.moves import Cluster, timer_id
 from kvpoll.sim.explorer.process import State, Timer, Write
 from kvpoll.sim.explorer.system import Channel, Move, Outcome, channel_name
+from kvpoll.sim.inputs import order
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.sim.simulator.ordered_world import partition_began, partition_ended
@@ -86,9 +87,9 @@ class ClockedCluster(Cluster):
         self.asks = [ask._replace(probe=False) for ask in self.asks]
         self.arrivals_s = [*(self.host.due_s(each.t) for each in scenario.requests or ()), math.inf]
         self.agenda = functools.cache(_agenda_of)
-        self.add("time passes", "deadline", "R", self._pass_time, *self.servers, *self.processes)
+        self.add("deadline", "R", self._pass_time, *self.servers, *self.processes)
         for name in ("R", *self.servers, *self.processes):
-            self.add(f"{name} wakes", "step", name, self._wake)
+            self.add("step", name, partial(self._wake, name))
 
     def next_asks(self, router: State) -> list[Ask]:
         has_arrived = self.arrivals_s[router.admitted] <= self.agenda(router).now_s
@@ -102,21 +103,22 @@ class ClockedCluster(Cluster):
     # -- time
 
     def add_timer_moves(self, process: str) -> None:
-        self.add(f"a deadline of {process} passes", "step", process, self._fire_due, waits="timers")
+        self.add("step", process, partial(self._fire_due, process), waits="timers")
 
-    def _fire_due(self, state: State, members: Members) -> Iterator[Outcome]:
+    def _fire_due(self, process: str, state: State, members: Members) -> Iterator[Outcome]:
         now_s, _, timers = self.agenda(state)
-        for due_s, index, (own, name) in timers:
+        for due_s, index, timer in timers:
             if due_s <= now_s:
-                step = self.host.step(state, members, acts.fire_timer, index, (own, name))
-                yield self.outcome(step, f"{name} of room {own.room}/{own.attempt}")
+                step = self.host.step(state, members, acts.fire_timer, index, timer)
+                yield self.outcome(step, order.FireDeadline(process, timer_id(timer)))
 
-    def _wake(self, state: State, members: Members) -> Iterator[Outcome]:
+    def _wake(self, node: str, state: State, members: Members) -> Iterator[Outcome]:
         """Make a delayed call that is due. Those with the same name keep their order."""
         now_s, calls, _ = self.agenda(state)
         for index, (due_s, name) in enumerate(calls):
             if due_s <= now_s and (due_s, name) not in calls[:index]:
-                yield self.outcome(self.host.step(state, members, clock_host.wake, index), name)
+                step = self.host.step(state, members, clock_host.wake, index)
+                yield self.outcome(step, order.Wake(node, name))
 
     def _pass_time(self, router: State, members: Members, *others: State) -> Iterator[Outcome]:
         """Advance the clocks of all processes to the next moment at which something is due."""
@@ -134,7 +136,7 @@ class ClockedCluster(Cluster):
         ]
         yield Outcome(
             after=(first, members, *rest),
-            label=f"{next_s - now_s:g} s",
+            label=order.PassTime(next_s - now_s),
             events=(TimePassed(next_s),),
         )
 
@@ -146,11 +148,10 @@ class ClockedCluster(Cluster):
         if self.faults[kind]:
             links = self.links_between_sides()
             channels = [channel_name(left, right) for left, right in links]
-            self.add("a partition begins", kind, "R", self._begin_partition)
+            self.add(kind, "R", self._begin_partition)
             # ``add`` would enable this move only while the last channel holds a message.
             self.moves.append(
                 Move(
-                    name="the partition ends",
                     kind="deadline",
                     scope=("R", MEMBERS, *channels),
                     act=partial(self._end_partition, links),
@@ -159,11 +160,11 @@ class ClockedCluster(Cluster):
         return True
 
     def deliver(
-        self, to: str, state: State, members: Members, channel: Channel
+        self, sender: str, to: str, state: State, members: Members, channel: Channel
     ) -> Iterator[Outcome]:
-        return (
-            iter(()) if _is_partitioned(members) else super().deliver(to, state, members, channel)
-        )
+        if _is_partitioned(members):
+            return iter(())
+        return super().deliver(sender, to, state, members, channel)
 
     def _begin_partition(self, router: State, members: Members) -> Iterator[Outcome]:
         now_s = self.agenda(router).now_s
@@ -176,7 +177,7 @@ class ClockedCluster(Cluster):
             ]
             yield Outcome(
                 after=(router, _with_links(members, is_up=False)),
-                label="",
+                label=order.BeginPartition(),
                 effects=tuple(notices),
                 events=(partition_began(now_s),),
             )
@@ -188,7 +189,9 @@ class ClockedCluster(Cluster):
             return
         after = (router, _with_links(members, is_up=True))
         events = (partition_ended(self.agenda(router).now_s),)
-        yield Outcome((*after, *channels), "its messages arrive", events=events)
+        yield Outcome((*after, *channels), order.EndPartition(loses_messages=False), events=events)
         if any(channels):
             restored = [restored_channel(sender) for sender, _ in links]
-            yield Outcome((*after, *restored), "its messages are lost", events=events)
+            yield Outcome(
+                (*after, *restored), order.EndPartition(loses_messages=True), events=events
+            )

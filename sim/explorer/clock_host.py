@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from kvpoll.sim.explorer.host import Host, Members
 from kvpoll.sim.explorer.process import POLL_MAX_S, Process, Timers
-from kvpoll.sim.simulator.ordered_world import name_of
+from kvpoll.sim.simulator.call_names import name_of, repeater
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -129,6 +129,7 @@ class ClockedTimers(Timers):
             self.repeated.add(name)
             self.host.process.due.append((self.host.due_s(interval_s), name, call))
 
+    @repeater
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         self.repeated.discard(name_of(function))
         super()._repeat(interval_s, function)

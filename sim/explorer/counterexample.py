@@ -6,6 +6,7 @@ import dataclasses
 
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.explorer.search import Broken, Taken
+from kvpoll.sim.inputs.order_text import line_of
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.scenario_text import write as text_of
 from kvpoll.sim.outcomes.run_document import document_of, expected_of
@@ -16,13 +17,7 @@ from kvpoll.spec.protocol import Protocol
 
 def order_of(path: list[Taken]) -> tuple[str, ...]:
     """The lines of a scenario's ``order`` that replay this path."""
-    return tuple(map(_line, path))
-
-
-def _line(taken: Taken) -> str:
-    if taken.move.name.startswith("survey"):
-        return "idle nodes are looked at"
-    return f"{taken.move.name}: {taken.outcome.label}" if taken.outcome.label else taken.move.name
+    return tuple(line_of(taken.outcome.label) for taken in path)
 
 
 def ordered(explored: Explored, broken: Broken) -> Scenario:

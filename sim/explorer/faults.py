@@ -12,14 +12,25 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from kvpoll.sim.explorer import acts
 from kvpoll.sim.explorer.builder import MEMBERS, Refused, are_opposite, restored_channel
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Members
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.process import State, WriteState
 from kvpoll.sim.explorer.system import Channel, Move, Outcome, channel_name, has_messages
+from kvpoll.sim.inputs import order
+from kvpoll.sim.inputs.order import (
+    GAP,
+    LINK_RESTORED,
+    AbortingSide,
+    HttpFault,
+    OrderStep,
+    PendingCall,
+)
 from kvpoll.sim.schedulers.simulated import is_refused
-from kvpoll.sim.simulator.ordered import GAP, write_name
+from kvpoll.sim.simulator.ordered import write_id
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan
@@ -39,9 +50,9 @@ def _slow(kind: str, cluster: Cluster) -> None:
     A paused process needs no move of its own, because its pending work is already delayed in some
     interleaving.
     """
-    act = partial(cluster.fire_timers, expiries=False, is_early=True)
     for process in cluster.processes:
-        cluster.add(f"a deadline of {process} passes early", kind, process, act)
+        act = partial(cluster.fire_timers, process, expiries=False, is_early=True)
+        cluster.add(kind, process, act)
 
 
 def client_abort(cluster: Cluster) -> None:
@@ -49,28 +60,30 @@ def client_abort(cluster: Cluster) -> None:
 
     def act(router: State, members: Members) -> Iterator[Outcome]:
         for request in router.active:
-            yield cluster.outcome(cluster.client_leaves(router, members, request.rid), request.rid)
+            step = cluster.client_leaves(router, members, request.rid)
+            yield cluster.outcome(step, order.ClientLeaves(request.rid))
 
-    cluster.add("a client leaves", "client_abort", "R", act)
+    cluster.add("client_abort", "R", act)
 
 
-def _abort(kind: str, side: str | None, cluster: Cluster) -> None:
+def _abort(kind: str, side: AbortingSide, cluster: Cluster) -> None:
     """One side aborts a request, or both do."""
+    leg = None if side is AbortingSide.BOTH else side.value
 
     def act(router: State, members: Members) -> Iterator[Outcome]:
         for request in router.active:
             step = cluster.host.step(
-                router, members, acts.call_method, "cancel", request, side, cluster.cause(kind)
+                router, members, acts.call_method, "cancel", request, leg, cluster.cause(kind)
             )
-            yield cluster.outcome(step, request.rid)
+            yield cluster.outcome(step, order.Abort(side, request.rid))
 
-    cluster.add(f"{side or 'everybody'} gives up", kind, "R", act)
+    cluster.add(kind, "R", act)
 
 
 def pp_abort(cluster: Cluster) -> None:
     """One pipeline stage aborts a request that the other stages still run."""
 
-    def act(state: State, members: Members) -> Iterator[Outcome]:
+    def act(process: str, state: State, members: Members) -> Iterator[Outcome]:
         if not state.up:
             return
         for worker in state.thaw().body.workers.values():
@@ -80,25 +93,26 @@ def pp_abort(cluster: Cluster) -> None:
                     step = cluster.host.step(
                         state, members, acts.abort_stage, worker.node, job.request, cause
                     )
-                    yield cluster.outcome(step, f"{worker.node} {job.request.rid}")
+                    label = order.AbortStage(process, worker.node, job.request.rid)
+                    yield cluster.outcome(step, label)
 
     for process in cluster.prefill_processes:
-        cluster.add(f"a stage of {process} gives up", "pp_abort", process, act)
+        cluster.add("pp_abort", process, partial(act, process))
 
 
 def allocation_failure(cluster: Cluster) -> None:
     """A turn in which an allocation fails."""
 
-    def act(state: State, members: Members) -> Iterator[Outcome]:
+    def act(process: str, state: State, members: Members) -> Iterator[Outcome]:
         if not state.up:
             return
         for index, name in enumerate(state.soon):
             step = cluster.fault_step(state, members, acts.run_without_memory, index)
             if "allocation_failed" in step.marks:
-                yield cluster.outcome(step, name)
+                yield cluster.outcome(step, order.RunWithoutMemory(process, PendingCall(name)))
 
     for process in cluster.processes:
-        cluster.add(f"{process} has no memory", "allocation_failure", process, act)
+        cluster.add("allocation_failure", process, partial(act, process))
 
 
 def clock_offset(cluster: Cluster) -> None:
@@ -109,43 +123,45 @@ def clock_offset(cluster: Cluster) -> None:
     if not follows_wall_clock(cluster.host.profile):
         return
 
-    def act(state: State, members: Members) -> Iterator[Outcome]:
+    def act(process: str, state: State, members: Members) -> Iterator[Outcome]:
         if state.timers:
-            yield cluster.outcome(cluster.host.step(state, members, acts.set_back), "")
+            step = cluster.host.step(state, members, acts.set_back)
+            yield cluster.outcome(step, order.SetClockBack(process))
 
     for process in cluster.processes:
-        cluster.add(f"the clock of {process} is set back", "clock_offset", process, act)
+        cluster.add("clock_offset", process, partial(act, process))
 
 
 def message_duplicate(cluster: Cluster) -> None:
     """A message is delivered but stays on its channel, so it is delivered again."""
 
-    def act(to: str, state: State, members: Members, channel: Channel) -> Iterator[Outcome]:
-        for outcome in cluster.deliver(to, state, members, channel):
-            yield outcome._replace(after=(*outcome.after[:-1], channel))
+    def act(
+        sender: str, to: str, state: State, members: Members, channel: Channel
+    ) -> Iterator[Outcome]:
+        for outcome in cluster.deliver(sender, to, state, members, channel):
+            label = replace(outcome.label, is_duplicated=True)
+            yield outcome._replace(after=(*outcome.after[:-1], channel), label=label)
 
     for sender, receiver in cluster.links_between_sides():
-        name = f"{receiver} hears {sender} twice"
         process = cluster.host.process_of[receiver]
         channel = channel_name(sender, receiver)
-        cluster.add(name, "message_duplicate", process, partial(act, receiver), channel)
+        cluster.add("message_duplicate", process, partial(act, sender, receiver), channel)
 
 
 def message_loss(cluster: Cluster) -> None:
     """One message is lost. In its place its receiver later sees a gap in the serials."""
 
-    def act(sender: str, channel: Channel) -> Iterator[Outcome]:
+    def act(sender: str, receiver: str, channel: Channel) -> Iterator[Outcome]:
         if not has_messages(channel):
             return
         name, _ = channel[0]
-        if name not in (acts.LINK_RESTORED, GAP):
+        if name not in (LINK_RESTORED, GAP):
             with_gap = ((GAP, sender), *channel[1:])
-            yield Outcome(after=(with_gap,), label=str(name))
+            yield Outcome(after=(with_gap,), label=order.LoseMessage(sender, receiver, name))
 
     for sender, receiver in cluster.links_between_sides():
-        name = f"the link from {sender} to {receiver} loses"
         scope = (channel_name(sender, receiver),)
-        cluster.add_fault(name, "message_loss", scope, partial(act, sender))
+        cluster.add_fault("message_loss", scope, partial(act, sender, receiver))
 
 
 def _link_breaks(kind: str, cluster: Cluster) -> None:
@@ -153,21 +169,25 @@ def _link_breaks(kind: str, cluster: Cluster) -> None:
 
     def act(left: str, right: str, there: Channel, back: Channel) -> Iterator[Outcome]:
         if there or back:
-            yield Outcome(after=(restored_channel(left), restored_channel(right)), label="")
+            after = (restored_channel(left), restored_channel(right))
+            yield Outcome(after, order.BreakLink(left, right))
 
     for left, right in cluster.links_between_sides():
         if NodeName.parse(left).is_prefill:
             scope = (channel_name(left, right), channel_name(right, left))
-            name = f"{left} and {right} are cut off"
-            cluster.add_fault(name, kind, scope, partial(act, left, right))
+            cluster.add_fault(kind, scope, partial(act, left, right))
 
 
 def _write(kind: str, state_after: WriteState, cluster: Cluster) -> None:
     """A posted write fails or is blocked. ``process.Write`` explains the states."""
     reports_failure = state_after != "late"
-    how = {"late": "stands still", "unconfirmed": "fails unconfirmed"}.get(state_after, "fails")
 
-    def act(state: State, members: Members) -> Iterator[Outcome]:
+    def label(process: str, write: order.WriteId) -> OrderStep:
+        if reports_failure:
+            return order.FailWrite(process, write, is_unconfirmed=state_after == "unconfirmed")
+        return order.StallWrite(process, write)
+
+    def act(process: str, state: State, members: Members) -> Iterator[Outcome]:
         for number, write in state.writes:
             if write.state != "posted" or not cluster.is_target_up(write, members):
                 continue
@@ -176,16 +196,16 @@ def _write(kind: str, state_after: WriteState, cluster: Cluster) -> None:
             step = cluster.host.step(
                 state, members, acts.mark_write, number, state_after, reports_failure
             )
-            yield cluster.outcome(step, write_name(write))
+            yield cluster.outcome(step, label(process, write_id(write)))
 
     for process in cluster.prefill_processes:
-        cluster.add(f"a write of {process} {how}", kind, process, act)
+        cluster.add(kind, process, partial(act, process))
 
 
 def rank_crash(cluster: Cluster) -> None:
     """Kill an engine. It may restart at the same address at any later point."""
     for engine in cluster.engines:
-        cluster.add_for_engine(f"{engine} dies", "rank_crash", engine, cluster.die)
+        cluster.add_for_engine("rank_crash", engine, cluster.die)
 
 
 def quick_restart(cluster: Cluster) -> None:
@@ -195,11 +215,13 @@ def quick_restart(cluster: Cluster) -> None:
         for dead in cluster.die(state, members, *servers):
             for back in cluster.start(*dead.after):
                 yield back._replace(
-                    label="and is back", effects=dead.effects, events=(*dead.events, *back.events)
+                    label=order.Restart(state.name),
+                    effects=dead.effects,
+                    events=(*dead.events, *back.events),
                 )
 
     for engine in cluster.engines:
-        cluster.add_for_engine(f"{engine} restarts", "quick_restart", engine, act)
+        cluster.add_for_engine("quick_restart", engine, act)
 
 
 def connection_refused(cluster: Cluster) -> None:
@@ -213,46 +235,48 @@ def connection_refused(cluster: Cluster) -> None:
 def false_suspicion(cluster: Cluster, kind: str = "false_suspicion") -> None:
     """A process's ranks consider a live engine lost. Their next heartbeat is answered again."""
 
-    def act(target: str, state: State, members: Members) -> Iterator[Outcome]:
+    def act(process: str, target: str, state: State, members: Members) -> Iterator[Outcome]:
         step = cluster.host.step(state, members, acts.suspect_falsely, target)
         if "peer_suspected" in step.marks:
-            yield cluster.outcome(step, "")
+            yield cluster.outcome(step, order.SuspectFalsely(process, target))
 
     for process in cluster.processes:
         for engine in cluster.engines:
             if are_opposite(process, engine):
-                cluster.add(
-                    f"{process} falsely suspects {engine}", kind, process, partial(act, engine)
-                )
+                cluster.add(kind, process, partial(act, process, engine))
 
 
 def stale_resume(cluster: Cluster) -> None:
     """A prefill engine is paused and replaced. The old process ends its writes, and then exits."""
     if not cluster.faults["stale_resume"]:
         return
-    replace = partial(_replace_paused, cluster)
-    resume = partial(_end_orphans, cluster)
+    replace_paused = partial(_replace_paused, cluster)
     leave = partial(_exit_replaced, cluster)
     for engine, _server in cluster.host.prefill:
-        cluster.add_for_engine(f"{engine} is paused and replaced", "stale_resume", engine, replace)
-        cluster.add_for_engine(f"the former {engine} exits", "late", engine, leave)
+        cluster.add_for_engine("stale_resume", engine, replace_paused)
+        cluster.add_for_engine("late", engine, leave)
         for process in cluster.processes:
             if engine_of(process) == engine:
-                name = f"a write of the former {process} ends"
-                cluster.add(name, "late", process, resume, REFUSED, waits="writes")
+                resume = partial(_end_orphans, cluster, process)
+                cluster.add("late", process, resume, REFUSED, waits="writes")
 
 
 def _replace_paused(
     cluster: Cluster, state: State, members: Members, *others: State
 ) -> Iterator[Outcome]:
     if state.up and not _is_up(SURVIVOR + state.name, members):
-        paused = cluster.apply_to_engine((acts.pause_for_good,), state, members, *others)
+        label = order.Replace(state.name)
+        paused = cluster.apply_to_engine(label, (acts.pause_for_good,), state, members, *others)
         for back in cluster.start(*paused.after):
-            yield back._replace(effects=paused.effects, events=(*paused.events, *back.events))
+            yield back._replace(
+                label=replace(label, then=back.label.then),
+                effects=paused.effects,
+                events=(*paused.events, *back.events),
+            )
 
 
 def _end_orphans(
-    cluster: Cluster, state: State, members: Members, refused: Refused
+    cluster: Cluster, process: str, state: State, members: Members, refused: Refused
 ) -> Iterator[Outcome]:
     for number, write in state.writes:
         if write.state == "orphan" and not write.destination.is_read:  # ``offers.py`` has reads.
@@ -260,7 +284,7 @@ def _end_orphans(
                 write.destination, refused
             )
             step = cluster.host.step(state, members, acts.resume_write, number, lands)
-            outcome = cluster.outcome(step, write_name(write), refused)
+            outcome = cluster.outcome(step, order.EndOrphanWrite(process, write_id(write)), refused)
             yield cluster.landed(outcome, number, write) if lands else outcome
 
 
@@ -273,7 +297,8 @@ def _exit_replaced(
     if any(write.state == "orphan" for each in (state, *others) for _, write in each.writes):
         return
     after = tuple((name, is_up and name != survivor, epoch) for name, is_up, epoch in members)
-    yield cluster.with_notices(Outcome((state, after, *others), label=""), members, state.name)
+    outcome = Outcome((state, after, *others), order.ExitReplaced(state.name))
+    yield cluster.with_notices(outcome, members, state.name)
 
 
 def _is_up(name: str, members: Members) -> bool:
@@ -285,7 +310,7 @@ def drain(cluster: Cluster) -> None:
     if not cluster.faults["drain"]:
         return
     for engine in cluster.engines:
-        cluster.add(f"R drains {engine}", "drain", "R", partial(_begin_drain, cluster, engine))
+        cluster.add("drain", "R", partial(_begin_drain, cluster, engine))
         first, *others = cluster.cells_of(engine)
         outgoing = [
             channel
@@ -294,7 +319,6 @@ def drain(cluster: Cluster) -> None:
         ]
         cluster.moves.append(
             Move(
-                name=f"{engine} has drained",
                 kind="step",
                 scope=(first, MEMBERS, *others, *outgoing),
                 act=partial(_exit_drained, cluster, outgoing),
@@ -308,7 +332,7 @@ def _begin_drain(
 ) -> Iterator[Outcome]:
     if not router.draining and _is_up(engine, members):
         step = cluster.host.step(router, members, acts.call_method, "drain", engine)
-        outcome = cluster.outcome(step, "")
+        outcome = cluster.outcome(step, order.BeginDrain(engine))
         began = FaultBegan(t=0.0, node=engine, fault="drain", kind="drain", severs=())
         yield outcome._replace(events=(began, *outcome.events))
 
@@ -322,7 +346,8 @@ def _exit_drained(
     is_drained = all(each.is_drained for each in (state, *others) if each.nodes)
     if not is_drained or any(map(has_messages, channels.values())):
         return
-    outcome = cluster.apply_to_engine((acts.leave,), state, members, *others)
+    label = order.ExitDrained(state.name)
+    outcome = cluster.apply_to_engine(label, (acts.leave,), state, members, *others)
     # A move can have no effect on a cell of its own scope, so the goodbyes are appended here.
     effects = []
     for cell, operation in outcome.effects:
@@ -336,17 +361,16 @@ def _exit_drained(
 def engine_call(cluster: Cluster) -> None:
     """A direct engine makes any call that is legal now, although it is not due."""
 
-    def act(state: State, members: Members) -> Iterator[Outcome]:
+    def act(process: str, state: State, members: Members) -> Iterator[Outcome]:
         if not state.up:
             return
         for node, worker in state.thaw().body.workers.items():
-            for name in worker.legal_calls():
-                yield cluster.outcome(
-                    cluster.host.step(state, members, acts.call, node, name), name
-                )
+            for call in worker.legal_calls():
+                step = cluster.host.step(state, members, acts.call, node, call)
+                yield cluster.outcome(step, order.EngineCall(process, call.method, call.rid))
 
     for process in cluster.processes:
-        cluster.add(f"the engine of {process} calls", "engine_call", process, act)
+        cluster.add("engine_call", process, partial(act, process))
 
 
 def _server_stops(kind: str, amnesia: bool, cluster: Cluster) -> None:
@@ -354,20 +378,20 @@ def _server_stops(kind: str, amnesia: bool, cluster: Cluster) -> None:
 
     def act(server: State, members: Members) -> Iterator[Outcome]:
         if server.up:
-            outcome = cluster.outcome(cluster.host.step(server, members, acts.stop, amnesia), "")
+            step = cluster.host.step(server, members, acts.stop, amnesia)
+            outcome = cluster.outcome(step, order.StopServer(server.name, amnesia))
             yield cluster.with_notices(outcome, members)
 
     for server in cluster.servers:
-        how = "and forgets" if amnesia else "and remembers"
-        cluster.add(f"{server} stops {how}", kind, server, act)
+        cluster.add(kind, server, act)
 
 
-def _server_fails(kind: str, error: int | str, how: str, cluster: Cluster) -> None:
+def _server_fails(kind: str, fault: HttpFault, cluster: Cluster) -> None:
     """One request is answered with an error, or it is served and the answer comes too late."""
     for server in cluster.servers:
         for process in cluster.processes:
-            act = partial(cluster.answer, server, error=error)
-            cluster.add(f"{server} answers {process} {how}", kind, process, act, server)
+            act = partial(cluster.answer, server, process, fault=fault)
+            cluster.add(kind, process, act, server)
 
 
 def dp_override(cluster: Cluster) -> None:
@@ -377,9 +401,9 @@ def dp_override(cluster: Cluster) -> None:
         for shift in range(1, cluster.topology.prefill.sizes.dp):
             for ask in cluster.next_asks(router):
                 step = cluster.host.step(router, members, acts.dispatch, ask, shift)
-                yield cluster.outcome(step, f"{ask.rid} by {shift}")
+                yield cluster.outcome(step, order.Misroute(ask.rid, shift))
 
-    cluster.add("R dispatches astray", "dp_override", "R", act)
+    cluster.add("dp_override", "R", act)
 
 
 def room_reuse(cluster: Cluster) -> None:
@@ -390,9 +414,9 @@ def room_reuse(cluster: Cluster) -> None:
             if router.admitted:
                 again = ask._replace(room=cluster.asks[router.admitted - 1].room)
                 step = cluster.host.step(router, members, acts.dispatch, again)
-                yield cluster.outcome(step, f"{ask.rid} in {again.room}")
+                yield cluster.outcome(step, order.ReuseRoom(ask.rid, again.room))
 
-    cluster.add("R reuses a room", "room_reuse", "R", act)
+    cluster.add("room_reuse", "R", act)
 
 
 def bootstrap_late(cluster: Cluster) -> None:
@@ -403,9 +427,9 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
     "slow_rank": partial(_slow, "slow_rank"),
     "pause": partial(_slow, "pause"),
     "client_abort": client_abort,
-    "prefill_abort": partial(_abort, "prefill_abort", "prefill"),
-    "decode_abort": partial(_abort, "decode_abort", "decode"),
-    "abort_storm": partial(_abort, "abort_storm", None),
+    "prefill_abort": partial(_abort, "prefill_abort", AbortingSide.PREFILL),
+    "decode_abort": partial(_abort, "decode_abort", AbortingSide.DECODE),
+    "abort_storm": partial(_abort, "abort_storm", AbortingSide.BOTH),
     "pp_abort": pp_abort,
     "allocation_failure": allocation_failure,
     "clock_offset": clock_offset,
@@ -422,8 +446,8 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
     "bootstrap_late": bootstrap_late,
     "bootstrap_crash": partial(_server_stops, "bootstrap_crash", False),
     "bootstrap_amnesia": partial(_server_stops, "bootstrap_amnesia", True),
-    "bootstrap_error": partial(_server_fails, "bootstrap_error", 500, "with an error"),
-    "bootstrap_slow": partial(_server_fails, "bootstrap_slow", "timeout", "too late"),
+    "bootstrap_error": partial(_server_fails, "bootstrap_error", HttpFault.ERROR),
+    "bootstrap_slow": partial(_server_fails, "bootstrap_slow", HttpFault.TIMEOUT),
     "dp_override": dp_override,
     "room_reuse": room_reuse,
     "rank_pause": partial(_slow, "rank_pause"),

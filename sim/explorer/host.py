@@ -19,8 +19,8 @@ from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator import cluster
+from kvpoll.sim.simulator.call_names import name_of
 from kvpoll.sim.simulator.engines import places_of, process_name
-from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol

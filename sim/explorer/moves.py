@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final
 from kvpoll.sim.explorer import acts, budget, writes
 from kvpoll.sim.explorer.builder import MEMBERS, MoveBuilder
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Members, Step, time_of
-from kvpoll.sim.explorer.process import Queue, State
+from kvpoll.sim.explorer.process import Queue, State, Timer
 from kvpoll.sim.explorer.reductions import (
     INJECTED,
     injected,
@@ -36,18 +36,34 @@ from kvpoll.sim.explorer.system import (
     channel_name,
     send,
 )
+from kvpoll.sim.inputs import order
+from kvpoll.sim.inputs.order import (
+    GAP,
+    LINK_RESTORED,
+    HttpFault,
+    OrderStep,
+    PendingCall,
+    TimerId,
+    Urgency,
+)
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEngine
-from kvpoll.sim.simulator.ordered import GAP, Ask, call_name
+from kvpoll.sim.simulator.ordered import Ask, http_request
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan, Healed
 from kvpoll.statemachine.ranks.engine import MEMORIES
 
-HEAL: Final = "the faults are over"
-"""The name of the move that ends the fault phase, after which the probes are sent."""
+URGENCIES: Final = {"soon": Urgency.SOON, "later": Urgency.LATER, "again": Urgency.AGAIN}
+"""How an order names each queue of pending calls. The fourth, "last", has a step of its own."""
+
+HTTP_STATUSES: Final[dict[HttpFault, int | str]] = {
+    HttpFault.ERROR: 500,
+    HttpFault.TIMEOUT: "timeout",
+}
+"""The status that a client sees for each fault of a bootstrap server."""
 
 STOPPING: Final = kinds_with("stops_engine")
 """Faults after which an engine is down."""
@@ -58,6 +74,10 @@ class Cluster(MoveBuilder):
 
     EXTRA_MEMBERS: ClassVar[Members] = ()
     """Further entries of ``Members``, in which a subclass keeps what every process can see."""
+
+    @property
+    def _has_probes(self) -> bool:
+        return any(ask.probe for ask in self.asks)
 
     def system(self, name: str, add_faults: Callable[[Cluster], None]) -> System:
         """Return the system, with all its moves and its initial state."""
@@ -77,7 +97,14 @@ class Cluster(MoveBuilder):
         self._add_restarts()
         self._add_deliveries()
         add_faults(self)
-        return System(name=name, cells=cells, moves=self.moves, start=events, survey=self._survey)
+        return System(
+            name=name,
+            cells=cells,
+            moves=self.moves,
+            start=events,
+            survey=self._survey,
+            has_heal=self._has_probes,
+        )
 
     # -- what a cluster with a clock does differently
 
@@ -93,10 +120,10 @@ class Cluster(MoveBuilder):
 
     def add_timer_moves(self, process: str) -> None:
         """Add the moves in which the timers of a process fire."""
-        deadlines = partial(self.fire_timers, expiries=False)
-        expiries = partial(self.fire_timers, expiries=True)
-        self.add(f"a deadline of {process} passes", "deadline", process, deadlines, waits="timers")
-        self.add(f"a memory of {process} ends", "memory", process, expiries, waits="timers")
+        deadlines = partial(self.fire_timers, process, expiries=False)
+        expiries = partial(self.fire_timers, process, expiries=True)
+        self.add("deadline", process, deadlines, waits="timers")
+        self.add("memory", process, expiries, waits="timers")
 
     def add_transfer_moves(self, process: str) -> None:
         """Add the moves of the transfers that a process starts."""
@@ -161,13 +188,13 @@ class Cluster(MoveBuilder):
     # -- the router
 
     def _add_router_moves(self) -> None:
-        self.add("R dispatches", "step", "R", self._dispatch, budget.CELL)
-        self.add("R goes on", "step", "R", partial(self._run_pending, "soon"), waits="soon")
-        if any(ask.probe for ask in self.asks):
-            self.add(HEAL, "memory", "R", self._heal, budget.CELL)
+        self.add("step", "R", self._dispatch, budget.CELL)
+        self.add("step", "R", partial(self._run_pending, "R", "soon"), waits="soon")
+        if self._has_probes:
+            self.add("memory", "R", self._heal, budget.CELL)
         for process in self.leaders:
             act = partial(self._deliver_response, process)
-            self.add(f"R hears {process}", "step", "R", act, channel_name(process, "R"))
+            self.add("step", "R", act, channel_name(process, "R"))
 
     def _dispatch(
         self, router: State, members: Members, faults_left: budget.Budget
@@ -175,7 +202,7 @@ class Cluster(MoveBuilder):
         for ask in self.next_asks(router):
             if not ask.probe or faults_left == budget.HEALED:
                 step = self.host.step(router, members, acts.dispatch, ask)
-                yield self.outcome(step, ask.rid, faults_left)
+                yield self.outcome(step, order.Dispatch(ask.rid), faults_left)
 
     def _heal(
         self, router: State, members: Members, faults_left: budget.Budget
@@ -189,7 +216,9 @@ class Cluster(MoveBuilder):
                 return
         if all(ask.probe for ask in self.next_asks(router)):
             healed = Healed(time_of(members), "R")
-            yield Outcome(after=(router, members, budget.HEALED), label="", events=(healed,))
+            yield Outcome(
+                after=(router, members, budget.HEALED), label=order.Heal(), events=(healed,)
+            )
 
     def _deliver_response(
         self, sender: str, router: State, members: Members, channel: Channel
@@ -199,7 +228,7 @@ class Cluster(MoveBuilder):
         step = self.host.step(
             router, members, acts.call_method, "leg_answered", request, side, cause
         )
-        outcome = self.outcome(step, f"{cause or 'first token'} of {request.rid}", channel[1:])
+        outcome = self.outcome(step, order.ReceiveResponse(sender, request.rid, cause), channel[1:])
         if "receipts" in self.reductions:
             is_answered = all(request.rid != each.rid for each in router.active)
             if is_answered:
@@ -224,28 +253,38 @@ class Cluster(MoveBuilder):
     # -- pending calls and timers
 
     def _add_pending_calls(self, process: str) -> None:
-        moves: list[tuple[str, str, Queue]] = [
-            ("goes on", "step", "soon"),
-            ("goes on later", "retry", "later"),
-            ("tries again", "deadline", "again"),
-            ("forgets", "memory", "last"),
-        ]
-        for words, kind, queue in moves:
-            act = partial(self._run_pending, queue)
-            self.add(f"{process} {words}", kind, process, act, waits=queue)
+        kinds: dict[Queue, str] = {
+            "soon": "step",
+            "later": "retry",
+            "again": "deadline",
+            "last": "memory",
+        }
+        for queue, kind in kinds.items():
+            self.add(kind, process, partial(self._run_pending, process, queue), waits=queue)
 
-    def _run_pending(self, queue: Queue, state: State, members: Members) -> Iterator[Outcome]:
+    def _run_pending(
+        self, process: str, queue: Queue, state: State, members: Members
+    ) -> Iterator[Outcome]:
         """Run any one call of a queue."""
         names = getattr(state, queue)
         for index, name in enumerate(names):
-            earlier = names[:index].count(name)
-            label = f"{name} #{earlier + 1}" if earlier else name
+            call = PendingCall(name, names[:index].count(name))
+            if queue == "last":
+                label: OrderStep = order.RunExpiry(process, call)
+            else:
+                label = order.RunCall(process, call, URGENCIES[queue])
             step = self.host.step(state, members, acts.run_pending, index, queue)
             # The call may be the start of a bootstrap server.
             yield self.with_notices(self.outcome(step, label), members)
 
     def fire_timers(
-        self, state: State, members: Members, *, expiries: bool, is_early: bool = False
+        self,
+        process: str,
+        state: State,
+        members: Members,
+        *,
+        expiries: bool,
+        is_early: bool = False,
     ) -> Iterator[Outcome]:
         """Fire any one running timer, of the expiries or else of the deadlines.
 
@@ -253,24 +292,28 @@ class Cluster(MoveBuilder):
         """
         take_step = self.fault_step if is_early else self.host.step
         for rank_index, timer in state.timers:
-            own, name = timer
+            _, name = timer
             is_expiry = name in MEMORIES
-            if is_expiry == expiries:
-                step = take_step(state, members, acts.fire_timer, rank_index, timer)
-                yield self.outcome(step, f"{name} of room {own.room}/{own.attempt}")
+            if is_expiry != expiries:
+                continue
+            step = take_step(state, members, acts.fire_timer, rank_index, timer)
+            if is_expiry:
+                yield self.outcome(step, order.FireExpiry(process, timer_id(timer)))
+            else:
+                yield self.outcome(step, order.FireDeadline(process, timer_id(timer), is_early))
 
     # -- the router's commands, and the bootstrap servers' responses
 
     def _add_commands_and_responses(self, process: str) -> None:
         if process in self.leaders:
             channel = channel_name("R", process)
-            self.add(f"{process} hears R", "step", process, self._deliver_commands, channel)
+            self.add("step", process, partial(self._deliver_commands, process), channel)
         for server in self.servers:
-            act = partial(self.answer, server)
-            self.add(f"{server} answers {process}", "step", process, act, server, waits="calls")
+            act = partial(self.answer, server, process)
+            self.add("step", process, act, server, waits="calls")
 
     def _deliver_commands(
-        self, state: State, members: Members, channel: Channel
+        self, process: str, state: State, members: Members, channel: Channel
     ) -> Iterator[Outcome]:
         """Deliver the router's commands.
 
@@ -282,9 +325,9 @@ class Cluster(MoveBuilder):
         count_max = len(channel) if is_batched else min(1, len(channel))
         for count in range(1, count_max + 1):
             taken = channel[:count]
-            label = ", ".join(f"{command[0]} {request.rid}" for request, command in taken)
+            commands = tuple([f"{command[0]} {request.rid}" for request, command in taken])
             step = self.host.step(state, members, acts.deliver_commands, taken, is_batched)
-            outcome = self.outcome(step, label, channel[count:])
+            outcome = self.outcome(step, order.ReceiveCommands(process, commands), channel[count:])
             rooms = {(node, request.pair[0]) for request, _ in taken for node in state.nodes}
             if rooms <= state.ended:
                 if "relays" in self.reductions and is_relayed(state, outcome):
@@ -295,27 +338,30 @@ class Cluster(MoveBuilder):
     def answer(
         self,
         name: str,
+        process: str,
         state: State,
         members: Members,
         server: State,
-        error: int | str | None = None,
+        fault: HttpFault | None = None,
     ) -> Iterator[Outcome]:
         """Let the bootstrap server ``name`` answer any one pending request of a process.
 
-        error: the status that replaces the answer of a live server.
+        fault: how a live server fails the request.
         """
-        labels: list[str] = []
+        earlier: list[order.HttpRequest] = []
         for index, (asked, epoch, caller, route, detail) in enumerate(state.calls):
             if asked != name:
                 continue
-            label = call_name(caller, route, detail)
-            earlier = labels.count(label)
-            labels.append(label)
+            request = http_request(caller, route, detail)
+            earlier_equals = earlier.count(request)
+            earlier.append(request)
+            if earlier_equals:
+                request = http_request(caller, route, detail, index=earlier_equals)
             is_listening = (name, True, epoch) in members
-            if error is None or is_listening:
-                server_after, step = self._serve_request(state, members, index, server, error)
-                numbered_label = f"{label} #{earlier + 1}" if earlier else label
-                yield self.outcome(step, numbered_label, server_after)
+            if fault is None or is_listening:
+                server_after, step = self._serve_request(state, members, index, server, fault)
+                label = order.AnswerHttp(name, process, request, fault)
+                yield self.outcome(step, label, server_after)
 
     def _serve_request(
         self,
@@ -323,7 +369,7 @@ class Cluster(MoveBuilder):
         members: Members,
         index: int,
         server: State,
-        error: int | str | None = None,
+        fault: HttpFault | None = None,
     ) -> tuple[State, Step]:
         """Serve a request and deliver the response. Returns the server, and the caller's step."""
         name, epoch, _caller, route, detail = state.calls[index]
@@ -331,11 +377,11 @@ class Cluster(MoveBuilder):
         served = Step(server, members, sent=(), events=(), marks=())
         is_listening = (name, True, epoch) in members
         # A request that times out has still had its effect. One that gets a 500 has not.
-        if is_listening and error != 500:
+        if is_listening and fault is not HttpFault.ERROR:
             served = self.host.step(server, members, acts.serve, route, detail)
             [(_, response)] = served.sent
-        if error is not None:
-            response = (error, None)
+        if fault is not None:
+            response = (HTTP_STATUSES[fault], None)
         step = self.host.step(state, members, acts.answer, index, *response)
         events = (*served.events, *step.events)
         marks = (*served.marks, *step.marks)
@@ -346,12 +392,12 @@ class Cluster(MoveBuilder):
     def _add_deliveries(self) -> None:
         for sender, receiver in self.links():
             process = self.host.process_of[receiver]
-            act = partial(self.deliver, receiver)
+            act = partial(self.deliver, sender, receiver)
             channel = channel_name(sender, receiver)
-            self.add(f"{receiver} hears {sender}", "step", process, act, channel)
+            self.add("step", process, act, channel)
 
     def deliver(
-        self, to: str, state: State, members: Members, channel: Channel
+        self, sender: str, to: str, state: State, members: Members, channel: Channel
     ) -> Iterator[Outcome]:
         """Deliver the first message on a channel.
 
@@ -363,10 +409,10 @@ class Cluster(MoveBuilder):
         name, content = channel[0]
         begins_turn = "steps" in self.reductions and name in TAKEN_BY_TURNS
         step = self.host.step(state, members, acts.deliver, to, channel[0], begins_turn)
-        outcome = self.outcome(step, str(name), channel[1:])
+        outcome = self.outcome(step, order.ReceiveMessage(to, sender, name), channel[1:])
         if begins_turn and "relays" in self.reductions and is_relayed(state, outcome):
             outcome = _at_once(outcome)
-        if name not in (acts.LINK_RESTORED, GAP):
+        if name not in (LINK_RESTORED, GAP):
             room = content.addressed.room
             if (to, room) in state.ended:
                 is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, room)
@@ -409,20 +455,23 @@ class Cluster(MoveBuilder):
     def _add_restarts(self) -> None:
         if any(self.faults.get(kind, 0) for kind in STOPPING):
             for engine in self.engines:
-                self.add_for_engine(f"{engine} starts again", "step", engine, self.start)
+                self.add_for_engine("step", engine, self.start)
 
     def die(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
         """Kill an engine and its bootstrap server."""
         if state.up:
-            yield self.apply_to_engine((acts.die,), state, members, *others)
+            yield self.apply_to_engine(
+                order.Crash(state.name), (acts.die,), state, members, *others
+            )
 
     def start(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
         """Restart a dead engine and its bootstrap server."""
         if not state.up:
-            yield self.apply_to_engine((acts.call_method, "start"), state, members, *others)
+            label = order.Start(state.name)
+            yield self.apply_to_engine(label, (acts.call_method, "start"), state, members, *others)
 
     def apply_to_engine(
-        self, act: tuple[Any, ...], state: State, members: Members, *rest: State
+        self, label: OrderStep, act: tuple[Any, ...], state: State, members: Members, *rest: State
     ) -> Outcome:
         """Apply an act, with its arguments, to all ``cells_of`` an engine. Its peers notice."""
         before = members
@@ -437,7 +486,7 @@ class Cluster(MoveBuilder):
             sent += step.sent
         step = self.host.step(state, members, *act)
         step = step._replace(events=(*events, *step.events), sent=(*sent, *step.sent))
-        outcome = self.outcome(step, "", *others)
+        outcome = self.outcome(step, label, *others)
         return self.with_notices(outcome, before, state.name, is_planned=act[0] is acts.leave)
 
     # -- the steps of faults, under the reduction ``causes``
@@ -469,6 +518,12 @@ class Cluster(MoveBuilder):
                 # No move expires the attempt counts, which would otherwise be reported as a leak.
                 worker.rank.numbers.expire(math.inf)
                 yield worker.survey()
+
+
+def timer_id(timer: Timer) -> TimerId:
+    """Return how an order refers to a timer."""
+    own, name = timer
+    return TimerId(name, own.room, own.attempt)
 
 
 def _at_once(outcome: Outcome) -> Outcome:

@@ -15,19 +15,26 @@ from kvpoll.sim.explorer.host import Members, Step
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.process import Process, State, Write
 from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.inputs import order
 from kvpoll.sim.inputs.faults import table
-from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner, offer_name
-from kvpoll.sim.simulator.ordered import write_name
+from kvpoll.sim.inputs.order import OrderStep, PendingCall, Urgency
+from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner
+from kvpoll.sim.simulator.call_names import arrival_name
+from kvpoll.sim.simulator.ordered import write_id
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.trace import WriteLanded
 
 FAILURES: Final = {
-    kind: "fails" if table()[kind].parameters.get("confirmed", True) else "fails unconfirmed"
+    kind: table()[kind].parameters.get("confirmed", True)
     for kind in sorted(kinds_with("fails_reads"))
 }
-"""The faults that make a running read fail. Before its offer has arrived, they strike the offer
-(``faults.py``).
+"""The faults that make a running read fail, and for each whether the read's end is confirmed.
+
+Before its offer has arrived, they strike the offer (``faults.py``).
 """
+
+Label = Callable[[Write], OrderStep]
+"""Returns the step that labels a move of one offer."""
 
 Event = Callable[[Process, int, Write], Answer]
 """What happens to a read on decode. It returns the answer for prefill, or "" for none."""
@@ -38,25 +45,43 @@ def add_moves(cluster: Cluster) -> None:
     if not cluster.topology.mapped:
         return
     for prefill in cluster.prefill_processes:
-        # Each move has a name, a kind, an event, and the states of the offers that it applies to.
-        moves: list[tuple[str, str, Event, tuple[str, ...]]] = [
-            (f"{prefill} goes on", "step", _arrive, ("posted",)),
-            (f"{prefill} goes on later", "late", _arrive, ("late", "dropped", "orphan")),
-            (f"a read from {prefill} ends", "step", _land, ("posted",)),
-            (f"a late write of {prefill} ends", "late", _land, ("late",)),
-            (f"a failed write of {prefill} lands", "late", _land, ("dropped",)),
-            (f"a write of the former {prefill} ends", "late", _land, ("orphan",)),
+        arrives = partial(_arrival_label, prefill)
+        labelled = partial(_read_label, prefill)
+        # Each move has a label, a kind, an event, and the states of the offers that it applies to.
+        moves: list[tuple[Label, str, Event, tuple[str, ...]]] = [
+            (partial(arrives, Urgency.SOON), "step", _arrive, ("posted",)),
+            (partial(arrives, Urgency.LATER), "late", _arrive, ("late", "dropped", "orphan")),
+            (partial(labelled, order.EndWrite, is_read=True), "step", _land, ("posted",)),
+            (partial(labelled, order.EndWrite, is_late=True), "late", _land, ("late",)),
+            (partial(labelled, order.LandFailedWrite), "late", _land, ("dropped",)),
+            (partial(labelled, order.EndOrphanWrite), "late", _land, ("orphan",)),
         ]
-        for kind, how in FAILURES.items():
-            moves.append((f"a read from {prefill} {how}", kind, _fail, ("posted",)))
+        for kind, is_confirmed in FAILURES.items():
+            fails = partial(
+                labelled, order.FailWrite, is_read=True, is_unconfirmed=not is_confirmed
+            )
+            moves.append((fails, kind, _fail, ("posted",)))
         for decode in cluster.decode_processes:
-            for name, kind, event, states in moves:
-                act = partial(_move, cluster, event, states)
-                cluster.add(name, kind, prefill, act, decode, waits="writes")
+            for label, kind, event, states in moves:
+                act = partial(_move, cluster, label, event, states)
+                cluster.add(kind, prefill, act, decode, waits="writes")
+
+
+def _arrival_label(prefill: str, urgency: Urgency, write: Write) -> OrderStep:
+    """Label an offer's arrival, which in the simulator is a pending call."""
+    name = arrival_name(write.source, write.chunk, write.destination)
+    return order.RunCall(prefill, PendingCall(name), urgency)
+
+
+def _read_label(
+    prefill: str, kind: Callable[..., OrderStep], write: Write, **flags: bool
+) -> OrderStep:
+    return kind(prefill, write_id(write), **flags)
 
 
 def _move(
     cluster: Cluster,
+    label: Label,
     event: Event,
     states: tuple[str, ...],
     prefill: State,
@@ -81,11 +106,7 @@ def _move(
         step = step._replace(
             events=(*on_decode.events, *step.events), marks=(*on_decode.marks, *step.marks)
         )
-        if is_arrival:
-            label = f"{offer_name(write.source, write.chunk, target)} arrives"
-        else:
-            label = write_name(write)
-        yield cluster.outcome(step, label, on_decode.state)
+        yield cluster.outcome(step, label(write), on_decode.state)
 
 
 def _on_decode(process: Process, event: Event, number: int, write: Write) -> None:

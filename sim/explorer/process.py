@@ -9,13 +9,14 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
+from itertools import compress
 from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 from kvpoll.sim.explorer.frozen import Freezer
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
-from kvpoll.sim.simulator.ordered_world import name_of
+from kvpoll.sim.simulator.call_names import TURNS, function_of, name_of, repeater
 from kvpoll.spec.trace import Pair, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
@@ -111,6 +112,7 @@ class Timers:
         if not is_queued:
             self.host.after(interval_s, self._repeat, interval_s, function)
 
+    @repeater
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         if not self.stopped and function():
             self.repeat(interval_s, function)
@@ -218,6 +220,7 @@ class State:
     Equal states are one object (``Host.intern``), so they are compared by identity.
 
     * soon, later, again, last: the names of its pending calls.
+    * turns: those in ``soon`` that begin a scheduler's turn.
     * calls: (server, its epoch, caller, route, detail) of its HTTP requests.
     * writes: (number, write).
     * timers: (index of the rank, timer).
@@ -248,6 +251,7 @@ class State:
         "nodes",
         "soon",
         "timers",
+        "turns",
         "up",
         "waits",
         "writes",
@@ -257,6 +261,7 @@ class State:
         self._frozen = frozen
         self._freezer = freezer
         self.soon = tuple(map(name_of, process.soon)) if process.soon else ()
+        self.turns = _turns(process, self.soon) if process.soon else ()
         self.later = tuple(map(name_of, process.later)) if process.later else ()
         self.again = tuple(map(name_of, process.again)) if process.again else ()
         self.last = tuple(map(name_of, process.last)) if process.last else ()
@@ -304,6 +309,18 @@ class State:
     def thaw(self) -> Any:
         """Return a new, mutable copy of the process."""
         return self._freezer.thaw(self._frozen)
+
+
+def is_turn(call: partial[None]) -> bool:
+    """Return whether a pending call begins a scheduler's turn."""
+    return function_of(call.func) in TURNS
+
+
+def _turns(process: Process, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return those of the ``names`` of a process's calls in ``soon`` that begin a turn."""
+    turns = tuple(compress(names, map(is_turn, process.soon)))
+    # Mostly all of them do, and then the state needs no second tuple.
+    return names if len(turns) == len(names) else turns
 
 
 def _closed(worker: Worker) -> list[tuple[str, int]]:

@@ -16,7 +16,6 @@ import numpy as np
 import numpy.typing as npt
 
 from kvpoll.sim.explorer.liveness import FairGraph, Graph
-from kvpoll.sim.explorer.moves import HEAL
 from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
 from kvpoll.sim.explorer.system import Move
 from kvpoll.sim.explorer.tables import Ints, Numbers
@@ -95,7 +94,7 @@ def _pending(search: Search, rows: Numbers) -> Iterator[Obligation]:
 
 def _recovery(search: Search, rows: Numbers) -> Iterator[Obligation]:
     """The obligation to reach the heal, since L4 checks only what comes after it."""
-    if RECOVER not in search.places or not any(move.name == HEAL for move in search.system.moves):
+    if RECOVER not in search.places or not search.system.has_heal:
         return
     place = search.places[RECOVER]
     values = search.values[place].values
@@ -120,7 +119,7 @@ def _holdings(search: Search, rows: Numbers) -> Iterator[Obligation]:
 
 
 def _is_retry(move: Move) -> bool:
-    return move.kind == "retry" or move.name.endswith(" tries again")
+    return move.kind == "retry" or move.retries_again
 
 
 def _find_lasso(

@@ -18,12 +18,13 @@ from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.process import State
 from kvpoll.sim.explorer.pull_host import CLOCK, CalmStage, ExploredHolder, ExploredReader, PullHost
 from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.inputs import order
 from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
+from kvpoll.sim.simulator.call_names import name_of
 from kvpoll.sim.simulator.engines import Engine, Place
 from kvpoll.sim.simulator.mechanisms.pull import HEARTBEATS_PER_LEASE
-from kvpoll.sim.simulator.ordered import write_name
-from kvpoll.sim.simulator.ordered_world import name_of
+from kvpoll.sim.simulator.ordered import write_id
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
@@ -60,7 +61,7 @@ class PullCluster(Cluster):
         self.stage = CalmStage(self.host, Model())  # type: ignore[arg-type]
         self.timers = functools.cache(_timers_of)
         first, *others = self.processes
-        self.add("time passes", "deadline", first, self._pass_time, *others)
+        self.add("deadline", first, self._pass_time, *others)
 
     def make_engine(self, engine: str, place: Place) -> Engine:
         name = NodeName.parse(engine)
@@ -69,67 +70,68 @@ class PullCluster(Cluster):
         return ExploredReader(self.stage, self.host, name.engine_number, place)
 
     def add_transfer_moves(self, process: str) -> None:
-        self.add(f"{process} wakes", "step", process, self._wake)
+        self.add("step", process, partial(self._wake, process))
         if process not in self.decode_processes:
             return
         for holder in self.prefill_processes:
             end = partial(self._end_reads, holder)
             settle = partial(self._settle_reads, holder)
-            self.add(f"a read from {holder} ends", "step", process, end, holder, waits="writes")
-            self.add(
-                f"a failed read from {holder} is over", "step", process, settle, waits="writes"
-            )
+            self.add("step", process, end, holder, waits="writes")
+            self.add("step", process, settle, waits="writes")
 
     def add_own_fault(self, kind: str) -> bool:
         if kind in PAUSES:
-            self.add("time passes early", kind, "R", self._pause)
+            self.add(kind, "R", self._pause)
             return True
         if kind == "write_fail":
             for reader in self.decode_processes:
                 for holder in self.prefill_processes:
                     fail = partial(self._fail_reads, holder)
-                    self.add(f"a read from {holder} fails", kind, reader, fail)
+                    self.add(kind, reader, fail)
             return True
         return False
 
     # -- time
 
-    def _wake(self, state: State, members: Members) -> Iterator[Outcome]:
+    def _wake(self, process: str, state: State, members: Members) -> Iterator[Outcome]:
         """Fire a timer that is due: the earliest, or any one of the same second."""
         timers = self.timers(state)
         for index, (due_s, name) in enumerate(timers):
             earliest_s, _ = timers[0]
             is_due = due_s == earliest_s and due_s <= time_of(members)
             if is_due and (due_s, name) not in timers[:index]:
-                yield self.outcome(self.host.step(state, members, pull_host.wake, index), name)
+                step = self.host.step(state, members, pull_host.wake, index)
+                yield self.outcome(step, order.Wake(process, name))
 
     def _pass_time(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
         waits_s = [
             due_s - time_of(members) for each in (state, *others) for due_s, _ in self.timers(each)
         ]
         if waits_s and min(waits_s) > 0:
-            yield _after_delay(min(waits_s), state, members, *others)
+            yield _after_delay(min(waits_s), state, members, *others, is_early=False)
 
     def _pause(self, router: State, members: Members) -> Iterator[Outcome]:
         if router.active:
-            yield _after_delay(self.host.profile.number("kv_lease_s"), router, members)
+            yield _after_delay(
+                self.host.profile.number("kv_lease_s"), router, members, is_early=True
+            )
 
     # -- reads
 
     def _reads(
         self, holder: str, which: str, state: State, members: Members
-    ) -> Iterator[tuple[int, str, bool]]:
-        """Yield number and name of each such read from a holder, and whether the holder is up."""
+    ) -> Iterator[tuple[int, order.WriteId, bool]]:
+        """Yield number and id of each such read from a holder, and whether the holder is up."""
         for number, read in state.writes:
             if read.state == which and self.host.process_of[read.source] == holder:
                 is_holder_up = (engine_of(holder), True, read.own.epoch) in members
-                yield number, write_name(read), is_holder_up
+                yield number, write_id(read), is_holder_up
 
     def _end_reads(
         self, holder: str, state: State, members: Members, source: State
     ) -> Iterator[Outcome]:
         """A read copies what the holder's pages hold at this moment, whoever owns them."""
-        for number, name, is_holder_up in self._reads(holder, "posted", state, members):
+        for number, read_id, is_holder_up in self._reads(holder, "posted", state, members):
             if is_holder_up:
                 read = dict(state.writes)[number]
                 _reader, pages = state.thaw().reads[number]
@@ -138,30 +140,31 @@ class PullCluster(Cluster):
                 step = self.host.step(state, members, pull_host.end_read, number, copied)
             else:
                 step = self.host.step(state, members, pull_host.drop_read, number)
-            yield self.outcome(step, name, source)
+            yield self.outcome(step, order.EndWrite(holder, read_id, is_read=True), source)
 
     def _settle_reads(self, holder: str, state: State, members: Members) -> Iterator[Outcome]:
-        for number, name, is_holder_up in self._reads(holder, "over", state, members):
+        for number, read_id, is_holder_up in self._reads(holder, "over", state, members):
             if is_holder_up:
                 step = self.host.step(state, members, pull_host.end_read, number, None)
             else:
                 step = self.host.step(state, members, pull_host.drop_read, number)
-            yield self.outcome(step, name)
+            yield self.outcome(step, order.SettleWrite(holder, read_id, is_read=True))
 
     def _fail_reads(self, holder: str, state: State, members: Members) -> Iterator[Outcome]:
-        for number, name, is_holder_up in self._reads(holder, "posted", state, members):
+        for number, read_id, is_holder_up in self._reads(holder, "posted", state, members):
             if is_holder_up:
-                yield self.outcome(
-                    self.host.step(state, members, pull_host.fail_read, number), name
-                )
+                step = self.host.step(state, members, pull_host.fail_read, number)
+                yield self.outcome(step, order.FailWrite(holder, read_id, is_read=True))
 
 
 def _timers_of(state: State) -> list[tuple[float, str]]:
     return [(due_s, name_of(call)) for due_s, call in state.thaw().due]
 
 
-def _after_delay(delay_s: float, state: State, members: Members, *others: State) -> Outcome:
+def _after_delay(
+    delay_s: float, state: State, members: Members, *others: State, is_early: bool
+) -> Outcome:
     """Return the outcome in which only the clock advances."""
     seconds = math.ceil(delay_s)
     after = [(name, up, epoch + seconds if name == CLOCK else epoch) for name, up, epoch in members]
-    return Outcome(after=(state, tuple(after), *others), label=f"{seconds} s")
+    return Outcome(after=(state, tuple(after), *others), label=order.PassTime(seconds, is_early))

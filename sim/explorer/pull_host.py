@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from kvpoll.sim.explorer.host import Host
 from kvpoll.sim.explorer.process import Process, Write
+from kvpoll.sim.simulator.call_names import name_of
 from kvpoll.sim.simulator.engines import Engine
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import Copied, paste
-from kvpoll.sim.simulator.ordered_world import name_of
 from kvpoll.spec.trace import WriteLanded, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Writer

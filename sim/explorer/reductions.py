@@ -30,9 +30,6 @@ from kvpoll.statemachine.roles import Peer, Registration
 
 REGISTERED: Final = Registration("Registered", 1)
 
-TURN: Final = " begin_turn"
-"""The suffix of the name of a pending call that begins a scheduler's turn."""
-
 OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded", "delivered"})
 """The reductions that only the depth-first search uses, so that counterexamples are found without
 them.
@@ -150,7 +147,7 @@ def with_hidden_steps(host: Host, step: Step, reductions: frozenset[str]) -> tup
     if "rounds" in reductions:
         after = _round(host, state, step.members)
         if after is not state:
-            names += [name for name in state.soon if name.endswith(TURN)]
+            names += state.turns
             state = after
     if state is not step.state:
         step = Step(state, step.members, step.sent, step.events, step.marks)
@@ -317,12 +314,11 @@ def _round(host: Host, state: State, members: Members) -> State:
     If all of them have a turn pending, and those turns only enter collectives, the whole round runs
     at once. No rank may be left waiting in a collective.
     """
-    turns = [name for name in state.soon if name.endswith(TURN)]
-    if len(turns) < 2:
+    if len(state.turns) < 2:
         return state
     after = state
     for _ in range(3):  # A turn may request a second one, and that a third.
-        if not any(name.endswith(TURN) for name in after.soon):
+        if not after.turns:
             break
         step = host.step(after, members, acts.take_turns)
         if step.sent or step.marks:

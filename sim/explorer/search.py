@@ -36,6 +36,7 @@ from kvpoll.sim.explorer.tables import (
     Values,
 )
 from kvpoll.sim.explorer.visited import Visited
+from kvpoll.sim.inputs.order import Survey
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.trace import Surveyed
@@ -52,7 +53,7 @@ A move is not tried while one of a lower level is enabled that ``Move.is_waited_
 GROUP_BITS: Final = 16
 """Low bits of a stored step that hold its group's number. The others hold its outcome's."""
 
-SURVEY: Final = Move("survey", "step", (), lambda: ())
+SURVEY: Final = Move("step", (), lambda: ())
 """A move that changes nothing. It ends the path to a violation that was found by inspecting an idle
 node.
 """
@@ -539,7 +540,7 @@ class Search:
                 for event in self.survey(cell, row[cell]):
                     violated = judge.hear((event,), monitor_state).violated
                     if violated is not None and name not in found:
-                        end = Outcome((), f"{event.node} is idle and is looked at", events=(event,))
+                        end = Outcome((), Survey(), events=(event,))
                         path = [*path_to(state), Taken(SURVEY, end, state)]
                         found[name] = Broken(name, violated.evidence, path)
         return found
@@ -582,7 +583,7 @@ class Search:
         for outcome in move.act(*[before[cell] for cell in move.scope]):
             if self._leads_to(outcome, move, before, after):
                 return Taken(move, outcome, state)
-        raise AssertionError(f"{move.name} does not lead from state to state {state}")
+        raise AssertionError(f"move {number} on {move.scope} does not lead to state {state}")
 
     def _leads_to(
         self, outcome: Outcome, move: Move, before: dict[str, Any], after: dict[str, Any]

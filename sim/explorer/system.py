@@ -21,6 +21,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final, Literal, NamedTuple
 
+from kvpoll.sim.inputs.order import OrderStep
+
 Kind = Literal["step", "late", "retry", "deadline", "memory", "fault"]
 
 OWED: Final = ("step", "late", "retry", "deadline", "memory")
@@ -40,7 +42,7 @@ class Outcome(NamedTuple):
     """One possible result of a move.
 
     * after: the new values of the scope's cells, in the scope's order.
-    * label: a human-readable description.
+    * label: what happens, as the step of an order that replays it.
     * effects: (cell, operation) for cells outside the scope, in order.
     * events: the trace events of the step. Their ``t`` is the explorer's time or 0, not a simulated
       time.
@@ -48,7 +50,7 @@ class Outcome(NamedTuple):
     """
 
     after: tuple[Any, ...]
-    label: str
+    label: OrderStep
     effects: tuple[tuple[str, Any], ...] = ()
     events: tuple[Any, ...] = ()
     marks: tuple[str, ...] = ()
@@ -61,16 +63,17 @@ class Move:
     * act: takes the values of the scope, and yields the outcomes; none if the move is disabled.
     * optional: exempt the move from weak fairness, as faults always are.
     * delivers: the move delivers a message.
+    * retries_again: it runs a retry that has failed before. Such a move has the kind "deadline".
     * needs: a cell of the scope and a test of its value. The move is not tried where the test
       fails.
     """
 
-    name: str
     kind: Kind
     scope: tuple[str, ...]
     act: Callable[..., Iterable[Outcome]]
     optional: bool = False
     delivers: bool = False
+    retries_again: bool = False
     needs: Need | None = None
 
     @property
@@ -106,6 +109,7 @@ class System:
     * survey: returns the events in which an idle node reports its state (R1, O1), given its cell's
       name and value.
     * has_clock: the monitors' deadlines lapse on time.
+    * has_heal: a move ends the fault phase, after which probes are sent.
     """
 
     name: str
@@ -114,6 +118,7 @@ class System:
     start: tuple[Any, ...] = ()
     survey: Callable[[str, Any], Iterable[Any]] = lambda cell, value: ()
     has_clock: bool = False
+    has_heal: bool = False
 
 
 # -- channels

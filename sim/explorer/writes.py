@@ -14,7 +14,7 @@ others, and these moves go on from there:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -23,37 +23,51 @@ from kvpoll.sim.explorer.builder import MoveBuilder, MoveFunction, Refused
 from kvpoll.sim.explorer.host import REFUSED, Members
 from kvpoll.sim.explorer.process import State, WriteState
 from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.inputs import order
+from kvpoll.sim.inputs.order import OrderStep, Unsettled, WriteId
 from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
-from kvpoll.sim.simulator.ordered import write_name
+from kvpoll.sim.simulator.ordered import write_id
 
 UNCONFIRMED: Final = ("unconfirmed", "cut")
 """The states of a failed write whose end the transport confirms late or never."""
+
+Label = Callable[[WriteId], OrderStep]
+"""Returns the step that labels a move of one write."""
 
 
 def add_moves(cluster: MoveBuilder, process: str) -> None:
     """Add the moves of the writes that a prefill process posts."""
 
-    def add(name: str, kind: str, act: MoveFunction, *others: str, optional: bool = False) -> None:
-        bound = partial(act, cluster)
-        cluster.add(name, kind, process, bound, *others, waits="writes", optional=optional)
+    def add(
+        label: Label, kind: str, act: MoveFunction, *others: str, optional: bool = False
+    ) -> None:
+        bound = partial(act, cluster, label)
+        cluster.add(kind, process, bound, *others, waits="writes", optional=optional)
+
+    def settles(state: Unsettled) -> Label:
+        return partial(order.SettleWrite, process, state=state)
 
     topology = cluster.topology
-    add(f"a write of {process} ends", "step", partial(_end, "posted"), REFUSED)
-    add(f"a late write of {process} ends", "late", partial(_end, "late"), REFUSED)
-    add(f"a failed write of {process} lands", "step", _land_failed, REFUSED, optional=True)
-    # Scenario files store these names. In them, "is over" means "settles".
-    add(f"a failed write of {process} is over", "step", partial(_settle, ("failed", "over")))
+    add(partial(order.EndWrite, process), "step", partial(_end, "posted"), REFUSED)
+    add(partial(order.EndWrite, process, is_late=True), "late", partial(_end, "late"), REFUSED)
+    add(partial(order.LandFailedWrite, process), "step", _land_failed, REFUSED, optional=True)
+    add(settles(Unsettled.FAILED), "step", partial(_settle, ("failed", "over")))
     if topology.settles_writes and cluster.faults.get("write_unsettled", 0):
-        add(f"an unconfirmed write of {process} is over", "late", partial(_settle, UNCONFIRMED))
+        add(settles(Unsettled.UNCONFIRMED), "late", partial(_settle, UNCONFIRMED))
     if topology.fences_writes:
-        add(f"a fenced write of {process} is over", "step", _settle_fenced, REFUSED)
+        add(settles(Unsettled.FENCED), "step", _settle_fenced, REFUSED)
     if topology.drops_writes:
-        add(f"a write of {process} is dropped", "late", _drop)
-        add(f"a dropped write of {process} is lost", "late", _lose_dropped)
+        add(partial(order.DropWrite, process), "late", _drop)
+        add(partial(order.LoseDroppedWrite, process), "late", _lose_dropped)
 
 
 def _end(
-    which: WriteState, cluster: MoveBuilder, state: State, members: Members, refused: Refused
+    which: WriteState,
+    cluster: MoveBuilder,
+    label: Label,
+    state: State,
+    members: Members,
+    refused: Refused,
 ) -> Iterator[Outcome]:
     """Complete a write, or fail it if its target has died or refuses it."""
     for number, write in state.writes:
@@ -61,7 +75,7 @@ def _end(
             continue
         if cluster.is_target_up(write, members) and not is_refused(write.destination, refused):
             step = cluster.host.step(state, members, acts.end_write, number, "completed")
-            outcome = cluster.outcome(step, write_name(write), refused)
+            outcome = cluster.outcome(step, label(write_id(write)), refused)
             yield cluster.landed(outcome, number, write)
         else:
             after = "over" if cluster.topology.settles_writes else "cut"
@@ -69,11 +83,11 @@ def _end(
             step = cluster.host.step(
                 state, members, acts.mark_write, number, after, reports_failure
             )
-            yield cluster.outcome(step, write_name(write), refused)
+            yield cluster.outcome(step, label(write_id(write)), refused)
 
 
 def _land_failed(
-    cluster: MoveBuilder, state: State, members: Members, refused: Refused
+    cluster: MoveBuilder, label: Label, state: State, members: Members, refused: Refused
 ) -> Iterator[Outcome]:
     """Place the bytes of a write that has already been reported as failed."""
     for number, write in state.writes:
@@ -89,21 +103,25 @@ def _land_failed(
             step = cluster.host.step(
                 state, members, acts.mark_write, number, after, reports_failure
             )
-        outcome = cluster.outcome(step, write_name(write), refused)
+        outcome = cluster.outcome(step, label(write_id(write)), refused)
         yield cluster.landed(outcome, number, write)
 
 
 def _settle(
-    which: tuple[WriteState, ...], cluster: MoveBuilder, state: State, members: Members
+    which: tuple[WriteState, ...],
+    cluster: MoveBuilder,
+    label: Label,
+    state: State,
+    members: Members,
 ) -> Iterator[Outcome]:
     for number, write in state.writes:
         if write.state in which:
             step = cluster.host.step(state, members, acts.end_write, number, "settled")
-            yield cluster.outcome(step, write_name(write))
+            yield cluster.outcome(step, label(write_id(write)))
 
 
 def _settle_fenced(
-    cluster: MoveBuilder, state: State, members: Members, refused: Refused
+    cluster: MoveBuilder, label: Label, state: State, members: Members, refused: Refused
 ) -> Iterator[Outcome]:
     """Settle a write whose generation is closed. Only a live decode rank can report that."""
     for number, write in state.writes:
@@ -111,18 +129,20 @@ def _settle_fenced(
             continue
         if cluster.is_target_up(write, members) and is_fenced(write.destination, refused):
             step = cluster.host.step(state, members, acts.end_write, number, "settled")
-            yield cluster.outcome(step, write_name(write), refused)
+            yield cluster.outcome(step, label(write_id(write)), refused)
 
 
-def _drop(cluster: MoveBuilder, state: State, members: Members) -> Iterator[Outcome]:
+def _drop(cluster: MoveBuilder, label: Label, state: State, members: Members) -> Iterator[Outcome]:
     for number, write in state.writes:
         if write.state in UNCONFIRMED:
             step = cluster.host.step(state, members, acts.drop_write, number)
-            yield cluster.outcome(step, write_name(write))
+            yield cluster.outcome(step, label(write_id(write)))
 
 
-def _lose_dropped(cluster: MoveBuilder, state: State, members: Members) -> Iterator[Outcome]:
+def _lose_dropped(
+    cluster: MoveBuilder, label: Label, state: State, members: Members
+) -> Iterator[Outcome]:
     for number, write in state.writes:
         if write.state == "dropped":
             step = cluster.host.step(state, members, acts.forget_write, number)
-            yield cluster.outcome(step, write_name(write))
+            yield cluster.outcome(step, label(write_id(write)))

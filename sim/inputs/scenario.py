@@ -31,7 +31,7 @@ from kvpoll.sim.inputs.faults import (
 from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
 from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
-from kvpoll.sim.inputs.order import is_known
+from kvpoll.sim.inputs.order_text import parse_line
 from kvpoll.sim.inputs.race_numbers import numbered
 from kvpoll.sim.inputs.scenario_checks import read_kind, refuse_fuzzer_fault, require_above_0
 from kvpoll.sim.inputs.scenario_workload import REQUEST as REQUEST
@@ -430,7 +430,7 @@ def _scalars(kind: type[Any]) -> dict[str, type]:
 def _order(source: Source, topology: Topology) -> tuple[str, ...]:
     lines, nodes = tuple(source.data.get("order", ())), _nodes(topology)
     for index, line in enumerate(lines):
-        if not is_known(line):
+        if parse_line(line) is None:
             problem = f"unknown step {line!r}; sim/inputs/order.py lists the valid forms"
             raise source.error(("order", index), problem)
         source.require_known(

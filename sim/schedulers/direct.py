@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.messages import Command
@@ -23,6 +23,13 @@ from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
+
+
+class LegalCall(NamedTuple):
+    """A call that an engine may make on a request: "abort", "release" or "decline"."""
+
+    method: str
+    rid: str
 
 
 class Call(Job):
@@ -248,19 +255,19 @@ class DirectWorker(Worker):
             case ("abort", rid, cause) if rid in self.jobs and self.jobs[rid].is_open:
                 self.jobs[rid].abort(cause)
 
-    def legal_calls(self) -> list[str]:
-        """Return the calls that are legal now although they are not due, such as "release r0"."""
+    def legal_calls(self) -> list[LegalCall]:
+        """Return the calls that are legal now although they are not due."""
         calls = []
         for rid, call in self.jobs.items():
             if call.is_open and call.is_admitted:
-                calls += [f"abort {rid}", f"release {rid}"]
+                calls += [LegalCall("abort", rid), LegalCall("release", rid)]
             elif call.is_open and (isinstance(call, DecodeCall) or not self.engine.prefill_first):
-                calls.append(f"decline {rid}")
+                calls.append(LegalCall("decline", rid))
         return calls
 
-    def call(self, name: str) -> None:
+    def call(self, legal_call: LegalCall) -> None:
         """Make one of the ``legal_calls``."""
-        method, _, rid = name.partition(" ")
+        method, rid = legal_call
         refusal = DECLINED if isinstance(self.jobs[rid], DecodeCall) else NOT_SERVED
         cause = {"abort": "aborted", "release": "released", "decline": refusal}[method]
         self.host.emit(

@@ -100,17 +100,23 @@ class BootstrapServer:
             world.network.on_hit("server_slow", self.name)
         if is_silent:
             world.network.note_blocked(client, self.name)
-            world.after(timeout_s, self._answer, client, route, "timeout", None, reply)
+            world.after(timeout_s, self.deliver_response, client, route, "timeout", None, reply)
         elif not self.up:
-            world.after(latency_s, self._answer, client, route, "refused", None, reply)
+            world.after(latency_s, self.deliver_response, client, route, "refused", None, reply)
         elif self.slow_s + latency_s * 2 > timeout_s:
-            world.after(timeout_s, self._answer, client, route, "timeout", None, reply)
+            world.after(timeout_s, self.deliver_response, client, route, "timeout", None, reply)
             world.after(self.slow_s, self._handle_unheard, route, detail, self.epoch)
             if route == "PUT /route" and self.slow_s > timeout_s:
                 self.has_missed_exit = True
         else:
             world.after(
-                latency_s + self.slow_s, self._handle, client, route, detail, self.epoch, reply
+                latency_s + self.slow_s,
+                self.handle_request,
+                client,
+                route,
+                detail,
+                self.epoch,
+                reply,
             )
 
     def _handle_unheard(self, route: str, detail: HttpDetail, epoch: int) -> None:
@@ -119,21 +125,25 @@ class BootstrapServer:
             self.world.mark(self.name, "request_applied_unheard")
             self.serve(route, detail)
 
-    def _handle(
+    def handle_request(
         self, client: str, route: str, detail: HttpDetail, epoch: int, reply: Reply
     ) -> None:
         latency_s = self.world.topology.http_latency_s / 2
         if not self.up or epoch != self.epoch:
-            self.world.after(latency_s, self._answer, client, route, "refused", None, reply)
+            self.world.after(
+                latency_s, self.deliver_response, client, route, "refused", None, reply
+            )
         elif self.error_share and self._draw.random() < self.error_share:
             self.world.network.on_hit("server_errors", self.name)
             self.world.mark(self.name, "http_error")
-            self.world.after(latency_s, self._answer, client, route, 500, None, reply)
+            self.world.after(latency_s, self.deliver_response, client, route, 500, None, reply)
         else:
             status, body = self.serve(route, detail)
-            self.world.after(latency_s, self._answer, client, route, status, body, reply)
+            self.world.after(latency_s, self.deliver_response, client, route, status, body, reply)
 
-    def _answer(self, client: str, route: str, status: int | str, body: Any, reply: Reply) -> None:
+    def deliver_response(
+        self, client: str, route: str, status: int | str, body: Any, reply: Reply
+    ) -> None:
         world = self.world
         if world.stream.wants(Answered):
             world.emit(

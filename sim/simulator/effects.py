@@ -486,15 +486,15 @@ def _call_early(injection: Injection[Cluster], fault: Fault) -> Iterator[None]:
             if isinstance(candidate, DirectWorker)
         ]
         calls = [
-            (candidate, name)
+            (candidate, legal_call)
             for candidate in workers
-            for name in candidate.legal_calls()
-            if name.endswith(f" {request.rid}")
+            for legal_call in candidate.legal_calls()
+            if legal_call.rid == request.rid
         ]
         if calls:
-            worker, name = injection.rng.choice(calls)
+            worker, legal_call = injection.rng.choice(calls)
             injection.fired(fault)
-            worker.call(name)
+            worker.call(legal_call)
 
     return _each_dispatch(injection, fault, call)
 

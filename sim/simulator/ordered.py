@@ -1,30 +1,28 @@
-"""Executes a scenario's ``order``: a run whose steps happen in a given sequence, with the usual
-monitors.
+"""Executes a scenario's ``order``: a run whose steps happen in a given sequence.
 
-This confirms a counterexample of the explorer with the same ranks but none of the search's code.
-Every event is delayed until a line names it. ``sim/inputs/order.py`` has the forms of a line; for
-example::
-
-    R dispatches: r0
-    P0 hears R: open r0 + P0 begin_turn
-    a deadline of P0 passes: bootstrap of room 1001
+This confirms a counterexample of the explorer with the same ranks and the usual monitors, but with
+none of the search's code. Every event is delayed until a step names it. ``sim/inputs/order.py`` has
+the kinds of steps.
 """
 
 from __future__ import annotations
 
 import itertools
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from kvpoll.sim.inputs.order import Form
+from kvpoll.sim.inputs import order
+from kvpoll.sim.inputs.order import GAP, LINK_RESTORED, HttpRequest, OrderStep, PendingCall, WriteId
+from kvpoll.sim.inputs.order_text import text_of
 from kvpoll.sim.inputs.workload import Arrival
-from kvpoll.sim.schedulers.direct import DirectWorker
-from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER
+from kvpoll.sim.schedulers.direct import DirectWorker, LegalCall
+from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulator.bootstrap import BootstrapServer
+from kvpoll.sim.simulator.call_names import SERVER_START
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.engines import Engine
 from kvpoll.sim.simulator.ordered_world import (
@@ -32,14 +30,15 @@ from kvpoll.sim.simulator.ordered_world import (
     HeldCall,
     OrderedWorld,
     is_of_dead_process,
-    name_of,
 )
 from kvpoll.sim.simulator.transport import Write
 from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
-from kvpoll.statemachine.ranks.host import HttpDetail, Request
+from kvpoll.statemachine.ranks.host import Destination, HttpDetail, Request
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.timers import Timers
 
 FIRST_ROOM: Final = 1001
 """Requests that name no room get one from this number on.
@@ -50,25 +49,8 @@ Rooms that other requests name are skipped.
 PROBE: Final = (512, 2)
 """A probe request has this many input and output tokens."""
 
-GAP: Final = "a gap"
-"""A line names this in place of a lost message, when the receiver detects the loss."""
-
-FAULTS: Final = (
-    " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut "
-    "off|astray|reuses|twice|falsely|loses)"
-)
-"""Matches the lines that inject a fault."""
-
-RENAMED: Final = {
-    "_fail_unconfirmed_retry": "_use_overdue",
-    "_end_announcement": "_request_overdue",
-}
-"""Maps the names of calls in the orders of earlier releases to today's."""
-
-FORMER_DEVICE_CHECK: Final = r"_send_computed( #\d+)?"
-"""Before 0.5.0 each request polled the device itself. One check now serves all, so a later line may
-find none.
-"""
+KeyT = TypeVar("KeyT", str, WriteId)
+ValueT = TypeVar("ValueT")
 
 
 class Ask(NamedTuple):
@@ -107,19 +89,30 @@ def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("
     return asks
 
 
-def call_name(node: str, route: str, detail: HttpDetail) -> str:
-    """Return the name of an HTTP request in an order.
+def http_request(node: str, route: str, detail: HttpDetail, index: int = 0) -> HttpRequest:
+    """Return how an order refers to an HTTP request of the rank ``node``."""
+    has_other_ranks = bool(NodeName.parse(node).position)
+    return HttpRequest(
+        route=route,
+        detail=detail if isinstance(detail, str) else None,
+        caller=node if has_other_ranks else None,
+        index=index,
+    )
 
-    It includes the caller if its engine has several ranks.
-    """
-    call = f"{route} {detail}" if isinstance(detail, str) else route
-    return f"{call} for {node}" if NodeName.parse(node).position else call
+
+class PostedChunk(Protocol):
+    """What a write of the simulator and one of the explorer have in common."""
+
+    @property
+    def chunk(self) -> int: ...
+    @property
+    def destination(self) -> Destination: ...
 
 
-def write_name(write: Any) -> str:
-    """Return the name of a write in an order."""
+def write_id(write: PostedChunk) -> WriteId:
+    """Return how an order refers to a write."""
     room, attempt, _ = write.destination.incarnation
-    return f"chunk {write.chunk} of room {room}/{attempt} to {write.destination.node}"
+    return WriteId(write.chunk, room, attempt, write.destination.node)
 
 
 @contextmanager
@@ -143,21 +136,50 @@ def submit(router: Router, ask: Ask, shift: int = 0) -> Request:
 
 
 class Missing(BadInput):
-    """A line of an order names a step that is not pending."""
+    """A step of an order names something that is not pending."""
 
 
-class Named(dict[str, Any]):
-    """Looks up values by name, and raises Missing for an unknown one."""
+class Named(dict[KeyT, ValueT]):
+    """Looks up what a step refers to, and raises Missing if it is unknown."""
 
-    def __missing__(self, name: str) -> Any:
+    def __missing__(self, key: KeyT) -> ValueT:
+        name = key if isinstance(key, str) else text_of(key)
         raise Missing(f"the order names {name!r}, which is not there by then")
 
 
+def _fault_kind(step: OrderStep) -> str | None:
+    """Return the kind of the ``FaultBegan`` that announces a step, or None if it needs none.
+
+    Invariants excuse some failures after a fault. The other faults need no announcement, because
+    they leave events of their own, such as the end of a process.
+    """
+    match step:
+        case order.FireDeadline(is_early=True) | order.PassTime(is_early=True):
+            return HELD_BACK
+        case order.ReceiveMessage() | order.ReceiveCommands():
+            return "order" if step.is_duplicated else None
+        case order.AnswerHttp():
+            return "order" if step.http_fault else None
+        case (
+            order.BreakLink()
+            | order.FailWrite()
+            | order.LoseMessage()
+            | order.Misroute()
+            | order.ReuseRoom()
+            | order.RunWithoutMemory()
+            | order.SetClockBack()
+            | order.StallWrite()
+            | order.SuspectFalsely()
+        ):
+            return "order"
+    return None
+
+
 class Order:
-    """Carries out the lines of an order on a cluster.
+    """Executes the steps of an order on a cluster.
 
     asks, requests: the planned and the dispatched requests, by request id.
-    failed: the writes that a line has failed, by name.
+    failed: the writes that a step has failed.
     amnesia: for each stopped bootstrap server, whether it restarts with empty tables.
     """
 
@@ -165,12 +187,12 @@ class Order:
         self.world = world
         self.cluster = cluster
         self.asks = Named({ask.rid: ask for ask in asks})
-        self.requests = Named()
-        self.failed = Named()
+        self.requests: Named[str, Request] = Named()
+        self.failed: Named[WriteId, Write] = Named()
         self.amnesia: dict[str, bool] = {}
 
     def begin_without(self, servers: Sequence[str]) -> None:
-        """Start the cluster without these bootstrap servers, which a later line starts."""
+        """Start the cluster without these bootstrap servers, which a later step starts."""
         for server in servers:
             self.world.emit(
                 FaultBegan(
@@ -184,25 +206,18 @@ class Order:
             self.amnesia[server] = True
         self.cluster.start(servers)
 
-    def play(self, line: str) -> None:
-        """Execute one line. Raises Missing if its step is not pending."""
-        for old, new in RENAMED.items():
-            line = line.replace(old, new)
-        what, *following_calls = line.split(" + ")
-        if re.search(FAULTS, what):
-            kind = HELD_BACK if " early" in what else "order"
+    def play(self, step: OrderStep) -> None:
+        """Execute one step. Raises Missing if what it names is not pending."""
+        kind = _fault_kind(step)
+        if kind is not None:
             self.world.emit(
-                FaultBegan(t=self.world.now, node="R", fault=what, kind=kind, severs=())
+                FaultBegan(t=self.world.now, node="R", fault=text_of(step), kind=kind, severs=())
             )
-        for pattern, act in LINES.items():
-            found = re.fullmatch(pattern, what)
-            if found is not None:
-                act(self, *found.groups())
-                self.world.pass_time(0.0)
-                for name in following_calls:
-                    self._take_named(name)
-                return
-        raise Missing(f"the order names {what!r}, and nothing of that form can happen")
+        execute = EXECUTORS[type(step)]
+        execute(self, step)
+        self.world.pass_time(0.0)
+        for call in step.then:
+            self._take_call(call)
 
     def _find(self, what: str, is_wanted: Callable[[HeldCall], bool]) -> HeldCall:
         found = next(filter(is_wanted, self.world.waiting), None)
@@ -221,19 +236,21 @@ class Order:
         self.world.pass_time(found.due_s)
         self._take(found)
 
-    def _take_named(self, name: str) -> None:
-        """Run the pending call of that name."""
-        name, is_former = re.subn(FORMER_DEVICE_CHECK, "_check_device", name)
-        if not is_former or any(pending.name == name for pending in self.world.waiting):
-            self._take(self._find_numbered(name, lambda pending, plain: pending.name == plain))
+    def _take_call(self, call: PendingCall) -> None:
+        """Run a pending call."""
+        if call.may_be_absent and not self._named(call.name):
+            return
+        self._take(self._find_call(call))
 
-    def _find_numbered(self, name: str, has_name: Callable[[HeldCall, str], bool]) -> HeldCall:
-        """Return the pending call of that name. A suffix " #2" selects the second of several."""
-        plain, _, number = name.partition(" #")
-        named = [pending for pending in self.world.waiting if has_name(pending, plain)]
-        index = int(number) - 1 if number.isdecimal() else 0
-        wanted = named[index:][:1]
-        return self._find(name, lambda pending: pending in wanted)
+    def _named(self, name: str) -> list[HeldCall]:
+        return [pending for pending in self.world.waiting if pending.name == name]
+
+    def _find_call(self, call: PendingCall) -> HeldCall:
+        return self._nth(text_of(call), self._named(call.name), call.index)
+
+    def _nth(self, what: str, candidates: list[HeldCall], index: int) -> HeldCall:
+        wanted = candidates[index : index + 1]
+        return self._find(what, lambda pending: pending in wanted)
 
     def _workers(self, process: str) -> list[Worker]:
         """Return the workers of an engine, or of a part of it."""
@@ -242,66 +259,80 @@ class Order:
             return []
         return [worker for node, worker in engine.workers.items() if covers(process, node)]
 
-    def _ranks(self, process: str) -> list[Any]:
+    def _ranks(self, process: str) -> list[Rank]:
         return [worker.rank for worker in self._workers(process)]
 
     # -- normal steps
 
-    def dispatch(self, rid: str, shift: str = "0") -> None:
+    def dispatch(self, rid: str, shift: int = 0) -> None:
         """Submit a client's request."""
-        self.requests[rid] = submit(self.cluster.router, self.asks[rid], int(shift))
+        self.requests[rid] = submit(self.cluster.router, self.asks[rid], shift)
 
-    def dispatch_again(self, rid: str, room: str) -> None:
+    def reuse_room(self, step: order.ReuseRoom) -> None:
         """Submit a request with the room of another."""
-        self.asks[rid] = self.asks[rid]._replace(room=int(room))
-        self.dispatch(rid)
+        self.asks[step.rid] = self.asks[step.rid]._replace(room=step.room)
+        self.dispatch(step.rid)
 
-    def run_call(self, node: str, name: str) -> None:
+    def run_call(self, node: str, call: PendingCall) -> None:
         """Run a pending call, or start a stopped bootstrap server."""
-        if node in self.amnesia and name == "start":
-            self.start_server(node, self.amnesia.pop(node))
-            return
-        self._take_named(name)
+        if node in self.amnesia and call.name == SERVER_START:
+            self._server(node).start(self.amnesia.pop(node))
+            self.cluster.disturb(node)
+        else:
+            self._take_call(call)
 
-    def forget(self, node: str, name: str) -> None:
+    def run_expiry(self, step: order.RunExpiry) -> None:
         """Run a pending expiry at its due time."""
-        self._take_when_due(self._find(name, lambda pending: name_of(pending.function) == name))
+        self._take_when_due(self._find_call(step.call))
 
-    def wake(self, node: str, name: str) -> None:
-        """Fire the earliest timer of that name, when it is due."""
-        named = [pending for pending in self.world.waiting if pending.name == name]
-        earliest = min(named, key=lambda pending: pending.due_s, default=None)
-        # With ticks, only lines pass time.
-        take = self._take if self.world.KEEPS_TIME else self._take_when_due
-        take(self._find(name, lambda pending: pending is earliest))
+    def wake(self, step: order.Wake) -> None:
+        """Run the earliest delayed call of that name, when it is due."""
+        by_due_time = sorted(self._named(step.name), key=lambda pending: pending.due_s)
+        earliest = self._nth(step.name, by_due_time, 0)
+        if self.world.KEEPS_TIME:  # With ticks, only ``PassTime`` advances the clock.
+            self._take(earliest)
+        else:
+            self._take_when_due(earliest)
 
-    def pass_time(self, seconds: str) -> None:
+    def pass_time(self, step: order.PassTime) -> None:
         """Advance the clock, while all pending calls stay held."""
-        self.world.pass_time(self.world.now + float(seconds))
+        self.world.pass_time(self.world.now + step.seconds)
 
-    def receive(self, to: str, node: str, again: str | None, what: str) -> None:
+    def receive_commands(self, step: order.ReceiveCommands) -> None:
+        """Deliver the router's commands, and run the scheduler turns that read them."""
+        self._deliver("R", step.node, len(step.commands), step.is_duplicated)
+        self._take_reading_turns(step.node, is_command=True)
+
+    def receive_response(self, step: order.ReceiveResponse) -> None:
+        """Deliver an engine's response to the router."""
+        self._deliver(step.process, "R", count=1, is_duplicated=False)
+
+    def receive_message(self, step: order.ReceiveMessage) -> None:
         """Deliver a message, and run the scheduler turn that reads it, if it needs one."""
-        if what == GAP:  # The order itself names what follows from it.
-            channel = self.world.network.channels[node, to]
+        if step.message == GAP:  # The order itself names what follows from it.
+            channel = self.world.network.channels[step.sender, step.node]
             channel.serial = channel.serial - 1
             channel.has_gap = False
-        if what in ("link restored", GAP):
-            for rank in self._ranks(to):
-                rank.restored(engine_of(node))
+        if step.message in (LINK_RESTORED, GAP):
+            for rank in self._ranks(step.node):
+                rank.restored(engine_of(step.sender))
             return
 
-        self._drop_superseded(node, to)
-        names = [pending.parcel.message for pending in self._messages(node, to)]
+        self._drop_superseded(step.sender, step.node)
+        names = [pending.parcel.message for pending in self._messages(step.sender, step.node)]
         # Repeats that the explorer has left out arrive first.
-        skipped = names.index(what) if what in names else 0
-        count = len(what.split(", ")) if node == "R" else 1 + skipped
+        skipped = names.index(step.message) if step.message in names else 0
+        self._deliver(step.sender, step.node, skipped + 1, step.is_duplicated)
+        if step.message in TAKEN_BY_TURNS:
+            self._take_reading_turns(step.node, is_command=False)
+
+    def _deliver(self, sender: str, receiver: str, count: int, is_duplicated: bool) -> None:
+        """Deliver the first ``count`` messages on a channel."""
         for _ in range(count):
-            message = self._message(node, to)
+            message = self._message(sender, receiver)
             self._take(message)
-            if again:
+            if is_duplicated:
                 self.world.after(STEP_S, message.function, *message.arguments)
-        if node == "R" or what == "Step":
-            self._take_reading_turns(to, is_command=node == "R")
 
     def _take_reading_turns(self, process: str, is_command: bool) -> None:
         """Run the held turn of each scheduler that has received a command or a pipeline step."""
@@ -327,8 +358,7 @@ class Order:
 
     def _message(self, node: str, to: str) -> HeldCall:
         """Return the first message on a channel."""
-        first = self._messages(node, to)[:1]
-        return self._find(f"{to} hears {node}", lambda pending: pending in first)
+        return self._nth(f"{to} hears {node}", self._messages(node, to), 0)
 
     def _messages(self, node: str, to: str) -> list[HeldCall]:
         """Return the messages on a channel."""
@@ -340,55 +370,51 @@ class Order:
             and covers(to, pending.parcel.receiver)
         ]
 
-    def lose(self, node: str, to: str) -> None:
+    def lose_message(self, step: order.LoseMessage) -> None:
         """Drop the first message on a channel."""
-        found = self._message(node, to)
+        found = self._message(step.process, step.peer)
         self.world.waiting.remove(found)
         self.world.network.lose(found.parcel)
 
-    def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
+    def _server(self, name: str) -> BootstrapServer:
+        return self.cluster.server_of(NodeName.parse(name).served_engine)
+
+    def answer_http(self, step: order.AnswerHttp) -> None:
         """Serve an HTTP request and deliver its response, error or timeout."""
-        asked = self._find_numbered(
-            call, lambda pending, plain: self._is_call(pending, server, engine, plain)
-        )
+        server = self._server(step.server)
+        what = text_of(step.request)
+        candidates = [held for held in self.world.waiting if _is_request(held, server, step)]
+        asked = self._nth(what, candidates, step.request.index)
         reply = asked.arguments[-1]
 
         def is_response(pending: HeldCall) -> bool:
-            return pending.function.__name__ == "_answer" and pending.arguments[-1] is reply
+            return pending.function == server.deliver_response and pending.arguments[-1] is reply
 
-        if how is None:
+        if step.http_fault is None:
             self._take(asked)
-            if asked.function.__name__ == "_handle":
-                self._take(self._find(call, is_response))
+            if asked.function == server.handle_request:
+                self._take(self._find(what, is_response))
             return
         self.world.waiting.remove(asked)
-        _, route, detail, *_ = asked.arguments
-        if how == " too late":
-            self.cluster.server_of(NodeName.parse(server).served_engine).serve(route, detail)
-        reply(500 if how == " with an error" else "timeout", None)
+        if step.http_fault is order.HttpFault.ERROR:
+            reply(500, None)
+        else:
+            _, route, detail, *_ = asked.arguments
+            server.serve(route, detail)
+            reply("timeout", None)
 
-    def _is_call(self, pending: HeldCall, server: str, engine: str, call: str) -> bool:
-        """Return whether a held call is this HTTP request of an engine, or the response to it."""
-        step = pending.function.__name__
-        if step not in ("_handle", "_answer"):
-            return False
-        client, route, detail, *_ = pending.arguments
-        owner = getattr(pending.function, "__self__", None)
-        if owner is None or owner.name != server or not covers(engine, client):
-            return False
-        if step == "_handle":
-            return call_name(client, route, detail) == call
-        _, _, named_client = call.partition(" for ")
-        return call.startswith(route) and named_client in ("", client)
-
-    def fire_timeout(self, engine: str, name: str, room: str, attempt: str) -> None:
-        """Fire a timeout at its due time. Others that are also due wait for their own line."""
-        pair = (int(room), int(attempt))
-        for rank in self._ranks(engine):
-            due_s = rank.timers.due_s(pair, name)
+    def fire_timer(self, step: order.FireDeadline | order.FireExpiry) -> None:
+        """Fire a timer at its due time. Others that are also due wait for their own step."""
+        name = step.timer.timer_name
+        room = step.timer.room
+        attempt = step.timer.attempt
+        for rank in self._ranks(step.process):
+            timers = rank.timers
+            assert isinstance(timers, Timers), "the simulator's timers have a clock"
+            due_s = timers.due_s((room, attempt), name)
             if due_s is not None:
                 self.world.pass_time(max(self.world.now + STEP_S, due_s))
-                rank.timers.fire_now(pair, name)
+                timers.fire_now((room, attempt), name)
                 return
         raise Missing(
             f"the order names the deadline {name!r} of room {room}/{attempt}, which does not run"
@@ -396,83 +422,88 @@ class Order:
 
     # -- writes
 
-    def _write(self, engine: str, name: str) -> HeldCall:
+    def _find_end(self, process: str, write: WriteId) -> HeldCall:
+        """Return the held call that finishes a write."""
+
         def is_wanted(pending: HeldCall) -> bool:
-            write = pending.arguments[0] if pending.function.__name__ == "finish" else None
-            return (
-                isinstance(write, Write)
-                and covers(engine, write.source.node)
-                and write_name(write) == name
-            )
+            if pending.function != self.cluster.transport.finish:
+                return False
+            posted = pending.arguments[0]
+            return covers(process, posted.source.node) and write_id(posted) == write
 
-        return self._find(name, is_wanted)
+        return self._find(text_of(write), is_wanted)
 
-    def end_write(self, engine: str, name: str) -> None:
+    def _take_for_write(self, write: WriteId, *methods: Callable[[Write], None]) -> None:
+        """Run the first held call of one of these methods of the transport for a write."""
+
+        def is_wanted(pending: HeldCall) -> bool:
+            return pending.function in methods and write_id(pending.arguments[0]) == write
+
+        self._take(self._find(text_of(write), is_wanted))
+
+    def end_write(self, step: order.EndWrite | order.LandFailedWrite) -> None:
         """Finish a write: it lands, or fails if its target has died."""
-        self._take(self._write(engine, name))
+        self._take(self._find_end(step.process, step.write))
 
-    def fail_write(self, engine: str, unconfirmed: str | None, name: str) -> None:
+    def fail_write(self, step: order.FailWrite) -> None:
         """Fail a write. It settles later, unless its end is unconfirmed."""
-        found = self._write(engine, name)
+        found = self._find_end(step.process, step.write)
         self.world.waiting.remove(found)
         write = found.arguments[0]
-        self.failed[name] = write
-        self.cluster.transport.fail(write, settle_s=1.0, is_confirmed=not unconfirmed)
+        self.failed[step.write] = write
+        self.cluster.transport.fail(write, settle_s=1.0, is_confirmed=not step.is_unconfirmed)
 
-    def land_write(self, engine: str, name: str) -> None:
+    def land_failed_write(self, step: order.LandFailedWrite) -> None:
         """Place the bytes of a failed write."""
-        # A read also fails without a line of its own, when its offer is withdrawn.
-        if name not in self.failed and self.world.topology.mapped:
-            self.end_write(engine, name)
+        # A read also fails without a step of its own, when its offer is withdrawn.
+        if step.write not in self.failed and self.world.topology.mapped:
+            self.end_write(step)
             return
-        self.cluster.transport.land(self.failed[name], len(self.failed[name].pages))
+        write = self.failed[step.write]
+        self.cluster.transport.land(write, len(write.pages))
 
-    def settle_write(self, engine: str, name: str) -> None:
+    def settle_write(self, step: order.SettleWrite) -> None:
         """Settle a failed write, so that none of its bytes moves any more."""
+        transport = self.cluster.transport
+        self._take_for_write(step.write, transport.settle_failed, transport.await_fence)
 
-        def is_wanted(pending: HeldCall) -> bool:
-            is_settling = pending.function.__name__ in ("_settle_failed", "await_fence")
-            return is_settling and write_name(pending.arguments[0]) == name
-
-        self._take(self._find(name, is_wanted))
-
-    def drop_write(self, engine: str, name: str) -> None:
+    def drop_write(self, step: order.DropWrite) -> None:
         """Have the writer destroy the agent of a failed write."""
-
-        def is_wanted(pending: HeldCall) -> bool:
-            return pending.function.__name__ == "drop" and write_name(pending.arguments[0]) == name
-
-        self._take(self._find(name, is_wanted))
+        self._take_for_write(step.write, self.cluster.transport.drop)
 
     # -- faults
 
-    def cancel(self, side: str, rid: str) -> None:
-        """Cancel a request on one side or on both."""
-        leg = None if side == "everybody" else side
-        self.cluster.router.cancel(
-            self.requests[rid], leg, f"{side}_abort" if leg else "abort_storm"
-        )
+    def abort(self, step: order.Abort) -> None:
+        """Abort a request on one side or on both."""
+        request = self.requests[step.rid]
+        if step.side is order.AbortingSide.BOTH:
+            self.cluster.router.cancel(request, None, "abort_storm")
+        else:
+            self.cluster.router.cancel(request, step.side.value, f"{step.side}_abort")
 
-    def give_up(self, engine: str, node: str, rid: str) -> None:
+    def abort_stage(self, step: order.AbortStage) -> None:
         """Abort a request on one pipeline stage only."""
-        for worker in self._workers(node):
-            worker.give_up(self.requests[rid], "stage_abort")
+        for worker in self._workers(step.target):
+            worker.give_up(self.requests[step.rid], "stage_abort")
 
-    def call(self, process: str, name: str) -> None:
+    def call_engine(self, step: order.EngineCall) -> None:
         """Have a direct engine make a call that is legal but not due."""
-        workers = [worker for worker in self._workers(process) if isinstance(worker, DirectWorker)]
-        if not workers or name not in workers[0].legal_calls():
+        call = LegalCall(step.method, step.rid)
+        workers = [each for each in self._workers(step.process) if isinstance(each, DirectWorker)]
+        if not workers or call not in workers[0].legal_calls():
+            name = f"{step.method} {step.rid}"
             raise Missing(f"the order names the call {name!r}, which is not legal at this point")
-        workers[0].call(name)
+        workers[0].call(call)
 
-    def suspect_falsely(self, process: str, target: str) -> None:
+    def suspect_falsely(self, step: order.SuspectFalsely) -> None:
         """Make the ranks of a process miss the heartbeats of a live engine."""
-        for detector in self._engine(process).detectors:
-            if detector.target == target and covers(process, detector.rank.node):
+        for detector in self._engine(step.process).detectors:
+            if detector.target == step.peer and covers(step.process, detector.rank.node):
                 detector.suspect_falsely()
 
-    def replace(self, engine: str) -> None:
+    def replace(self, step: order.Replace) -> None:
         """Pause a prefill engine, and start its successor."""
+        engine = step.prefill
         self.world.emit(
             FaultBegan(
                 t=self.world.now, node=engine, fault=STALE_RESUME, kind=STALE_RESUME, severs=()
@@ -481,45 +512,46 @@ class Order:
         self.cluster.replace(self.cluster.prefill[NodeName.parse(engine).engine_number])
         self._drop_pending(engine)
 
-    def resume_write(self, process: str, name: str) -> None:
+    def end_orphan_write(self, step: order.EndOrphanWrite) -> None:
         """Finish a write of the replaced process."""
-        orphans = self.cluster.transport.orphans.values()
-        named = Named(
-            {write_name(write): write for write in orphans if covers(process, write.source.node)}
-        )
-        self.cluster.transport.resume(named[name])
+        orphans: Named[WriteId, Write] = Named()
+        for write in self.cluster.transport.orphans.values():
+            if covers(step.process, write.source.node):
+                orphans[write_id(write)] = write
+        self.cluster.transport.resume(orphans[step.write])
 
-    def end_predecessor(self, engine: str) -> None:
+    def exit_replaced(self, step: order.ExitReplaced) -> None:
         """Let the replaced process exit."""
+        engine = step.prefill
         if engine not in self.world.survivors:
             raise Missing(f"the order names the former {engine}, which has not been replaced")
         self.cluster.end_predecessor(engine)
 
-    def drain(self, engine: str) -> None:
+    def begin_drain(self, step: order.BeginDrain) -> None:
         """Have the router drain an engine."""
         self.world.emit(
-            FaultBegan(t=self.world.now, node=engine, fault=DRAIN, kind=DRAIN, severs=())
+            FaultBegan(t=self.world.now, node=step.engine, fault=DRAIN, kind=DRAIN, severs=())
         )
-        self.cluster.router.drain(engine)
+        self.cluster.router.drain(step.engine)
 
-    def leave(self, engine: str) -> None:
+    def exit_drained(self, step: order.ExitDrained) -> None:
         """Let a drained engine exit."""
-        self.cluster.leave(self._engine(engine))
-        self._drop_pending(engine)
+        self.cluster.leave(self._engine(step.engine))
+        self._drop_pending(step.engine)
 
     def _engine(self, process: str) -> Engine:
         engine = self.cluster.engine(engine_of(process))
         assert engine is not None, "a scenario checks the nodes of its order"
         return engine
 
-    def run_without_memory(self, engine: str, name: str) -> None:
+    def run_without_memory(self, step: order.RunWithoutMemory) -> None:
         """Run a pending call while every page allocation of the engine fails."""
-        with without_memory(self._workers(engine)):
-            self.run_call(engine, name)
+        with without_memory(self._workers(step.process)):
+            self.run_call(step.process, step.call)
 
-    def set_back(self, engine: str) -> None:
+    def set_clock_back(self, step: order.SetClockBack) -> None:
         """Set the wall clock of an engine back."""
-        for rank in self._ranks(engine):
+        for rank in self._ranks(step.process):
             rank.timers.jump(-1e9)
 
     def cut(self, left: str, right: str) -> None:
@@ -532,23 +564,24 @@ class Order:
 
         self.world.waiting = [pending for pending in self.world.waiting if not is_on_link(pending)]
 
-    def begin_partition(self) -> None:
+    def begin_partition(self, step: order.BeginPartition) -> None:
         """Begin a partition between prefill and decode, which their heartbeats notice."""
         self.world.set_cut(True)
         for engine in (*self.cluster.prefill, *self.cluster.decode):
             self.cluster.disturb(engine.name)
 
-    def end_partition(self, how: str) -> None:
+    def end_partition(self, step: order.EndPartition) -> None:
         """End a partition. Its messages were held back like any others."""
         self.world.set_cut(False)
-        if how != "are lost":
+        if not step.loses_messages:
             return
         for left, right in itertools.combinations(self.world.topology.ranks, 2):
             if NodeName.parse(left).role != NodeName.parse(right).role:
                 self.cut(left, right)
 
-    def die(self, engine: str) -> None:
+    def crash(self, step: order.Crash | order.Restart) -> None:
         """Kill an engine, and its bootstrap server with it."""
+        engine = step.process
         if NodeName.parse(engine).is_prefill:
             self.cluster.server_of(engine).stop()
             self.cluster.disturb(NodeName.parse(engine).bootstrap_server)
@@ -569,67 +602,81 @@ class Order:
             if engine_of(receiver) == engine:
                 del channels[sender, receiver]
 
-    def start(self, engine: str) -> None:
+    def start(self, step: order.Start | order.Restart) -> None:
         """Start a new instance of an engine that is down."""
-        self.cluster.restart(self._engine(engine))
+        self.cluster.restart(self._engine(step.process))
 
-    def restart(self, engine: str) -> None:
+    def restart(self, step: order.Restart) -> None:
         """Kill an engine and start it again, before any peer has noticed."""
-        self.die(engine)
-        self.start(engine)
+        self.crash(step)
+        self.start(step)
 
-    def stop_server(self, server: str, how: str) -> None:
+    def stop_server(self, step: order.StopServer) -> None:
         """Stop a bootstrap server."""
-        self.cluster.server_of(NodeName.parse(server).served_engine).stop()
-        self.amnesia[server] = how == "and forgets"
-        self.cluster.disturb(server)
+        self._server(step.server).stop()
+        self.amnesia[step.server] = step.has_amnesia
+        self.cluster.disturb(step.server)
 
-    def start_server(self, server: str, amnesia: bool) -> None:
-        """Start a bootstrap server again."""
-        self.cluster.server_of(NodeName.parse(server).served_engine).start(amnesia)
-        self.cluster.disturb(server)
+    def ignore(self, step: order.StallWrite | order.LoseDroppedWrite) -> None:
+        """No-op: a write moves no bytes anyway until a step names it."""
 
 
-LINES: Final[dict[Form, Callable[..., None]]] = {
-    Form.DISPATCH: Order.dispatch,
-    Form.DISPATCH_ASTRAY: Order.dispatch,
-    Form.REUSE_ROOM: Order.dispatch_again,
-    Form.RECEIVE: Order.receive,
-    Form.CONTINUE: Order.run_call,
-    Form.FORGET: Order.forget,
-    Form.ANSWER: Order.answer,
-    Form.DEADLINE: Order.fire_timeout,
-    Form.EXPIRY: Order.fire_timeout,
-    Form.WAKE: Order.wake,
-    Form.PASS_TIME: Order.pass_time,
-    Form.END_WRITE: Order.end_write,
-    Form.FAIL_WRITE: Order.fail_write,
-    Form.LAND_WRITE: Order.land_write,
-    Form.SETTLE_WRITE: Order.settle_write,
-    Form.DROP_WRITE: Order.drop_write,
-    Form.LOSE_WRITE: lambda order, *write: None,
-    Form.STALL_WRITE: lambda order, *write: None,
-    Form.CLIENT_LEAVES: lambda order, rid: order.cluster.router.client_leaves(rid),
-    Form.CANCEL: Order.cancel,
-    Form.STAGE_ABORT: Order.give_up,
-    Form.NO_MEMORY: Order.run_without_memory,
-    Form.SET_CLOCK_BACK: Order.set_back,
-    Form.PARTITION: Order.cut,
-    Form.BEGIN_PARTITION: Order.begin_partition,
-    Form.END_PARTITION: Order.end_partition,
-    Form.LOSE_MESSAGE: Order.lose,
-    Form.CRASH: Order.die,
-    Form.START: Order.start,
-    Form.RESTART: Order.restart,
-    Form.SUSPECT_FALSELY: Order.suspect_falsely,
-    Form.REPLACE: Order.replace,
-    Form.RESUME_WRITE: Order.resume_write,
-    Form.PREDECESSOR_EXITS: Order.end_predecessor,
-    Form.DRAIN: Order.drain,
-    Form.DRAINED: Order.leave,
-    Form.ENGINE_CALL: Order.call,
-    Form.STOP_SERVER: Order.stop_server,
-    Form.HEAL: lambda order: order.world.emit(Healed(order.world.now, "R")),
-    Form.SURVEY: lambda order: order.cluster.survey(),
+def _is_request(pending: HeldCall, server: BootstrapServer, step: order.AnswerHttp) -> bool:
+    """Return whether a held call is the HTTP request that a step names, or the response to it."""
+    if pending.function not in (server.handle_request, server.deliver_response):
+        return False
+    client, route, detail, *_ = pending.arguments
+    wanted = step.request
+    if not covers(step.process, client):
+        return False
+    if pending.function == server.handle_request:
+        return http_request(client, route, detail, wanted.index) == wanted
+    # A server that is down refuses at once, and its response does not repeat the detail.
+    return route == wanted.route and wanted.caller in (None, client)
+
+
+EXECUTORS: Final[dict[type[OrderStep], Callable[[Order, Any], object]]] = {
+    order.Dispatch: lambda self, step: self.dispatch(step.rid),
+    order.Misroute: lambda self, step: self.dispatch(step.rid, step.shift),
+    order.ReuseRoom: Order.reuse_room,
+    order.ClientLeaves: lambda self, step: self.cluster.router.client_leaves(step.rid),
+    order.Abort: Order.abort,
+    order.AbortStage: Order.abort_stage,
+    order.EngineCall: Order.call_engine,
+    order.ReceiveCommands: Order.receive_commands,
+    order.ReceiveResponse: Order.receive_response,
+    order.ReceiveMessage: Order.receive_message,
+    order.LoseMessage: Order.lose_message,
+    order.BreakLink: lambda self, step: self.cut(step.node, step.other_node),
+    order.BeginPartition: Order.begin_partition,
+    order.EndPartition: Order.end_partition,
+    order.SuspectFalsely: Order.suspect_falsely,
+    order.AnswerHttp: Order.answer_http,
+    order.RunCall: lambda self, step: self.run_call(step.node, step.call),
+    order.RunExpiry: Order.run_expiry,
+    order.RunWithoutMemory: Order.run_without_memory,
+    order.Wake: Order.wake,
+    order.FireDeadline: Order.fire_timer,
+    order.FireExpiry: Order.fire_timer,
+    order.PassTime: Order.pass_time,
+    order.SetClockBack: Order.set_clock_back,
+    order.EndWrite: Order.end_write,
+    order.FailWrite: Order.fail_write,
+    order.StallWrite: Order.ignore,
+    order.LandFailedWrite: Order.land_failed_write,
+    order.SettleWrite: Order.settle_write,
+    order.DropWrite: Order.drop_write,
+    order.LoseDroppedWrite: Order.ignore,
+    order.EndOrphanWrite: Order.end_orphan_write,
+    order.Crash: Order.crash,
+    order.Start: Order.start,
+    order.Restart: Order.restart,
+    order.Replace: Order.replace,
+    order.ExitReplaced: Order.exit_replaced,
+    order.BeginDrain: Order.begin_drain,
+    order.ExitDrained: Order.exit_drained,
+    order.StopServer: Order.stop_server,
+    order.Heal: lambda self, step: self.world.emit(Healed(self.world.now, "R")),
+    order.Survey: lambda self, step: self.cluster.survey(),
 }
-"""Maps each form of line to the method that executes it."""
+"""Maps each kind of step to the function that executes it."""

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvpoll.sim.simulator.call_names import name_of
 from kvpoll.sim.simulator.network import Parcel
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.node_name import NodeName
@@ -25,19 +26,6 @@ def partition_began(t: float) -> FaultBegan:
 def partition_ended(t: float) -> FaultEnded:
     """Return the event that ends that partition."""
     return FaultEnded(t=t, node="R", fault="partition", kind="partition")
-
-
-def name_of(function: Callable[..., Any]) -> str:
-    """Return a scheduled call's name in an order, such as "P0/tp1 begin_turn".
-
-    A periodic call has the name of the function that it repeats.
-    """
-    while isinstance(function, partial):
-        is_periodic = getattr(function.func, "__name__", "") == "_repeat"
-        function = function.args[1] if is_periodic else function.func
-    owner = getattr(function, "__self__", None)
-    node = getattr(owner, "node", "") or getattr(getattr(owner, "rank", None), "node", "")
-    return f"{node} {function.__name__}".strip()
 
 
 def is_of_dead_process(function: Callable[..., Any]) -> bool:
@@ -63,7 +51,7 @@ class HeldCall(NamedTuple):
     @property
     def is_message(self) -> bool:
         """Return whether this call is the arrival of a control message."""
-        return self.function.__name__ == "_arrive" and len(self.arguments) == 1
+        return len(self.arguments) == 1 and isinstance(self.arguments[0], Parcel)
 
     @property
     def parcel(self) -> Parcel:

@@ -18,13 +18,17 @@ import simpy
 
 from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.order_text import parse_line
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
+from kvpoll.sim.schedulers.decode import DecodeScheduler
+from kvpoll.sim.simulator.call_names import REPEATERS
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.sim.simulator.fault_targets import FaultCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
+from kvpoll.sim.simulator.mechanisms.pull import PullDecode
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.simulator.ordered import Missing, Order, asks_of
 from kvpoll.sim.simulator.ordered_world import ClockedWorld, OrderedWorld
@@ -43,7 +47,7 @@ UP_S = 5.0
 PROBE_GAP_S = 0.25
 PROBE = (1024, 8)
 """A probe request has this many input and output tokens."""
-GENERATING = ("_first_token", "_last_token", "_end")
+GENERATING = (DecodeScheduler._first_token, DecodeScheduler._last_token, PullDecode._end)
 """These calls are pending while a simulated decode engine generates tokens."""
 Progress = Callable[[float, float], None]
 
@@ -371,8 +375,12 @@ class Run:
         if late_servers:
             order.begin_without(late_servers)
         for index, line in enumerate(scenario.order):
+            # ``Scenario.order`` is public, and holds text that may not have come from a file.
+            step = parse_line(line)
             try:
-                order.play(line)
+                if step is None:
+                    raise Missing(f"the order names {line!r}, and nothing of that form can happen")
+                order.play(step)
             except Missing as error:
                 raise Missing(
                     f"{scenario.source.where(('order', index))}: {line!r}: {error}"
@@ -448,7 +456,7 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
         is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
         if world.marks.get("deadline_renewed") == renewals and not is_busy:
             break
-    has_periodic_call = world.last_due_s(["_repeat"]) > world.now
+    has_periodic_call = world.last_due_s(REPEATERS) > world.now
     if has_periodic_call and not world.topology.counts_attempts:
         advance(world.now + expiry_s(world.profile))
 

@@ -389,11 +389,11 @@ class Transport:
         self._failed[write.serial] = write
         write.source.write_ended(write.own, "failed")
         if frees_source(write.destination.is_read, may_move=True):
-            self._settle_failed(write)
+            self.settle_failed(write)
         if write.serial not in self._failed:
             return
         if is_confirmed or self.world.topology.settles_writes:
-            self.world.after(settle_s, self._settle_failed, write)
+            self.world.after(settle_s, self.settle_failed, write)
             return
         if self.world.topology.drops_writes:
             number = self.world.profile.number
@@ -404,7 +404,7 @@ class Transport:
 
     def drop(self, write: Write) -> None:
         """Report a failed write as dropped, because the writer has destroyed its agent."""
-        self._settle_failed(write, "dropped")
+        self.settle_failed(write, "dropped")
 
     def await_fence(self, write: Write) -> None:
         """Settle an unconfirmed write once a heartbeat reports its generation as closed."""
@@ -415,7 +415,7 @@ class Transport:
         if write.serial not in self._failed or self.is_writer_gone(write) or is_target_gone:
             return
         if is_fenced(target, self.refused) and not world.is_silent(write.source.node, target.node):
-            self._settle_failed(write)
+            self.settle_failed(write)
         else:
             world.after(world.profile.number("heartbeat_interval_s"), self.await_fence, write)
 
@@ -426,9 +426,9 @@ class Transport:
                 write.destination.node == peer.name and write.destination.epoch == peer.epoch
             )
             if write.source.node == node and is_to_peer:
-                self._settle_failed(write)
+                self.settle_failed(write)
 
-    def _settle_failed(self, write: Write, outcome: WriteOutcome = "settled") -> None:
+    def settle_failed(self, write: Write, outcome: WriteOutcome = "settled") -> None:
         failed = self._failed.pop(write.serial, None)
         if failed is not None and not self.is_writer_gone(write):
             self._settle(write, ok=False)

@@ -288,13 +288,13 @@ class World(Simulated):
         # SimPy's counter reveals its value only in its repr.
         return int(repr(self._order).removeprefix("count(").removesuffix(")"))
 
-    def last_due_s(self, names: Container[str]) -> float:
-        """Return when the last pending call with one of these names is due, or -inf."""
+    def last_due_s(self, functions: Container[Callable[..., object]]) -> float:
+        """Return when the last pending call of one of these unbound methods is due, or -inf."""
         latest_s = -math.inf
         for entry in (*self._calls, *self._soon):
             if len(entry) == CALL_LENGTH:
-                due_s, _, _, function, _ = entry
-                if getattr(function, "__name__", "") in names:
+                due_s, _, _, method, _ = entry
+                if getattr(method, "__func__", None) in functions:
                     latest_s = max(latest_s, float(due_s))
         return latest_s
 

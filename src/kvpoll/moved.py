@@ -170,6 +170,7 @@ SPLIT: Final = {
     "kvpoll.sim.ordered": (
         "kvpoll.sim.simulator.ordered",
         "kvpoll.sim.simulator.ordered_world",
+        "kvpoll.sim.simulator.call_names",
         "kvpoll.sim.inputs.order",
     ),
     "kvpoll.sim.scenario_text": (
