@@ -22,7 +22,13 @@ from kvpoll.sim.hooks import Hooks, loading
 from kvpoll.sim.hooks.doubts import doubts
 from kvpoll.sim.inputs.faults import Fault, draw_faults
 from kvpoll.sim.inputs.own_invariants import load_invariants, reference_to
-from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, knowing, parse_scenario
+from kvpoll.sim.inputs.scenario import (
+    Expectation,
+    Scenario,
+    find,
+    parse_scenario,
+    with_defect_files,
+)
 from kvpoll.sim.inputs.workload import Arrival, Played, WorkloadFile
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.simulator.run import Run
@@ -387,7 +393,7 @@ def chosen_profile(
     files = [defect for defect in defects if defect.endswith(".toml")]
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])
-    protocol = knowing(protocol.with_files(files), [label], folder)
+    protocol = with_defect_files(protocol.with_files(files), [label], folder)
     hooked = loading.defects_with(
         protocol.hooks.values(), list(protocol.defects.values()), changes_of(label)
     )

@@ -1,5 +1,4 @@
-"""Faults as data: the kinds in ``spec/faults.toml``, the entries of a schedule, and how a seed
-draws them.
+"""Faults as data: the kinds in ``spec/faults.toml``, scheduled faults, and how a seed draws them.
 
 A `Fault` begins at a time, or when a trace event matches its trigger, and lasts ``for_s`` seconds.
 ``sim.simulator.injector`` applies it, and emits the mark ``fault:<kind>`` when it has an effect. A
@@ -15,6 +14,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, NamedTuple
 
+from kvpoll.sim.inputs.scenario_checks import require_choice
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec import fault_traits
 from kvpoll.spec.node_name import NodeName
@@ -31,7 +31,10 @@ FORMS: Final[dict[str, type]] = {
     "field": str,
     "value": object,
 }
-"""The type of each parameter that is not a non-negative number."""
+"""The form of each parameter that is neither a flag nor a non-negative number.
+
+These are the forms of ``Source.require_forms``, where ``complex`` is a number of either sign.
+"""
 
 FOR_EVER_S: Final = 1e9
 """The duration of a fault without ``for_s``. Such a fault ends with the fault phase."""
@@ -39,11 +42,11 @@ FOR_EVER_S: Final = 1e9
 ACTIVITIES: Final = ("scheduler", "listener", "transfer")
 """What can be paused in a process while the rest of it runs."""
 
+REQUIRED: Final = "required"
+"""The default of a parameter that a scenario must give."""
 
 CONSULTED: Final = "consulted"
-"""The effect of a fault that does nothing by itself: one of the optional mechanisms checks whether
-it is active.
-"""
+"""The effect of a fault that does nothing by itself. An optional mechanism checks for it."""
 
 TOOLS: Final = {
     "run": "run",
@@ -56,31 +59,44 @@ TOOLS: Final = {
 
 FAULTS_PATH = fault_traits.FAULTS_PATH
 
+
+class TargetClass(NamedTuple):
+    """The nodes that a kind of fault can act on.
+
+    * roles: their roles, and "*" if the fault can also act on everyone.
+    * description: their name in errors.
+    """
+
+    roles: tuple[str, ...]
+    description: str
+
+
 TARGETS: Final = {
-    "server": (("bootstrap",), "a bootstrap server (B0)"),
-    "the_router": (("router",), "the router (R)"),
-    "any_engine": (("prefill", "decode"), "an engine or rank (P0, D0)"),
-    "any_node": (("prefill", "decode", "*"), "an engine or rank (P0, D0)"),
-    "any_sender": (
-        ("prefill", "decode", "router", "*"),
-        "an engine, a rank or the router (P0, D0, R)",
+    "server": TargetClass(("bootstrap",), "a bootstrap server (B0)"),
+    "the_router": TargetClass(("router",), "the router (R)"),
+    "any_engine": TargetClass(("prefill", "decode"), "an engine or rank (P0, D0)"),
+    "any_node": TargetClass(("prefill", "decode", "*"), "an engine or rank (P0, D0)"),
+    "any_sender": TargetClass(
+        ("prefill", "decode", "router", "*"), "an engine, a rank or the router (P0, D0, R)"
     ),
-    "prefill_engine": (("prefill", "router"), "a prefill node (P0)"),
-    "prefill_rank": (("prefill", "*"), "a prefill node (P0)"),
-    "decode_node": (("decode", "*"), "a decode node (D0)"),
+    "prefill_engine": TargetClass(("prefill", "router"), "a prefill node (P0)"),
+    "prefill_rank": TargetClass(("prefill", "*"), "a prefill node (P0)"),
+    "decode_node": TargetClass(("decode", "*"), "a decode node (D0)"),
 }
-"""Each limited class of targets: the roles that it allows, or "*", and its name in errors."""
+"""The classes of targets, by their name in the table. Any other name there allows every node."""
 
 ACTIVITY_TARGETS: Final = {"scheduler": "any_engine", "transfer": "prefill_rank"}
 """The class of targets for each activity that not every node has."""
+
 FUZZ_KEYS: Final = ("alias", "step", "simpler", "link")
+"""The keys of a kind's table ``fuzz``, which the head of ``spec/faults.toml`` explains."""
 
 
 class Need(NamedTuple):
-    """Describes something without which a fault cannot happen.
+    """Something without which a fault cannot happen.
 
-    text: its name in errors.
-    is_met: checks a scenario, given its topology and its number of requests.
+    * text: its name in errors.
+    * is_met: checks a scenario, given its topology and its number of requests.
     """
 
     text: str
@@ -115,17 +131,17 @@ NEEDS: Final = {
 class Kind:
     """One kind of fault.
 
-    says: its description.
-    effect: a key of ``sim.simulator.effects.EFFECTS``, or ``CONSULTED``.
-    parameters: name -> default, or "required".
-    severs: it makes its target unreachable.
-    draw: the targets and ranges from which a seed draws it.
-    tools: those of ``TOOLS`` that can inject it.
-    fuzz: its properties in the fuzzer, by ``FUZZ_KEYS``.
-    traits: its properties among those that the table's ``[trait]`` explains.
-    targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
-    needs: the key in ``NEEDS`` of what a scenario must have for it, if anything.
-    strike: the sender's fact that shows which requests it has hit, if there is one.
+    * says: its description.
+    * effect: a key of ``sim.simulator.effects.EFFECTS``, or ``CONSULTED``.
+    * parameters: name -> default, or ``REQUIRED``.
+    * severs: it makes its target unreachable.
+    * draw: the targets and ranges from which a seed draws it.
+    * tools: those of ``TOOLS`` that can inject it.
+    * fuzz: its properties in the fuzzer, by ``FUZZ_KEYS``.
+    * traits: its properties among those that the table's ``[trait]`` explains.
+    * targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
+    * needs: the key in ``NEEDS`` of what a scenario must have for it, if anything.
+    * strike: the sender's fact that shows which requests it has hit, if there is one.
     """
 
     name: str
@@ -143,28 +159,30 @@ class Kind:
 
     def target_problem(self, target: str, activity: str) -> str | None:
         """Return why this kind cannot act on a node, or None if it can."""
-        usual = self.targets or self.draw.get("target", "any_node")
-        targets = ACTIVITY_TARGETS.get(activity, usual)
-        if targets not in TARGETS:
+        own_class = self.targets or self.draw.get("target", "any_node")
+        allowed = TARGETS.get(ACTIVITY_TARGETS.get(activity, own_class))
+        if allowed is None:
             return None
-        roles, description = TARGETS[targets]
-        if (NodeName.parse(target).role or target) in roles:
+        role = NodeName.parse(target).role or target  # "*" has no role.
+        if role in allowed.roles:
             return None
-        return f"fault {self.name!r} needs {description} as its target, got {target!r}"
+        return f"fault {self.name!r} needs {allowed.description} as its target, got {target!r}"
 
     @property
     def forms(self) -> dict[str, type]:
         """The type of each parameter, for ``Source.require_forms``."""
-        return {
-            name: bool if isinstance(default, bool) else FORMS.get(name, float)
-            for name, default in self.parameters.items()
-        }
+        forms = {}
+        for name, default in self.parameters.items():
+            forms[name] = bool if isinstance(default, bool) else FORMS.get(name, float)
+        return forms
 
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault of a schedule. ``trigger`` is a pattern of trace-event fields; ``at_s`` then counts
-    from the match.
+    """One fault of a schedule.
+
+    * at_s, for_s: when it begins, and how long it lasts.
+    * trigger: a pattern of trace-event fields. ``at_s`` then counts from the first match.
     """
 
     id: str
@@ -182,29 +200,27 @@ class Fault:
 
     @property
     def pauses_scheduler(self) -> bool:
-        """Is it ``scheduler_pause``, or the same thing written as an ``activity_pause``?"""
-        return (
-            self.kind.effect == "pause_activity"
-            and self.parameters.get("activity", "scheduler") == "scheduler"
-        )
+        """Whether it is ``scheduler_pause``, or the same written as an ``activity_pause``."""
+        activity = self.parameters.get("activity", "scheduler")
+        return self.kind.effect == "pause_activity" and activity == "scheduler"
 
 
 @functools.lru_cache(maxsize=1)
 def table() -> dict[str, Kind]:
-    """The fault kinds of all tools, by name."""
+    """Return the fault kinds of all tools, by name."""
     source = fault_traits.read_faults(FAULTS_PATH)
     keys = [attribute.name for attribute in fields(Kind) if attribute.name != "name"]
-    found = {}
+    by_name = {}
     for name, entry in source.data["fault"].items():
-        source.require_known(("fault", name), entry, keys, "key")
-        source.require_known(("fault", name, "tools"), entry["tools"], TOOLS, "tool")
-        source.require_known(("fault", name, "fuzz"), entry.get("fuzz", ()), FUZZ_KEYS, "key")
-        if "targets" in entry:
-            source.require_known(("fault", name, "targets"), [entry["targets"]], TARGETS, "target")
-        if "needs" in entry:
-            source.require_known(("fault", name, "needs"), [entry["needs"]], NEEDS, "need")
-        found[name] = Kind(name, **{"effect": CONSULTED, "parameters": {}, **entry})
-    return found
+        place = ("fault", name)
+        source.require_known(place, entry, keys, "key")
+        source.require_known((*place, "tools"), entry["tools"], TOOLS, "tool")
+        source.require_known((*place, "fuzz"), entry.get("fuzz", ()), FUZZ_KEYS, "key")
+        require_choice(source, place, entry, "targets", TARGETS, "target")
+        require_choice(source, place, entry, "needs", NEEDS, "need")
+        defaults: dict[str, Any] = {"effect": CONSULTED, "parameters": {}}
+        by_name[name] = Kind(name, **(defaults | entry))
+    return by_name
 
 
 def require_effects(implemented: Container[str]) -> None:
@@ -217,107 +233,118 @@ def require_effects(implemented: Container[str]) -> None:
 
 @functools.lru_cache(maxsize=1)
 def kinds() -> dict[str, Kind]:
-    """The fault kinds that every simulated cluster supports, and that a seed can draw."""
+    """Return the fault kinds that every simulated cluster supports, and that a seed can draw."""
     return {name: kind for name, kind in table().items() if kind.draw}
 
 
 @functools.lru_cache(maxsize=1)
 def engine_kinds() -> dict[str, Kind]:
-    """The faults that only the optional mechanisms of the simulator can inject. None is
-    ever drawn.
-    """
+    """Return the kinds that only the simulator's optional mechanisms inject. None is ever drawn."""
     return {name: kind for name, kind in table().items() if "run" in kind.tools and not kind.draw}
 
 
-# ---------------------------------------------------------------------------------- drawn by a seed
+# -- faults that a seed draws; reordering any two draws here changes the run of every seed
 
 LATEST_START: Final = 0.95
 """A drawn fault begins within this share of the time for faults."""
 
 AFTER_RESTART: Final = {"bootstrap_slow": "bootstrap_amnesia", "bootstrap_error": "bootstrap_crash"}
-"""Among one fault of every kind, each of these begins when the other has restarted the server."""
+"""In ``draw_faults``, each key begins when the fault that is its value has restarted the server.
 
-
-def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[Fault]:
-    """One fault of every kind, each somewhere in [0, until_s) with drawn strength."""
-    faults = {kind.name: draw_fault(rng, kind, topology, until_s) for kind in drawable(topology)}
-    # Ranks cache their routes, so a fault of a server's responses meets no request in steady state.
-    for name, restart_name in AFTER_RESTART.items():
-        restart = faults[restart_name]
-        back_s = round(restart.at_s + restart.for_s, 4)
-        if back_s <= until_s * LATEST_START:
-            faults[name] = replace(faults[name], target=restart.target, at_s=back_s)
-    return list(faults.values())
-
-
-def drawable(topology: Topology) -> list[Kind]:
-    """The kinds that a seed draws from in this cluster."""
-    impossible = "pause_activity" if topology.scheduler == "direct" else "call_early"
-    return [kind for kind in kinds().values() if kind.draw and kind.effect != impossible]
-
+Ranks cache their routes, so a fault of the server's responses meets no request in steady state.
+"""
 
 MOMENTS: Final = ("at_s", "after_s")
 """The parameters that are times and not strengths. They are always drawn from their whole range."""
 
-WHOLE: Final = (0.0, 1.0)
+Part = tuple[float, float]
+"""A part of a range, as the shares of the range at which it starts and ends."""
+
+WHOLE: Final[Part] = (0.0, 1.0)
+
+
+def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[Fault]:
+    """Draw one fault of every kind, each somewhere in [0, until_s)."""
+    faults = {kind.name: draw_fault(rng, kind, topology, until_s) for kind in drawable(topology)}
+    for name, restart_name in AFTER_RESTART.items():
+        restart = faults[restart_name]
+        restarted_s = round(restart.at_s + restart.for_s, 4)
+        if restarted_s <= until_s * LATEST_START:
+            faults[name] = replace(faults[name], target=restart.target, at_s=restarted_s)
+    return list(faults.values())
+
+
+def drawable(topology: Topology) -> list[Kind]:
+    """Return the kinds that a seed draws from in this cluster."""
+    # A direct engine has no scheduler to pause, and a batch scheduler makes no call early.
+    impossible_effect = "pause_activity" if topology.scheduler == "direct" else "call_early"
+    return [kind for kind in kinds().values() if kind.effect != impossible_effect]
 
 
 def draw_fault(
-    rng: random.Random,
-    kind: Kind,
-    topology: Topology,
-    until_s: float,
-    part: tuple[float, float] = WHOLE,
+    rng: random.Random, kind: Kind, topology: Topology, until_s: float, part: Part = WHOLE
 ) -> Fault:
-    """One fault of a kind, somewhere in [0, until_s), with values from this part of the ranges that
-    it declares.
+    """Draw one fault of a kind, somewhere in [0, until_s).
+
+    part: its strengths come from this part of the ranges that the kind declares.
     """
-    values = {
-        name: _value(rng, value, topology, WHOLE if name in MOMENTS else part)
-        for name, value in kind.draw.items()
-        if name != "target"
-    }
-    target = _target(rng, kind.draw["target"], topology)
-    parameters = {name: values.get(name, default) for name, default in kind.parameters.items()}
-    if "peer" in parameters and parameters["peer"] == "required":
-        target, parameters["peer"] = _link(rng, topology)
-    at_s = values.get("at_s", round(rng.uniform(1.0, until_s * LATEST_START), 3))
-    return Fault(kind.name, kind, target, at_s, values["for_s"], parameters)
-
-
-def prolonged(rng: random.Random, fault: Fault, until_s: float) -> Fault:
-    """The same fault, lasting up to ``until_s``. Each order of magnitude is as likely, so it can
-    outlast any timer.
-    """
-    factor = max(1.0, (until_s - fault.at_s) / fault.for_s) ** rng.random()
-    return replace(fault, for_s=round(fault.for_s * factor, 4))
-
-
-def _value(rng: random.Random, value: Any, topology: Topology, part: tuple[float, float]) -> Any:
-    """Draw a parameter. In a range that spans zero, the sign is drawn and ``part`` selects the
-    magnitude.
-    """
-    if value == "stage":
-        return rng.randrange(topology.prefill.sizes.pp)
-    if not isinstance(value, list):
-        return value
-    low, high = (0.0, rng.choice(value)) if part != WHOLE and value[0] < 0 < value[1] else value
-    start, end = (low + (high - low) * edge for edge in part)
-    is_whole = isinstance(low, int)
-    return (
-        rng.randint(math.floor(start), math.ceil(end))
-        if is_whole
-        else round(rng.uniform(start, end), 4)
+    drawn = {}
+    for name, declared in kind.draw.items():
+        if name != "target":
+            drawn[name] = _draw_value(rng, declared, topology, WHOLE if name in MOMENTS else part)
+    target = _draw_target(rng, kind.draw["target"], topology)
+    parameters = {name: drawn.get(name, default) for name, default in kind.parameters.items()}
+    if parameters.get("peer") == REQUIRED:
+        target, parameters["peer"] = _draw_link(rng, topology)
+    random_start_s = round(rng.uniform(1.0, until_s * LATEST_START), 3)
+    return Fault(
+        id=kind.name,
+        kind=kind,
+        target=target,
+        at_s=drawn.get("at_s", random_start_s),
+        for_s=drawn["for_s"],
+        parameters=parameters,
     )
 
 
-def _link(rng: random.Random, topology: Topology) -> tuple[str, str]:
-    return f"P{rng.randrange(topology.prefill.count)}", f"D{rng.randrange(topology.decode.count)}"
+def prolonged(rng: random.Random, fault: Fault, until_s: float) -> Fault:
+    """Return the fault with a longer duration, which ends at ``until_s`` at the latest.
+
+    Each order of magnitude is equally likely, so that it can outlast any timer.
+    """
+    factor_max = max(1.0, (until_s - fault.at_s) / fault.for_s)
+    factor = factor_max ** rng.random()
+    return replace(fault, for_s=round(fault.for_s * factor, 4))
 
 
-def _target(rng: random.Random, what: str, topology: Topology) -> str:
-    prefill, decode = _link(rng, topology)
-    choices = {
+def _draw_value(rng: random.Random, declared: Any, topology: Topology, part: Part) -> Any:
+    """Draw a parameter that is declared as "stage", as a range [low, high], or as a constant."""
+    if declared == "stage":
+        return rng.randrange(topology.prefill.sizes.pp)
+    if not isinstance(declared, list):
+        return declared
+    low, high = declared
+    if part != WHOLE and low < 0 < high:
+        # In a range that spans zero, the sign is drawn and ``part`` selects the magnitude.
+        low = 0.0
+        high = rng.choice(declared)
+    start = low + (high - low) * part[0]
+    end = low + (high - low) * part[1]
+    if isinstance(low, int):
+        return rng.randint(math.floor(start), math.ceil(end))
+    return round(rng.uniform(start, end), 4)
+
+
+def _draw_link(rng: random.Random, topology: Topology) -> tuple[str, str]:
+    """Draw a prefill engine and a decode engine."""
+    prefill = f"P{rng.randrange(topology.prefill.count)}"
+    decode = f"D{rng.randrange(topology.decode.count)}"
+    return prefill, decode
+
+
+def _draw_target(rng: random.Random, target_class: str, topology: Topology) -> str:
+    prefill, decode = _draw_link(rng, topology)
+    candidates = {
         "server": [NodeName.parse(prefill).bootstrap_server],
         "prefill_engine": [prefill],
         "decode_engine": [decode],
@@ -329,4 +356,4 @@ def _target(rng: random.Random, what: str, topology: Topology) -> str:
         "everyone": ["*"],
         "link": [prefill],
     }
-    return rng.choice(choices[what])
+    return rng.choice(candidates[target_class])

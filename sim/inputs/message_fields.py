@@ -1,7 +1,11 @@
 """The fields of the simulated messages, by which a fault or a hook reads and changes one.
 
-A field is a path into the arguments of the call that delivers a message. For a typed message, those
-are (receiver, message), and the fields follow from its type.
+A message in flight is the argument tuple of the call that delivers it, and everything inside is a
+tuple too. So a field is a *path*: the indexes that lead to it. The arguments are:
+
+* (receiver, message) between ranks, where the paths follow from the message's type;
+* (engine, request, command) from the router, as in ``sim/schedulers/messages.py``;
+* (request, side, cause) to the router.
 """
 
 from __future__ import annotations
@@ -16,59 +20,67 @@ from kvpoll.statemachine.ranks.messages import Message
 Path = tuple[int, ...]
 
 AUX_ROW: Final = "AuxRow"
-"""The name under which the fault ``message_field`` finds the aux row. Its paths lead into a
-``RowOwner``.
-"""
+"""The aux row's name in the fault ``message_field``. Its paths lead into a ``RowOwner``."""
 
-
-TYPES: Final[dict[str, Any]] = {each.__name__: each for each in get_args(Message | EngineMessage)}
-"""The typed messages, by the first word of their names."""
+TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in get_args(Message | EngineMessage)}
+"""The types of the messages between ranks, by the first word of their names in traces."""
 
 HIDDEN: Final = frozenset({"reason", "ring", "memory", "nbytes", "groups", "spans", "is_read"})
 """The fields that have no effect in a simulation, or no value that a scenario could give."""
 
 
-def _fields(kind: Any, path: Path) -> dict[str, Path]:
-    """The fields of a named tuple, with those of the tuples inside it."""
-    found: dict[str, Path] = {}
-    for place, name in enumerate(kind._fields):
-        inner = (*path, place)
+def _paths_in(record: Any, path: Path) -> dict[str, Path]:
+    """Return the paths of a named tuple's fields, with those of the tuples inside it."""
+    paths: dict[str, Path] = {}
+    for index, name in enumerate(record._fields):
+        field_path = (*path, index)
         if name == "addressed":
-            found |= {} if name in kind._field_defaults else _incarnation("", inner)
+            # A message that has a default there is about no particular room.
+            if name not in record._field_defaults:
+                paths |= _incarnation_paths("", field_path)
         elif name in ("sender", "incarnation"):
-            found |= _incarnation("sender_", inner)
+            paths |= _incarnation_paths("sender_", field_path)
         elif name == "destination":
-            found |= _fields(Destination, inner)
+            paths |= _paths_in(Destination, field_path)
         elif name == "report":
-            found["poll"] = (*inner, 0)
+            paths["poll"] = (*field_path, 0)
         elif name not in HIDDEN:
-            found[name] = inner
-    return found
+            paths[name] = field_path
+    return paths
 
 
-def _incarnation(prefix: str, path: Path) -> dict[str, Path]:
-    return {prefix + name: (*path, place) for place, name in enumerate(Incarnation._fields)}
+def _incarnation_paths(prefix: str, path: Path) -> dict[str, Path]:
+    return {prefix + name: (*path, index) for index, name in enumerate(Incarnation._fields)}
 
 
-def _inside(path: Path, fields: tuple[str, ...], *names: str) -> dict[str, Path]:
-    return {name: (*path, fields.index(name)) for name in names}
+def _request_paths() -> dict[str, Path]:
+    """Return the paths into the router's command ("open", request)."""
+    request = (2, 1)
+    pair = (*request, Request._fields.index("pair"))
+    paths: dict[str, Path] = {"room": (*pair, 0), "attempt": (*pair, 1)}
+    for name in ("input_tokens", "output_tokens", "prefill", "prefill_dp"):
+        paths[name] = (*request, Request._fields.index(name))
+    return paths
 
 
-FIELDS: Final[dict[str, dict[str, Path]]] = {name: {} for name in MESSAGES} | {
-    "Request": {"room": (2, 1, 1, 0), "attempt": (2, 1, 1, 1)}
-    | _inside((2, 1), Request._fields, "input_tokens", "output_tokens", "prefill", "prefill_dp"),
-    "Cancel": {"rid": (2, 1), "cause": (2, 2)},
-    "FirstToken": {"rid": (0, 0)},
-    "Error": {"rid": (0, 0), "cause": (2,)},
-    **{
-        name: _fields(kind, (1,))
-        for name in MESSAGES
-        if (kind := TYPES.get(name.partition(" ")[0]))
-    },
-    AUX_ROW: {"room": (0, 0), "attempt": (0, 1), "first_token": (1,)},
-}
-"""Message -> field -> path. ``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender
-knows them.
+def _all_paths() -> dict[str, dict[str, Path]]:
+    paths: dict[str, dict[str, Path]] = {name: {} for name in MESSAGES}
+    paths["Request"] = _request_paths()
+    paths["Cancel"] = {"rid": (2, 1), "cause": (2, 2)}
+    paths["FirstToken"] = {"rid": (0, 0)}
+    paths["Error"] = {"rid": (0, 0), "cause": (2,)}
+    for name in MESSAGES:
+        type_name, _, _ = name.partition(" ")
+        if type_name in TYPES:
+            paths[name] = _paths_in(TYPES[type_name], (1,))
+    paths[AUX_ROW] = {"room": (0, 0), "attempt": (0, 1), "first_token": (1,)}
+    return paths
+
+
+FIELDS: Final = _all_paths()
+"""Message -> field -> path.
+
+``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender knows them.
 """
 
 EMPTY: Final[dict[str, Any]] = {
@@ -77,43 +89,53 @@ EMPTY: Final[dict[str, Any]] = {
     **dict.fromkeys(("asks_first", "has_published"), False),
     "row": None,
 }
-"""What an emptied field holds, if not 0."""
+"""What an emptied field holds, if not 0. This also gives each field's type."""
 
 
 def problem_with(field: str, value: object) -> str | None:
-    """Why a scenario cannot give a field this value, or None. "" empties a field of any type."""
-    empty = EMPTY.get(field, 0)
+    """Return what a scenario must give for this field in place of ``value``, or None if that fits.
+
+    "" is valid for a field of any type, and empties it.
+    """
     if value == "":
         return None
     if field == "pages":
-        fits = isinstance(value, list) and all(type(each) is int and each >= 0 for each in value)
-        return None if fits else "a list of page numbers"
-    if empty == ():
+        is_page_list = isinstance(value, list) and all(map(_is_count, value))
+        return None if is_page_list else "a list of page numbers"
+    empty = EMPTY.get(field, 0)
+    if isinstance(empty, tuple):
         return "left out, which empties it"
-    if isinstance(empty, bool | str):
-        return None if type(value) is type(empty) else "true or false" if empty is False else "text"
-    return None if type(value) is int and value >= 0 else "a non-negative integer"
+    if isinstance(empty, bool):
+        return None if isinstance(value, bool) else "true or false"
+    if isinstance(empty, str):
+        return None if isinstance(value, str) else "text"
+    return None if _is_count(value) else "a non-negative integer"
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and value >= 0  # ``isinstance`` would accept a bool.
 
 
 def value_for(field: str, given: Any) -> Any:
-    """What a field holds after a scenario has given it this value."""
-    return (
-        EMPTY.get(field, 0) if given == "" else tuple(given) if isinstance(given, list) else given
-    )
+    """Return what a field holds after a scenario has given it this value."""
+    if given == "":
+        return EMPTY.get(field, 0)
+    return tuple(given) if isinstance(given, list) else given
 
 
 def read(parts: Any, path: Path) -> Any:
-    """The value at a path."""
-    for place in path:
-        parts = parts[place]
+    """Return the value at a path in nested tuples."""
+    for index in path:
+        parts = parts[index]
     return parts
 
 
 def changed(parts: Any, path: Path, value: Any) -> Any:
-    """A copy with another value at a path."""
+    """Return a copy of nested tuples with another value at a path."""
     if not path:
         return value
-    place = path[0]
-    return tuple.__new__(
-        type(parts), (*parts[:place], changed(parts[place], path[1:], value), *parts[place + 1 :])
-    )
+    index = path[0]
+    items = list(parts)
+    items[index] = changed(items[index], path[1:], value)
+    # This builds plain and named tuples alike, whose constructors take different arguments.
+    return tuple.__new__(type(parts), items)

@@ -1,5 +1,10 @@
-"""Scenario, counterexample and explorer model files of earlier releases, as the data of today's
-scenario files.
+"""Converts the scenario files of earlier releases to the data of today's.
+
+Formats 1 and 2 have no key ``format``. Format 1 also has two other kinds of file: a *model*, which
+was the explorer's input, and a counterexample with a ``[schedule]`` of that model's moves.
+
+Nothing here rejects a malformed scenario. It passes through unchanged, and ``scenario.py`` reports
+the mistake with its line.
 """
 
 from __future__ import annotations
@@ -23,8 +28,9 @@ CORRECTED_PROFILES: Final = {
     "before-sglang-24772": "sglang-0.5.23+set-up-overwrites-failed",
     "before-sglang-27028": "after-sglang-27028+pp_decision=consensus_good_only",
 }
-"""Profiles that predicted more than SGLang's releases do, and what they stood for in files of the
-first two formats.
+"""What these profile names meant in formats 1 and 2.
+
+Each predicted more failures than SGLang's release has, and has been corrected since.
 """
 
 FAULTS: Final = {
@@ -57,6 +63,8 @@ OPTIONAL_KEYS: Final = {
     "dp_attention": bool,
     "register_attempts": int,
 }
+"""The keys that a model of any kind may have."""
+
 REQUEST_KEYS: Final = {
     "rid": str,
     "room": int,
@@ -65,191 +73,218 @@ REQUEST_KEYS: Final = {
     "prefill": str,
     "decode": str,
 }
+"""The keys of a model's ``[[request]]``."""
 
 
 def upgraded(source: Source, bundled: Path) -> Document:
-    """The data of a scenario file in today's form. bundled: the folder of the explorer's scenarios.
-    Raises BadInput.
+    """Return the data of a scenario file in today's format. Raises BadInput.
+
+    bundled: the folder of the explorer's scenarios, which a counterexample may name as its model.
     """
     data = source.data
     if "format" in data:
         if type(data["format"]) is not int or data["format"] != FORMAT:
-            problem = (
-                f"unknown scenario format {data['format']!r}; this kvpoll reads format = {FORMAT}"
+            raise source.error(
+                ("format",),
+                f"unknown scenario format {data['format']!r}; "
+                f"this kvpoll reads format = {FORMAT}, and older files without that key",
             )
-            raise source.error(("format",), f"{problem}, and older files without that key")
         return data
     if "model" in data and "workload" not in data:
         return _from_model(source)
     if isinstance(data.get("schedule"), dict):
         data = _from_schedule(source, bundled)
-    changed = {
-        key: upgrade
-        for key, upgrade in (("expect", _expectation), ("fault", _fault))
-        if _are_tables(data, key)
-    }
-    data = data | {key: [upgrade(each) for each in data[key]] for key, upgrade in changed.items()}
-    return _without_serials(data | _released_profile(data))
+
+    data = dict(data)
+    if expectations := _tables(data, "expect"):
+        data["expect"] = [_upgraded_expectation(table) for table in expectations]
+    if faults := _tables(data, "fault"):
+        data["fault"] = [_upgraded_fault(table) for table in faults]
+    if profile := _former_meaning(data.get("profile")):
+        data["profile"] = profile
+    return _without_serials(data)
 
 
-def _released_profile(table: Document) -> Document:
-    """The key ``profile`` of this table, if it names a profile that has been corrected since."""
-    label = str(table.get("profile"))
-    name = base_of(label)
+def _tables(data: Document, key: str) -> list[Document]:
+    """Return the array of tables under a key. It is empty if the key has anything else."""
+    value = data.get(key)
+    if isinstance(value, list) and all(isinstance(table, dict) for table in value):
+        return value
+    return []
+
+
+def _former_meaning(label: object) -> str | None:
+    """Return today's label for what this one used to mean, or None if that has not changed."""
+    name = base_of(str(label))
     if name not in CORRECTED_PROFILES:
-        return {}
-    return {"profile": ",".join([CORRECTED_PROFILES[name], *changes_of(label)])}
+        return None
+    return ",".join([CORRECTED_PROFILES[name], *changes_of(str(label))])
 
 
 def _without_serials(data: Document) -> Document:
-    """Up to format 2, simulated ranks noticed a lost message only if their connection broke. A file
-    that records a failure, or brings a defect, may depend on that, and keeps it. An adapter brings
-    its own channels.
+    """Turn off the serial numbers of messages, if the file may depend on their absence.
+
+    Up to format 2, simulated ranks noticed a lost message only if their connection broke. A file
+    that records a failure, or brings a defect, may depend on that. An adapter brings its own
+    setting.
     """
-    expected, faults = (data[key] if _are_tables(data, key) else () for key in ("expect", "fault"))
     records_failure = any(
-        each.get("shows") or each.get("follows") or each.get("causes") for each in expected
+        table.get("shows") or table.get("follows") or table.get("causes")
+        for table in _tables(data, "expect")
     )
+    if not records_failure and "defect" not in data:
+        return data
     topology = data.get("topology", {})
-    if (
-        (records_failure or "defect" in data)
-        and isinstance(topology, dict)
-        and not topology.get("adapter")
-    ):
-        loses = any(each.get("kind") in ("message_loss", "message_malformed") for each in faults)
-        return data | {
-            "topology": {"numbers_messages": False, "stall_s": TIMEOUT_BOUND_S * loses} | topology
-        }
-    return data
+    if not isinstance(topology, dict) or topology.get("adapter"):
+        return data
+    loses_messages = any(
+        table.get("kind") in ("message_loss", "message_malformed")
+        for table in _tables(data, "fault")
+    )
+    defaults = {"numbers_messages": False, "stall_s": TIMEOUT_BOUND_S if loses_messages else 0.0}
+    return data | {"topology": defaults | topology}
 
 
-def _are_tables(data: Document, key: str) -> bool:
-    return isinstance(data.get(key), list) and all(isinstance(each, dict) for each in data[key])
+def _upgraded_expectation(table: Document) -> Document:
+    """Move an expectation's ``rules`` into the label of its profile.
 
-
-def _expectation(entry: Document) -> Document:
-    """``rules`` become part of the profile's label. ``--profile`` still finds the expectation by
-    its written name.
+    The name that the file has written becomes the ``label``, so that ``--profile`` still finds it.
     """
-    if released := _released_profile(entry):
-        entry = {"label": entry["profile"]} | entry | released
-    if not isinstance(entry.get("rules"), dict) or not isinstance(entry.get("profile"), str):
-        return entry
-    changes = ",".join(f"{name}={value}" for name, value in entry["rules"].items())
-    profile = f"{entry['profile']}{',' if released else '+'}{changes}".rstrip("+,")
-    rest = {key: value for key, value in entry.items() if key != "rules"}
-    return {"label": entry["profile"], **rest, "profile": profile}
+    corrected = _former_meaning(table.get("profile"))
+    if corrected:
+        table = {"label": table["profile"], **table, "profile": corrected}
+    profile = table.get("profile")
+    rules = table.get("rules")
+    if not isinstance(rules, dict) or not isinstance(profile, str):
+        return table
+    # A label is NAME+CHANGE,CHANGE, and a corrected one already has a change.
+    separator = "," if corrected else "+"
+    changes = ",".join(f"{name}={value}" for name, value in rules.items())
+    with_rules = f"{profile}{separator}{changes}".rstrip("+,")
+    return {"label": profile, **_without(table, "rules"), "profile": with_rules}
 
 
-def _fault(entry: Document) -> Document:
-    trigger = entry.get("trigger")
-    if (
-        not isinstance(trigger, dict)
-        or trigger.get("event") != "Queued"
-        or not trigger.keys() & {"queue", "delta"}
-    ):
-        return entry
-    rest = {key: value for key, value in trigger.items() if key not in ("queue", "delta")}
-    return entry | {
-        "trigger": rest
-        | {"left" if trigger.get("delta") == -1 else "entered": trigger.get("queue", "num_*")}
-    }
+def _upgraded_fault(table: Document) -> Document:
+    """Replace ``queue`` and ``delta`` in a trigger on ``Queued`` by ``entered`` or ``left``."""
+    trigger = table.get("trigger")
+    if not isinstance(trigger, dict) or trigger.get("event") != "Queued":
+        return table
+    if "queue" not in trigger and "delta" not in trigger:
+        return table
+    direction = "left" if trigger.get("delta") == -1 else "entered"
+    queue = trigger.get("queue", "num_*")
+    return table | {"trigger": _without(trigger, "queue", "delta") | {direction: queue}}
+
+
+def _without(table: Document, *keys: str) -> Document:
+    return {key: value for key, value in table.items() if key not in keys}
+
+
+# -- the explorer's files of format 1
 
 
 def _from_schedule(source: Source, bundled: Path) -> Document:
-    """A counterexample as the scenario of its model, under its profile. The moves are kept as text,
-    in the story.
+    """Return a counterexample as the scenario of its model, under its profile.
+
+    Today's simulator cannot execute its moves, so they are kept only as text, in the story.
     """
-    data, schedule = source.data, source.data["schedule"]
-    source.require_forms(
-        ("schedule",),
-        schedule,
-        {"model": str, "moves": list, "cycle": list, "ends": str},
-        ["model"],
-    )
-    model = Path(schedule["model"])
-    places = (bundled / f"{model}.toml", model, Path(source.name).parent / model)
-    path = next((each for each in places if each.is_file()), None)
-    if path is None:
-        raise source.error(
-            ("schedule", "model"), f"there is no model {schedule['model']!r}; correct its path"
-        )
-    cluster = Source(path)
-    found = _from_model(cluster) if "model" in cluster.data else cluster.data
-    moves = "; ".join(
-        [*schedule.get("moves", ()), *(f"forever: {move}" for move in schedule.get("cycle", ()))]
-    )
-    own = {
-        "title": data.get("title", found["title"]),
-        "story": f"{data.get('story', '')} Its moves were: {moves}.",
-    }
-    profile = (
-        {"profile": _expectation(data["expect"][0]).get("profile")}
-        if _are_tables(data, "expect")
-        else {}
-    )
-    return {key: value for key, value in found.items() if key != "expect"} | own | profile
+    data = source.data
+    schedule = data["schedule"]
+    forms = {"model": str, "moves": list, "cycle": list, "ends": str}
+    source.require_forms(("schedule",), schedule, forms, ["model"])
+    model_file = Source(_find_model(source, bundled))
+    # A bundled model has become a scenario of the same name.
+    scenario = _from_model(model_file) if "model" in model_file.data else model_file.data
+
+    repeated_moves = [f"forever: {move}" for move in schedule.get("cycle", ())]
+    moves = "; ".join([*schedule.get("moves", ()), *repeated_moves])
+    document = _without(scenario, "expect")
+    document["title"] = data.get("title", scenario["title"])
+    document["story"] = f"{data.get('story', '')} Its moves were: {moves}."
+    if expectations := _tables(data, "expect"):
+        document["profile"] = _upgraded_expectation(expectations[0]).get("profile")
+    return document
+
+
+def _find_model(source: Source, bundled: Path) -> Path:
+    """Return the file of the model that a counterexample names. Raises BadInput."""
+    name = source.data["schedule"]["model"]
+    model = Path(name)
+    for path in (bundled / f"{model}.toml", model, Path(source.name).parent / model):
+        if path.is_file():
+            return path
+    raise source.error(("schedule", "model"), f"there is no model {name!r}; correct its path")
 
 
 def _from_model(source: Source) -> Document:
-    """A model as a scenario with the same cluster, requests and fault budget."""
-    data = source.data
-    source.require_forms(
-        (), data, {"model": dict, "faults": dict, "request": tuple}, ["request"], "a model"
-    )
-    head, requests = data["model"], data["request"]
-    source.require_known(("model", "kind"), [str(head.get("kind"))], MODEL_KEYS, "kind of model")
-    needed = {"title": str, "kind": str, **MODEL_KEYS[head["kind"]]}
-    source.require_forms(("model",), head, OPTIONAL_KEYS | needed, needed, "a model")
-    source.require_forms(
-        ("faults",), data.get("faults", {}), dict.fromkeys(data.get("faults", {}), int)
-    )
-    for place, entry in enumerate(requests):
-        source.require_forms(("request", place), entry, REQUEST_KEYS, ["room"], "a request")
-    faults = Counter[str]()
-    for kind, count in data.get("faults", {}).items():
-        faults[FAULTS.get(kind, kind)] += count
-    faults["total"] = min(faults.pop("total", faults.total()), faults.total())
-    listed = [
+    """Return a model as a scenario with the same cluster, requests and fault budget."""
+    _check_model(source)
+    model = source.data["model"]
+    requests = source.data["request"]
+    # A request that waited for the end of the faults is a probe today.
+    listed = [request for request in requests if request.get("when") != "healed"]
+    arrivals = [
         {
-            "at_s": round(1 + place / 100, 2),
+            "at_s": round(1 + index / 100, 2),
             "input_tokens": 512,
             "output_tokens": 2,
-            "room": entry["room"],
+            "room": request["room"],
         }
-        for place, entry in enumerate(each for each in requests if each.get("when") != "healed")
+        for index, request in enumerate(listed)
     ]
-    attempts = (
-        {"profile": f"reference+register_attempts={head['register_attempts']}"}
-        if "register_attempts" in head
-        else {}
-    )
-    return {
-        "title": head["title"],
-        "story": head.get("story", ""),
-        **attempts,
-        "topology": _topology(head, len(requests)),
-        "workload": {"kind": "requests", "requests": listed},
+    document = {"title": model["title"], "story": model.get("story", "")}
+    if "register_attempts" in model:
+        document["profile"] = f"reference+register_attempts={model['register_attempts']}"
+    return document | {
+        "topology": _topology_of(model, len(requests)),
+        "workload": {"kind": "requests", "requests": arrivals},
         "timing": {"hostile_s": 20, "probes": len(requests) - len(listed)},
-        "faults": dict(faults) | ({"bootstrap_late": 1} if head.get("start") == "late" else {}),
+        "faults": _budget_of(model, source.data.get("faults", {})),
     }
 
 
-def _topology(head: Document, requests: int) -> Document:
-    pages = head.get("pages", requests)
-    topology: Document = {
-        side: {"kv_pages": pages, "rows": pages} for side in ("prefill", "decode")
-    }
-    match head["kind"]:
+def _check_model(source: Source) -> None:
+    data = source.data
+    forms = {"model": dict, "faults": dict, "request": tuple}
+    source.require_forms((), data, forms, ["request"], "a model")
+    model = data["model"]
+    source.require_known(("model", "kind"), [str(model.get("kind"))], MODEL_KEYS, "kind of model")
+    required = {"title": str, "kind": str, **MODEL_KEYS[model["kind"]]}
+    source.require_forms(("model",), model, OPTIONAL_KEYS | required, required, "a model")
+    faults = data.get("faults", {})
+    source.require_forms(("faults",), faults, dict.fromkeys(faults, int))
+    for index, request in enumerate(data["request"]):
+        source.require_forms(("request", index), request, REQUEST_KEYS, ["room"], "a request")
+
+
+def _budget_of(model: Document, faults: dict[str, int]) -> dict[str, int]:
+    counts = Counter[str]()
+    for kind, count in _without(faults, "total").items():
+        counts[FAULTS.get(kind, kind)] += count
+    budget = dict(counts)
+    # A scenario may not allow more faults in total than its kinds add up to.
+    budget["total"] = min(faults.get("total", counts.total()), counts.total())
+    if model.get("start") == "late":
+        budget["bootstrap_late"] = 1
+    return budget
+
+
+def _topology_of(model: Document, request_count: int) -> Document:
+    pages = model.get("pages", request_count)
+    prefill = {"kv_pages": pages, "rows": pages}
+    decode = {"kv_pages": pages, "rows": pages}
+    topology: Document = {"prefill": prefill, "decode": decode}
+    match model["kind"]:
         case "transfer":
-            for side in ("prefill", "decode"):
-                topology[side]["count"] = len(head[side])
+            prefill["count"] = len(model["prefill"])
+            decode["count"] = len(model["decode"])
         case "pipeline":
-            topology["prefill"]["pp"] = head["stages"]
-        case "group":  # its ranks had to ask for the DP rank of each request
-            topology["decode"]["tp"] = topology["prefill"]["dp"] = 2
+            prefill["pp"] = model["stages"]
+        case "group":  # Its decode ranks had to ask for the prefill DP rank of each request.
+            decode["tp"] = 2
+            prefill["dp"] = 2
             topology["load_balance"] = "total_requests"
         case "rendezvous":
-            topology["prefill"]["dp"] = head["prefill"]
-            topology["dp_attention"] = head.get("dp_attention", True)
+            prefill["dp"] = model["prefill"]
+            topology["dp_attention"] = model.get("dp_attention", True)
     return topology

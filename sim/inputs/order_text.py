@@ -73,6 +73,11 @@ def parse_line(line: str) -> OrderStep | None:
     return None
 
 
+def nodes_in(line: str) -> list[str]:
+    """Return every engine, rank and bootstrap server that a line mentions, also within a name."""
+    return re.findall(r"\b[BDP]\d+(?:/\w+)*", line)
+
+
 def _parse(kind: type[PhraseT], text: str) -> PhraseT:
     """Parse a text that is known to have the form of ``kind``."""
     found = _regex(kind).fullmatch(text)

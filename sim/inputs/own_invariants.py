@@ -1,6 +1,4 @@
-"""A user's own invariants: defining them, and naming them on the command line
-as ``FILE.py:NAME``.
-"""
+"""A user's own invariants: the decorator that defines one, and loading them for ``--check``."""
 
 from __future__ import annotations
 
@@ -14,12 +12,16 @@ from kvpoll.sim.inputs.user_files import reference_of, run_file
 from kvpoll.spec.blame import blame
 from kvpoll.spec.invariants import Invariant, Monitor
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.spec.trace import EVENTS, Event
+from kvpoll.spec.trace import EVENTS, Event, Pair, Violated
+
+Check = Callable[[Any], bool | None]
+"""A user's function that checks one event."""
 
 
 def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Monitor]], Invariant]:
-    """Decorator that makes an invariant, named after what it decorates. ``sentence`` states what
-    must hold.
+    """Return a decorator that makes an invariant, named after what it decorates.
+
+    ``sentence`` states what must hold.
 
     A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It
     reports a violation with ``assert`` or by returning False, which may be NumPy's or torch's. It
@@ -31,22 +33,56 @@ def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Mo
     if not isinstance(sentence, str):
         raise TypeError('@invariant needs a sentence: write @invariant("What must hold.")')
 
-    def define(check: Callable[[Any], bool | None] | type[Monitor]) -> Invariant:
+    def define(check: Check | type[Monitor]) -> Invariant:
+        name = check.__name__
         monitor = check if isinstance(check, type) else _monitor_of(check)
         if not issubclass(monitor, Monitor) or not monitor.handles:
             raise TypeError(
-                f"{check.__name__} must be a Monitor with a handler, such as on_resulted(self, "
-                "event)"
+                f"{name} must be a Monitor with a handler, such as on_resulted(self, event)"
             )
-        monitor.invariant = check.__name__
-        for name in {*monitor.handles.values(), "begin", "lapse"}:
-            if inspect.isfunction(inspect.getattr_static(monitor, name, None)):
-                _require_plain(getattr(monitor, name))
-                setattr(monitor, name, _naming_errors(getattr(monitor, name)))
-        origin = inspect.stack(0)[1].filename
-        return Invariant(check.__name__, check.__name__, "safety", monitor, sentence, origin=origin)
+        monitor.invariant = name
+        _wrap_handlers(monitor)
+        users_file = inspect.stack(0)[1].filename
+        return Invariant(name, name, "safety", monitor, sentence, origin=users_file)
 
     return define
+
+
+def reference_to(own: Invariant) -> str:
+    """Return the value of ``--check`` that loads this invariant."""
+    return reference_of(own.origin or "?", own.id)
+
+
+def load_invariants(reference: str) -> list[Invariant]:
+    """Run ``FILE.py``, and return the invariant ``:NAME`` or all that it has. Raises BadInput."""
+    variables, name = run_file("--check", reference)
+    # A built-in invariant that the file has imported has no origin.
+    defined = {
+        value.id: value
+        for value in variables.values()
+        if isinstance(value, Invariant) and value.origin
+    }
+    if name in defined:
+        return [defined[name]]
+    if defined and not name:
+        return list(defined.values())
+    hint = nearest(name, defined) if defined else ""
+    raise BadInput(
+        f"--check {reference}: no such invariant{hint}; define it with @invariant at the top level"
+    )
+
+
+# -- a user's monitor
+
+
+def _wrap_handlers(monitor: type[Monitor]) -> None:
+    """Make the exceptions of a monitor's methods name the invariant and the event."""
+    for name in {*monitor.handles.values(), "begin", "lapse"}:
+        # A wrapper would turn a static method or a class method into an ordinary one.
+        if inspect.isfunction(inspect.getattr_static(monitor, name, None)):
+            method = getattr(monitor, name)
+            _require_plain(method)
+            setattr(monitor, name, _naming_errors(method))
 
 
 def _require_plain(function: Callable[..., Any]) -> None:
@@ -56,6 +92,66 @@ def _require_plain(function: Callable[..., Any]) -> None:
         raise TypeError(
             f"{function.__name__} would never run; write a plain function, without async or yield"
         )
+
+
+def _naming_errors(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(monitor: Monitor, /, *arguments: Any, **keywords: Any) -> Any:
+        try:
+            return method(monitor, *arguments, **keywords)
+        except Exception as error:
+            events = [argument for argument in arguments if isinstance(argument, Event)]
+            occasion = repr(events[0]) if events else f"{method.__name__}()"
+            blame(error, monitor.invariant, occasion)
+            raise
+
+    return call
+
+
+# -- a user's function
+
+
+def _monitor_of(check: Check) -> type[Monitor]:
+    """Return a monitor that passes each event of the annotated types to the function."""
+    _require_plain(check)
+    event_types = _event_types_of(check)
+
+    class FunctionMonitor(Monitor):
+        def check_event(self, event: Any) -> None:
+            try:
+                if not _is_false(check(event)):
+                    return
+                message = ""
+            except AssertionError as error:
+                # pytest appends its explanation of the assertion, on further lines.
+                message, _, _ = str(error).partition("\n")
+            self.violate(event.t, event.node, _pair_of(event), message or repr(event))
+
+    FunctionMonitor.handles = {kind: "check_event" for kind in event_types if kind is not Violated}
+    return FunctionMonitor
+
+
+def _event_types_of(check: Check) -> tuple[Any, ...]:
+    """Return the event types that annotate a function's parameter. Raises TypeError."""
+    parameters = list(inspect.signature(check).parameters)
+    annotation = None
+    if len(parameters) == 1:
+        annotation = typing.get_type_hints(check, localns=EVENTS).get(parameters[0])
+    if annotation is Event:
+        return tuple(EVENTS.values())
+    event_types = typing.get_args(annotation) or (annotation,)
+    if not all(kind in EVENTS.values() for kind in event_types):
+        example = f"def {check.__name__}(event: Resulted)"
+        raise TypeError(
+            f"annotate the one parameter with event types of kvpoll.spec.trace, as in `{example}`"
+        )
+    return event_types
+
+
+def _pair_of(event: Event) -> Pair | None:
+    """Return the (room, attempt) that an event is about, if it is about one."""
+    incarnation = getattr(event, "incarnation", None)
+    return getattr(event, "pair", None) or getattr(incarnation, "pair", None)
 
 
 def _is_false(result: Any) -> bool:
@@ -73,69 +169,3 @@ def _is_false(result: Any) -> bool:
     if hasattr(result, "tolist"):
         return _is_false(result.tolist())
     return isinstance(result, list | tuple) and any(map(_is_false, result))
-
-
-def _naming_errors(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a monitor's method, so that its exceptions name the invariant and the event."""
-
-    @functools.wraps(method)
-    def call(monitor: Monitor, /, *arguments: Any, **keywords: Any) -> Any:
-        try:
-            return method(monitor, *arguments, **keywords)
-        except Exception as error:
-            events = [argument for argument in arguments if isinstance(argument, Event)]
-            blame(error, monitor.invariant, repr(events[0]) if events else f"{method.__name__}()")
-            raise
-
-    return call
-
-
-def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
-    _require_plain(check)
-    names = list(inspect.signature(check).parameters)
-    hint = typing.get_type_hints(check, localns=EVENTS).get(names[0]) if len(names) == 1 else None
-    kinds = tuple(EVENTS.values()) if hint is Event else typing.get_args(hint) or (hint,)
-    if not all(kind in EVENTS.values() for kind in kinds):
-        example = f"def {check.__name__}(event: Resulted)"
-        raise TypeError(
-            f"annotate the one parameter with event types of kvpoll.spec.trace, as in `{example}`"
-        )
-
-    class FunctionMonitor(Monitor):
-        def check_event(self, event: Any) -> None:
-            try:
-                text = "" if _is_false(check(event)) else None
-            except AssertionError as error:
-                text = str(error).partition("\n")[0]
-            if text is not None:
-                pair = getattr(event, "pair", None) or getattr(
-                    getattr(event, "incarnation", None), "pair", None
-                )
-                self.violate(event.t, event.node, pair, text or repr(event))
-
-    FunctionMonitor.handles = {
-        kind: "check_event" for kind in kinds if kind is not EVENTS["Violated"]
-    }
-    return FunctionMonitor
-
-
-def reference_to(own: Invariant) -> str:
-    """The value of ``--check`` that loads this invariant."""
-    return reference_of(own.origin or "?", own.id)
-
-
-def load_invariants(reference: str) -> list[Invariant]:
-    """Run ``FILE.py`` and return the invariant ``:NAME``, or all that it defines.
-    Raises BadInput.
-    """
-    names, name = run_file("--check", reference)
-    found = {
-        each.id: each for each in names.values() if isinstance(each, Invariant) and each.origin
-    }
-    if not found or (name and name not in found):
-        hint = nearest(name, found) if found else ""
-        raise BadInput(
-            f"--check {reference}: no such invariant{hint}; "
-            "define it with @invariant at the top level"
-        )
-    return [found[name]] if name else list(found.values())

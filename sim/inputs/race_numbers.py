@@ -21,20 +21,35 @@ They are not in the scenario's file, because a stored trace identifies that by i
 """
 
 _REFERENCE: Final = re.compile(
-    r"(?:(?:https?://)?github\.com/)?"
-    r"(?:(?:[\w.-]+/)??(?P<project>[a-z][\w.-]*?)(?:[-#]|/issues/|/pull/)|#)?"
-    r"(?P<number>\d{3,})(?:[/#?].*)?"
+    r"""
+    (?: (?:https?://)? github\.com/ )?
+    (?:
+        (?: [\w.-]+/ )??                # The project's owner.
+        (?P<project> [a-z][\w.-]*? )
+        (?: [-\#] | /issues/ | /pull/ )
+      | \#
+    )?
+    (?P<number> \d{3,} )
+    (?: [/\#?].* )?                     # The rest of a link, such as /files.
+    """,
+    re.VERBOSE,
 )
 
 
 def numbered(reference: str, names: Collection[str]) -> list[str]:
     """Return the scenarios that "27028", "sglang#27028", "sglang-27028" or a link stands for."""
-    found = _REFERENCE.fullmatch(reference.strip().lower().replace("tensorrt-llm", "trtllm"))
-    if found is None:
+    normalized = reference.strip().lower().replace("tensorrt-llm", "trtllm")
+    wanted = _REFERENCE.fullmatch(normalized)
+    if wanted is None:
         return []
 
-    def fits(known: str) -> bool:
-        project, _, number = known.rpartition("-")
-        return number == found["number"] and found["project"] in (None, project)
+    def is_wanted(issue: str) -> bool:
+        project, _, number = issue.rpartition("-")
+        return number == wanted["number"] and wanted["project"] in (None, project)
 
-    return sorted(name for name in names if any(map(fits, (name, *OTHER_NUMBERS.get(name, ())))))
+    scenarios = []
+    for name in sorted(names):
+        issues = (name, *OTHER_NUMBERS.get(name, ()))
+        if any(map(is_wanted, issues)):
+            scenarios.append(name)
+    return scenarios

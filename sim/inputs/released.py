@@ -51,21 +51,23 @@ LATER_ANALOGUES: Final = ("sglang-31966", "trtllm-12640", "trtllm-15363")
 
 
 def as_recorded(scenario: Scenario, digest: object) -> Scenario:
-    """Return ``scenario`` with its released title if that reproduces the recorded ``digest``, else
-    unchanged.
+    """Return the released version of a scenario that has the recorded digest, or else the scenario.
 
     Only the title, a missing ``format`` and a missing ``analogue`` are restored, so any other edit
-    still shows.
+    still shows as a difference.
     """
     if digest == scenario.digest:
         return scenario
     title = TITLES.get(scenario.name, scenario.title)
-    text = scenario.source.text.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
-    retitled = dataclasses.replace(scenario, title=title, source=Source(scenario.source.name, text))
-    if retitled.digest == digest:
-        return retitled
-    text = text.replace(f"format = {FORMAT}\n", "", 1)
+    retitled = scenario.source.text.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
+    without_later_keys = retitled.replace(f"format = {FORMAT}\n", "", 1)
     if scenario.name in LATER_ANALOGUES:
-        text = text.replace(f'analogue = "{scenario.analogue}"\n', "", 1)
-    released = dataclasses.replace(scenario, title=title, source=Source(scenario.source.name, text))
-    return released if released.digest == digest else scenario
+        without_later_keys = without_later_keys.replace(
+            f'analogue = "{scenario.analogue}"\n', "", 1
+        )
+    for text in (retitled, without_later_keys):
+        source = Source(scenario.source.name, text)
+        released = dataclasses.replace(scenario, title=title, source=source)
+        if released.digest == digest:
+            return released
+    return scenario

@@ -2,40 +2,50 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from kvpoll.sim.inputs.faults import table
 from kvpoll.spec.source import Place, Source
+
+Table = Mapping[str, Any]
+"""One table of a scenario file, as parsed TOML."""
+
+
+def scalar_forms(record: type[Any]) -> dict[str, type]:
+    """Return the type of each field of a dataclass whose default is a number, flag or string.
+
+    These are the keys that a file may set, in the form that ``Source.require_forms`` takes.
+    """
+    return {
+        field.name: type(field.default)
+        for field in dataclasses.fields(record)
+        if isinstance(field.default, bool | int | float | str)
+    }
 
 
 def require_above_0(
-    source: Source, place: Place, entry: Mapping[str, Any], but: Collection[str]
+    source: Source, place: Place, table: Table, may_be_zero: Collection[str]
 ) -> None:
-    """Raise BadInput if a value of the entry is 0, unless its name is in ``but``."""
-    for name, value in entry.items():
-        if value == 0 and value is not False and name not in but:
+    """Raise BadInput if a number in the table is 0, unless its name is in ``may_be_zero``."""
+    for name, value in table.items():
+        is_zero = value == 0 and value is not False
+        if is_zero and name not in may_be_zero:
             raise source.error((*place, name), f"{name} must be above 0")
 
 
-def read_kind(
-    source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str
-) -> str:
-    """The ``kind`` of an entry. Raises BadInput unless it is one of ``valid``."""
-    if "kind" not in entry:
+def require_choice(
+    source: Source, place: Place, table: Table, key: str, choices: Collection[str], what: str
+) -> None:
+    """Raise BadInput if the table has ``key``, and its value is not one of ``choices``."""
+    if key in table:
+        source.require_known((*place, key), [table[key]], choices, what)
+
+
+def read_kind(source: Source, place: Place, table: Table, valid: Iterable[str], what: str) -> str:
+    """Return the table's ``kind``. Raises BadInput unless it is one of ``valid``."""
+    if "kind" not in table:
         raise source.error(place, f"a {what} is missing `kind`")
-    source.require_known((*place, "kind"), [str(entry["kind"])], valid, what)
-    return str(entry["kind"])
-
-
-def refuse_fuzzer_fault(source: Source, place: Place, name: str) -> None:
-    """Raise BadInput for the name of a fault that only the fuzzer has, with its counterparts."""
-    known = table()
-    if name in known and "run" in known[name].tools:
-        return
-    counterparts = [repr(kind.name) for kind in known.values() if kind.fuzz.get("alias") == name]
-    problem = f"only `kvpoll fuzz` has the fault {name!r}"
-    if counterparts:
-        raise source.error(place, f"{problem}; in a scenario, use {' or '.join(counterparts)}")
-    if name in known:
-        raise source.error(place, f"{problem}; `kvpoll list faults` shows those of a scenario")
+    kind = str(table["kind"])
+    source.require_known((*place, "kind"), [kind], valid, what)
+    return kind

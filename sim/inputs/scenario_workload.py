@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
-import operator
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from kvpoll.sim.inputs.scenario_checks import read_kind, require_above_0
+from kvpoll.sim.inputs.scenario_checks import Table, read_kind, require_above_0, require_choice
 from kvpoll.sim.inputs.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
-from kvpoll.sim.inputs.workload_formats import TIME_UNITS, TOKENS_MAX
+from kvpoll.sim.inputs.workload_formats import TIME_UNITS
+from kvpoll.sim.inputs.workload_values import TOKENS_MAX
 from kvpoll.spec.source import Place, Source
 from kvpoll.spec.vocabulary import ROOM_MAX
 
-# ---------------------------------------------------------------------------------------- workloads
+Workload = Callable[[random.Random, float], list[Arrival]]
+"""Returns the requests of a run, given a random generator and the run's duration in seconds."""
 
 WORKLOADS: Final[dict[str, dict[str, type]]] = {
     "requests": {"requests": tuple},
@@ -31,8 +33,12 @@ WORKLOADS: Final[dict[str, dict[str, type]]] = {
     },
     "synthetic": {},
     "file": {"path": str, "time_unit": str, "fields": str},
-    "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
+    "mooncake": {"path": str, "time_unit": str},  # The released name of "file".
 }
+"""The keys of each kind of workload."""
+
+OPTIONAL_KEYS: Final = frozenset({"until_s", "time_unit", "fields"})
+
 REQUEST: Final = {
     "at_s": float,
     "input_tokens": int,
@@ -40,83 +46,91 @@ REQUEST: Final = {
     "leaves_at_s": float,
     "room": int,
 }
+"""The keys of a listed request."""
+
+_PLACE: Final = ("workload",)
 
 
-def read_workload(
-    source: Source, entry: Mapping[str, Any]
-) -> Callable[[random.Random, float], list[Arrival]]:
-    """Return a function that draws the arrivals of a run of some length. Raises BadInput."""
-    place = ("workload",)
-    kind = read_kind(source, place, entry, WORKLOADS, "workload")
+def read_workload(source: Source, table: Table) -> Workload:
+    """Return the scenario's workload. Raises BadInput."""
+    kind = read_kind(source, _PLACE, table, WORKLOADS, "workload")
     forms = {"kind": str, **WORKLOADS[kind]}
-    source.require_forms(
-        place, entry, forms, forms.keys() - {"until_s", "time_unit", "fields"}, f"workload {kind!r}"
+    source.require_forms(_PLACE, table, forms, forms.keys() - OPTIONAL_KEYS, f"workload {kind!r}")
+    may_be_zero = ("rate_per_s",) if kind == "bursts" else ()
+    require_above_0(source, _PLACE, table, may_be_zero)
+    _require_token_limit(source, _PLACE, table)
+    match kind:
+        case "requests":
+            return _listed(source, table["requests"])
+        case "synthetic":
+            return synthetic
+        case "file" | "mooncake":
+            return _recorded(source, table)
+        case _:
+            return _random(source, kind, table)
+
+
+def _require_token_limit(source: Source, place: Place, table: Table) -> None:
+    for name in ("input_tokens", "output_tokens"):
+        if table.get(name, 0) > TOKENS_MAX:
+            problem = f"{name} is {table[name]:,}; at most {TOKENS_MAX:,} are simulated"
+            raise source.error((*place, name), problem)
+
+
+def _listed(source: Source, tables: Sequence[Table]) -> Workload:
+    """Return the workload of a file that lists its requests."""
+    arrivals = [_read_request(source, index, table) for index, table in enumerate(tables)]
+    return lambda rng, until_s: sorted(arrivals, key=attrgetter("t"))
+
+
+def _read_request(source: Source, index: int, table: Table) -> Arrival:
+    place = (*_PLACE, "requests", index)
+    required = ("at_s", "input_tokens", "output_tokens")
+    source.require_forms(place, table, REQUEST, required, "a request")
+    require_above_0(source, place, table, may_be_zero=("at_s", "leaves_at_s"))
+    _require_token_limit(source, place, table)
+    if table.get("room", 0) > ROOM_MAX:
+        raise source.error((*place, "room"), "room must be below 2**64")
+    if table.get("leaves_at_s", math.inf) < table["at_s"]:
+        raise source.error((*place, "leaves_at_s"), "leaves_at_s must not be before at_s")
+    return Arrival(
+        t=float(table["at_s"]),
+        input_tokens=table["input_tokens"],
+        output_tokens=table["output_tokens"],
+        room=table.get("room"),
+        leaves_at_s=table.get("leaves_at_s"),
     )
-    require_above_0(source, place, entry, ("rate_per_s",) if kind == "bursts" else ())
-    _require_token_limit(source, place, entry)
-    if kind == "requests":
-        return _listed(source, entry["requests"])
-    if kind == "synthetic":
-        return synthetic
-    if "path" in entry:
-        if not Path(entry["path"]).is_file():
-            raise source.error(
-                (*place, "path"), f"path {entry['path']!r} is not a file; give a workload file"
-            )
-        source.require_known(
-            (*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit"
-        )
-        return WorkloadFile(entry["path"], entry.get("time_unit"), entry.get("fields"))
-    lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
-    if kind == "bursts" and entry["period_s"] <= entry["burst_s"]:
-        raise source.error(
-            (*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})"
-        )
+
+
+def _recorded(source: Source, table: Table) -> Workload:
+    path = table["path"]
+    if not Path(path).is_file():
+        raise source.error((*_PLACE, "path"), f"path {path!r} is not a file; give a workload file")
+    require_choice(source, _PLACE, table, "time_unit", TIME_UNITS, "time unit")
+    return WorkloadFile(path, table.get("time_unit"), table.get("fields"))
+
+
+def _random(source: Source, kind: str, table: Table) -> Workload:
+    """Return a workload of the kind "poisson" or "bursts"."""
+    if kind == "bursts" and table["period_s"] <= table["burst_s"]:
+        problem = f"period_s must be above burst_s ({table['burst_s']!r})"
+        raise source.error((*_PLACE, "period_s"), problem)
+    lengths = fixed(table["input_tokens"], table["output_tokens"])
 
     def draw(rng: random.Random, until_s: float) -> list[Arrival]:
-        until_s = min(until_s, entry.get("until_s", math.inf))
-        with source.blames((*place, "rate_per_s")):
+        duration_s = min(until_s, table.get("until_s", math.inf))
+        # Whether there are too many requests shows only now, when the duration is known.
+        with source.blames((*_PLACE, "rate_per_s")):
             if kind == "poisson":
-                return poisson(rng, rate, until_s, lengths)
+                return poisson(rng, table["rate_per_s"], duration_s, lengths)
             return bursts(
                 rng,
-                rate,
-                entry["burst_rate_per_s"],
-                entry["burst_s"],
-                entry["period_s"],
-                until_s,
-                lengths,
+                quiet_rate_per_s=table["rate_per_s"],
+                burst_rate_per_s=table["burst_rate_per_s"],
+                burst_s=table["burst_s"],
+                period_s=table["period_s"],
+                duration_s=duration_s,
+                lengths=lengths,
             )
 
     return draw
-
-
-def _require_token_limit(source: Source, place: Place, entry: Mapping[str, Any]) -> None:
-    for name in ("input_tokens", "output_tokens"):
-        if entry.get(name, 0) > TOKENS_MAX:
-            raise source.error(
-                (*place, name), f"{name} is {entry[name]:,}; at most {TOKENS_MAX:,} are simulated"
-            )
-
-
-def _listed(
-    source: Source, entries: list[Mapping[str, Any]]
-) -> Callable[[random.Random, float], list[Arrival]]:
-    """The workload of a file that lists its requests."""
-    arrivals = []
-    for index, entry in enumerate(entries):
-        place = ("workload", "requests", index)
-        source.require_forms(
-            place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request"
-        )
-        require_above_0(source, place, entry, ("at_s", "leaves_at_s"))
-        _require_token_limit(source, place, entry)
-        if entry.get("room", 0) > ROOM_MAX:
-            raise source.error((*place, "room"), "room must be below 2**64")
-        if entry.get("leaves_at_s", math.inf) < entry["at_s"]:
-            raise source.error((*place, "leaves_at_s"), "leaves_at_s must not be before at_s")
-        lengths = entry["input_tokens"], entry["output_tokens"]
-        arrivals.append(
-            Arrival(float(entry["at_s"]), *lengths, entry.get("room"), entry.get("leaves_at_s"))
-        )
-    return lambda rng, until_s: sorted(arrivals, key=operator.attrgetter("t"))

@@ -1,6 +1,4 @@
-"""The cluster of a scenario: its engines and ranks, their speeds, and the guarantees of its
-transport.
-"""
+"""The cluster of a scenario: its engines, their speeds, and what its transport guarantees."""
 
 from __future__ import annotations
 
@@ -24,26 +22,29 @@ WITHOUT_AGENTS: Final[dict[str, Any]] = {
     "drops_writes": False,
     "mapped": "",
 }
-"""The values of these fields for a transport preset that does not set them."""
+"""The defaults of the fields that only the presets of NIXL and Mooncake set."""
 
-_AGENTS: Final = {
+_WITH_AGENTS: Final = {
     "refuses_writes": False,
     "proves_exit": False,
     "settles_writes": False,
     "drops_writes": True,
 }
+"""What holds for a library that writes one-sidedly through an agent, such as NIXL."""
+
 TRANSPORTS: Final[dict[str, dict[str, Any]]] = {
     "shm": {"refuses_writes": False, "proves_exit": True, "settles_writes": True},
     "tcp": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
     "cuda_ipc": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
-    "nixl": _AGENTS | {"fences_writes": True},
-    "mooncake": _AGENTS | {"fences_writes": True},
-    "unfenced": _AGENTS,
-    "nvlink": {**_AGENTS, "fences_writes": True, "mapped": "*"},
+    "nixl": _WITH_AGENTS | {"fences_writes": True},
+    "mooncake": _WITH_AGENTS | {"fences_writes": True},
+    "unfenced": _WITH_AGENTS,
+    "nvlink": {**_WITH_AGENTS, "fences_writes": True, "mapped": "*"},
 }
-"""What each shipped transport can prove by itself, without a shared host. The defaults of a
-topology are shm's. "unfenced" is NIXL or Mooncake with the fence turned off, and "nvlink" either of
-them where decode reads.
+"""What each shipped transport can prove by itself, without a shared host.
+
+The defaults of a topology are shm's. "unfenced" is NIXL or Mooncake with the fence turned off, and
+"nvlink" either of them where decode reads.
 
 No preset has the proof by file lock on a shared host, which assumes that bytes land within 5 s of
 the writer's exit (``runtime.hosting.host.PLACED_S``).
@@ -67,44 +68,44 @@ CHOICES: Final = {
 class Topology:
     """The ``[topology]`` table: the prefill and decode engines and the network between them.
 
-    page_tokens: the tokens in a KV page.
-    kv_bytes_per_token: over all layers and ranks (70,272 is DeepSeek-V3's MLA).
-    chunk_tokens: the size of a prefill chunk.
-    link_bytes_per_s: the bandwidth of one rank's network card.
-    latency_s, jitter: the one-way latency of a message, to which a random share of up to ``jitter``
-        times as much is added. Without jitter, messages arrive in the order in which they were
-        sent.
-    dp_attention: data-parallel attention (True) or plain replicas.
-    load_balance: how prefill picks a DP rank: "follow_bootstrap_room", "total_requests" or
-        "total_tokens".
-    dispatch: "concurrent" sends both legs at once (SGLang); "prefill_first" waits for prefill's
-        response (vLLM).
-    scheduler: "batch" or "direct"; see ``sim/schedulers``.
-    counts_attempts: the engines pass attempt numbers to their ranks.
-    adapter: the engine adapter whose timeouts and limits apply (``as_adapter``), or "".
-    groups: the model's cache groups beside its attention cache.
-    numbers_messages: serials reveal every lost control message; without them only a broken
-        connection does.
-    avoids_draining: the router sends no request to an engine that drains. If false, the engine has
-        to reject it.
-    fails_over: the router gives a decode leg that was declined, or rejected during a drain, to the
-        next decode engine.
-    has_digest: engines without attempt numbers compare a digest of the prompt. If false, no engine
-        does, and S5 checks which request has computed the KV that decode commits.
-    stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
+    * page_tokens: the tokens in a KV page.
+    * kv_bytes_per_token: over all layers and ranks (70,272 is DeepSeek-V3's MLA).
+    * chunk_tokens: the size of a prefill chunk.
+    * link_bytes_per_s: the bandwidth of one rank's network card.
+    * latency_s, jitter: the one-way latency of a message, to which a random share of up to
+      ``jitter`` times as much is added. Without jitter, messages arrive in the order in which they
+      were sent.
+    * dp_attention: data-parallel attention (True) or plain replicas.
+    * load_balance: how prefill picks a DP rank: "follow_bootstrap_room", "total_requests" or
+      "total_tokens".
+    * dispatch: "concurrent" sends both legs at once (SGLang); "prefill_first" waits for prefill's
+      response (vLLM).
+    * scheduler: "batch" or "direct"; see ``sim/schedulers``.
+    * counts_attempts: the engines pass attempt numbers to their ranks.
+    * adapter: the engine adapter whose timeouts and limits apply (``as_adapter``), or "".
+    * groups: the model's cache groups beside its attention cache.
+    * numbers_messages: serials reveal every lost control message; without them only a broken
+      connection does.
+    * avoids_draining: the router sends no request to an engine that drains. If false, the engine
+      has to reject it.
+    * fails_over: the router gives a decode leg that was declined, or rejected during a drain, to
+      the next decode engine.
+    * has_digest: engines without attempt numbers compare a digest of the prompt. If false, no
+      engine does, and S5 checks which request has computed the KV that decode commits.
+    * stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
 
     The guarantees of the transport, which ``TRANSPORTS`` has presets for:
 
-    refuses_writes: decode places the bytes itself, and can refuse them.
-    proves_exit: a rank can observe that a peer's process is gone.
-    settles_writes: a write that was cut off is eventually confirmed to have ended.
-    fences_writes: decode can close a generation of its transport.
-    drops_writes: prefill can stop a write that was cut off from reading its pages, by destroying
-        its own agent.
-    mapped: with ``fences_writes``, the prefill engine or ranks ("*" for all) that decode reads
-        from.
-    ends_reads: the reads of a failed request are confirmed to have ended. If not, only a fence ends
-        them.
+    * refuses_writes: decode places the bytes itself, and can refuse them.
+    * proves_exit: a rank can observe that a peer's process is gone.
+    * settles_writes: a write that was cut off is eventually confirmed to have ended.
+    * fences_writes: decode can close a generation of its transport.
+    * drops_writes: prefill can stop a write that was cut off from reading its pages, by destroying
+      its own agent.
+    * mapped: with ``fences_writes``, the prefill engine or ranks ("*" for all) that decode reads
+      from.
+    * ends_reads: the reads of a failed request are confirmed to have ended. If not, only a fence
+      ends them.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -138,14 +139,12 @@ class Topology:
     has_digest: bool = True
 
     def as_adapter(self, name: str) -> Topology:
-        """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises
-        BadInput.
-        """
+        """Return this topology with the settings of an adapter. Raises BadInput if unknown."""
         return replace(self, **settings_of(name))
 
     @property
     def prefill_first(self) -> bool:
-        """Does decode get a request only when prefill has answered?"""
+        """Whether decode gets a request only when prefill has answered."""
         return self.dispatch == "prefill_first"
 
     @functools.cached_property
@@ -155,31 +154,28 @@ class Topology:
 
     @property
     def follows_room(self) -> bool:
-        """Does the prefill controller dispatch by room mod dp?"""
+        """Whether the prefill controller dispatches by room mod dp."""
         return self.load_balance == "follow_bootstrap_room"
 
     @functools.cached_property
     def tokens_per_s(self) -> float:
-        """Prompt tokens that a replica computes and sends in a second: one prompt passes stage
-        after stage.
-        """
-        stages, cards = self.prefill.sizes.pp, max(self.prefill.sizes.tp, self.decode.sizes.tp)
-        return min(
-            self.prefill.tokens_per_s / stages,
-            stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token,
-        )
+        """The prompt tokens that a replica computes and sends in a second, for a single prompt."""
+        stages = self.prefill.sizes.pp
+        # One prompt passes the stages one after the other, but all stages send at the same time.
+        computed_per_s = self.prefill.tokens_per_s / stages
+        links = stages * max(self.prefill.sizes.tp, self.decode.sizes.tp)
+        sent_per_s = links * self.link_bytes_per_s / self.kv_bytes_per_token
+        return min(computed_per_s, sent_per_s)
 
     def bounds(self, bounds: Bounds) -> Bounds:
-        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts
-        several.
+        """Return the invariants' bounds, with a stall that suits the speed of these engines.
+
+        A scheduler acts only between two steps, so less than several steps is no stall.
         """
-        step_s = max(
-            self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s,
-            self.decode.iteration_s,
-        )
-        return bounds._replace(
-            stall_s=max(bounds.stall_s, self.stall_s, math.ceil(STEPS_PER_STALL * step_s))
-        )
+        chunk_s = self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s
+        step_s = max(chunk_s, self.decode.iteration_s)
+        stall_s = max(bounds.stall_s, self.stall_s, math.ceil(STEPS_PER_STALL * step_s))
+        return bounds._replace(stall_s=stall_s)
 
     @property
     def ranks(self) -> list[str]:
@@ -190,14 +186,25 @@ class Topology:
     def processes(self) -> set[str]:
         """Every node name that events can have: router, bootstrap servers, engines and ranks."""
         servers = (f"B{number}" for number in range(self.prefill.count))
-        return {"R", *servers, *self.ranks, *(NodeName.parse(rank).engine for rank in self.ranks)}
+        engines = (NodeName.parse(rank).engine for rank in self.ranks)
+        return {"R", *servers, *engines, *self.ranks}
+
+    @property
+    def node_names(self) -> set[str]:
+        """The ``processes``, and the names of all groups of ranks, such as P0/dp1."""
+        names = set()
+        for process in self.processes:
+            parts = process.split("/")
+            for depth in range(1, len(parts) + 1):
+                names.add("/".join(parts[:depth]))
+        return names
 
     def mapping(self, decode_tp: int) -> Mapping:
-        """The prefill ranks that the decode rank with this TP index contacts."""
+        """Return the prefill ranks that the decode rank with this TP index contacts."""
         return map_ranks(self.prefill.sizes, self.decode.sizes, decode_tp, self.mla)
 
     def check(self) -> str | None:
-        """Why this topology is invalid, or None."""
+        """Return why this topology is invalid, or None."""
         try:
             for tp in range(self.decode.sizes.tp):
                 self.mapping(tp)
@@ -214,18 +221,16 @@ class Topology:
                     f"group {group.name!r} is only on decode; "
                     "with a prefill pipeline it must be optional"
                 )
-        if self.mapped and not any(
-            covers(self.mapped, rank) for rank in rank_names("P", self.prefill)
-        ):
+        prefill_ranks = rank_names("P", self.prefill)
+        if self.mapped and not any(covers(self.mapped, rank) for rank in prefill_ranks):
             return (
                 f'mapped = {self.mapped!r} names no prefill rank; give "*", '
                 'an engine such as "P0", or a rank'
             )
         if self.fails_over and self.decode.count < 2:
             return "fails_over needs a second decode engine; set count = 2 in [topology.decode]"
-        if self.scheduler == "direct" and any(
-            shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)
-        ):
+        needs_collectives = not all(map(has_single_rank_replicas, (self.prefill, self.decode)))
+        if self.scheduler == "direct" and needs_collectives:
             return (
                 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, '
                 'or use scheduler = "batch"'
@@ -234,18 +239,28 @@ class Topology:
 
 
 def settings_of(adapter: str) -> dict[str, Any]:
-    """The fields of a topology that an adapter sets. Raises BadInput for an unknown one."""
-    found = adapter_named(adapter)
-    settings = {
+    """Return the fields of a topology that an adapter of ``spec/adapters.toml`` sets.
+
+    Raises BadInput for an unknown adapter.
+    """
+    declared = adapter_named(adapter)
+    return {
         "adapter": adapter,
-        "counts_attempts": found.counts_attempts,
-        "dispatch": found.dispatch,
+        "counts_attempts": declared.counts_attempts,
+        "dispatch": declared.dispatch,
+        **SERIALS,
+        **WITHOUT_AGENTS,
+        **TRANSPORTS[declared.transport],
     }
-    return {**settings, **SERIALS, **WITHOUT_AGENTS, **TRANSPORTS[found.transport]}
+
+
+def has_single_rank_replicas(shape: EngineShape) -> bool:
+    """Return whether each DP replica of an engine is a single rank, and so needs no collective."""
+    return shape.sizes.pp == shape.sizes.tp == shape.sizes.cp == 1
 
 
 def rank_names(side: str, shape: EngineShape) -> Iterator[str]:
-    """Every rank of every engine of one side."""
+    """Yield every rank of every engine of the side "P" or "D"."""
     for engine in range(shape.count):
         for dp in range(shape.sizes.dp):
             yield from replica_names(f"{side}{engine}", shape.sizes, dp)

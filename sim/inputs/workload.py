@@ -21,27 +21,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvpoll.sim.inputs.workload_formats import DATES, TIME_UNITS, Requests, read_requests
+from kvpoll.sim.inputs.workload_formats import DATES, TIME_UNITS
+from kvpoll.sim.inputs.workload_reader import Requests, read_requests
 from kvpoll.spec.source import BadInput, Source
 
 WORKLOADS: Final = Path(__file__).parents[1] / "workloads"
 """Folder of the fitted models, one ``<name>.toml`` each."""
 
 BLOCK_TOKENS: Final = 512
-"""Tokens that one entry of a Mooncake trace's ``hash_ids`` stands for; the last block may be partly
-full.
-"""
+"""The tokens behind each entry of a Mooncake trace's ``hash_ids``. The last may have fewer."""
 
 REQUESTS_MAX: Final = 1_000_000
 """The most requests that one run simulates: about eighty times the recorded hour."""
 
 
 class Arrival(NamedTuple):
-    """One request: its arrival in seconds since the start, and the tokens of its prompt and output
-    (both >= 1).
+    """One request.
 
-    room: its bootstrap room, or None to let the router draw one. leaves_at_s: when its client
-    disconnects, if ever.
+    * t: its arrival, in seconds since the start.
+    * input_tokens, output_tokens: the lengths of its prompt and output, both at least 1.
+    * room: its bootstrap room, or None to let the router draw one.
+    * leaves_at_s: when its client disconnects, if ever.
     """
 
     t: float
@@ -52,10 +52,13 @@ class Arrival(NamedTuple):
 
 
 class Turn(Arrival):
-    """A request that is sent ``pause_s`` after the answer to an earlier one, whose index in the
-    workload is ``after``.
+    """A request that waits for the answer to an earlier one.
 
-    Its ``t`` is when it would arrive if answers took no time.
+    * after: the index of that request in the workload.
+    * pause_s: the time between its answer and this request.
+    * t: when this request would arrive if answers took no time.
+
+    The two new attributes are no fields of the tuple, so a turn unpacks like any other arrival.
     """
 
     after: int
@@ -65,7 +68,7 @@ class Turn(Arrival):
         return f"{super().__repr__()} after {self.after}"
 
 
-# ------------------------------------------------------------------------------------------ lengths
+# -- lengths
 
 Draw = Callable[[random.Random], int]
 """Draws a number of tokens."""
@@ -73,51 +76,55 @@ Draw = Callable[[random.Random], int]
 
 @dataclass(frozen=True)
 class Table:
-    """A distribution as its quantiles: probabilities rise from 0 to 1, tokens start above 0 and
-    never fall.
+    """A distribution of lengths, given by its quantiles.
 
-    Between two entries the logarithm of the length is uniform. Equal neighbours make a point mass,
-    which is how the fit keeps the many three-token answers of the recorded hour.
+    The probabilities rise from 0 to 1. The tokens start above 0, and never fall. Between two
+    entries the logarithm of the length is uniform. Equal neighbours make a point mass, which is how
+    the fit keeps the many three-token answers of the recorded hour.
     """
 
     probabilities: tuple[float, ...]
     tokens: tuple[int, ...]
 
     def at(self, probability: float) -> int:
-        """The quantile at a probability in [0, 1), in whole tokens."""
-        right = bisect_right(self.probabilities, probability)
-        before, after = self.probabilities[right - 1], self.probabilities[right]
-        low, high = self.tokens[right - 1], self.tokens[right]
-        return int(low * (high / low) ** ((probability - before) / (after - before)) + 0.5)
+        """Return the quantile at a probability in [0, 1), in whole tokens."""
+        upper = bisect_right(self.probabilities, probability)
+        lower = upper - 1
+        width = self.probabilities[upper] - self.probabilities[lower]
+        share = (probability - self.probabilities[lower]) / width
+        ratio = self.tokens[upper] / self.tokens[lower]
+        return int(self.tokens[lower] * ratio**share + 0.5)
 
     def __call__(self, rng: random.Random) -> int:
         return self.at(rng.random())
 
 
 class Lengths(NamedTuple):
-    """How long prompts and answers are, drawn independently (their rank correlation in the trace is
-    0.07).
+    """The distributions of prompt and output lengths.
+
+    They are drawn independently, since their rank correlation in the recorded hour is only 0.07.
     """
 
     input: Draw
     output: Draw
 
     def arrival(self, rng: random.Random, t: float) -> Arrival:
+        """Draw the lengths of a request that arrives at ``t``."""
         return Arrival(t, self.input(rng), self.output(rng))
 
 
 def fixed(input_tokens: int, output_tokens: int) -> Lengths:
-    """Every request has the same two lengths (tokens, both >= 1)."""
+    """Return constant lengths. Both must be at least 1."""
     return Lengths(lambda rng: input_tokens, lambda rng: output_tokens)
 
 
-# ---------------------------------------------------------------------------- plain random arrivals
+# -- plain random arrivals
 
 
 def poisson(
     rng: random.Random, rate_per_s: float, duration_s: float, lengths: Lengths
 ) -> list[Arrival]:
-    """Independent arrivals at a constant rate above 0, all before ``duration_s``."""
+    """Draw independent arrivals at a constant rate above 0, all before ``duration_s``."""
     _require_limit(
         rate_per_s * duration_s, f"{rate_per_s:g} requests a second for {duration_s:g} s"
     )
@@ -133,25 +140,24 @@ def bursts(
     duration_s: float,
     lengths: Lengths,
 ) -> list[Arrival]:
-    """Poisson arrivals whose rate is higher for the last ``burst_s`` of every period. The quiet
-    rate may be 0.
+    """Draw Poisson arrivals whose rate is higher for the last ``burst_s`` of every period.
+
+    The quiet rate may be 0.
     """
-    periods, windows = (
-        duration_s / period_s,
-        ((quiet_rate_per_s, period_s - burst_s), (burst_rate_per_s, burst_s)),
-    )
+    windows = ((quiet_rate_per_s, period_s - burst_s), (burst_rate_per_s, burst_s))
+    periods = duration_s / period_s
     expected = periods * sum(rate_per_s * window_s for rate_per_s, window_s in windows)
+    # Even periods without a request take time to go through.
     _require_limit(max(expected, periods), f"bursts every {period_s:g} s for {duration_s:g} s")
     arrivals: list[Arrival] = []
     start_s = 0.0
     while start_s < duration_s:
         for rate_per_s, window_s in windows:
-            times = (
-                _times(rng, rate_per_s, start_s, min(start_s + window_s, duration_s))
-                if rate_per_s
-                else ()
-            )
-            arrivals += [lengths.arrival(rng, t) for t in times]
+            if rate_per_s:
+                end_s = min(start_s + window_s, duration_s)
+                arrivals += [
+                    lengths.arrival(rng, t) for t in _times(rng, rate_per_s, start_s, end_s)
+                ]
             start_s += window_s
     return arrivals
 
@@ -163,8 +169,10 @@ def _require_limit(requests: float, what: str) -> None:
 
 
 def _times(rng: random.Random, rate_per_s: float, start_s: float, end_s: float) -> Iterator[float]:
-    """Poisson times in [start_s, end_s). Lazy: the caller draws the lengths of one before the next
-    time.
+    """Yield the times of a Poisson process in [start_s, end_s).
+
+    It is lazy, so the caller draws a request's lengths before the next time is drawn. That makes a
+    longer run of the same seed begin with the shorter one.
     """
     t = start_s + rng.expovariate(rate_per_s)
     while t < end_s:
@@ -172,11 +180,11 @@ def _times(rng: random.Random, rate_per_s: float, start_s: float, end_s: float) 
         t += rng.expovariate(rate_per_s)
 
 
-# --------------------------------------------------------------------------------- the fitted model
+# -- the fitted model
 
 
 class Model(NamedTuple):
-    """A recorded hour in a few numbers.
+    """A model of a recorded hour.
 
     The mean rate goes in a straight line from ``start_rate_per_s`` to ``end_rate_per_s`` over
     ``ramp_s`` and then stays. Every ``level_s`` seconds it is multiplied by a fresh gamma level of
@@ -192,19 +200,18 @@ class Model(NamedTuple):
     lengths: Lengths
 
     def mean_rate_per_s(self, t: float) -> float:
+        """Return the mean rate at a time, before the random level is applied."""
         share = min(t / self.ramp_s, 1.0)
         return self.start_rate_per_s + share * (self.end_rate_per_s - self.start_rate_per_s)
 
 
 def synthetic(rng: random.Random, duration_s: float) -> list[Arrival]:
-    """Arrivals before ``duration_s`` drawn from the model that was fitted to the recorded
-    conversations.
-    """
+    """Draw arrivals before ``duration_s`` from the model of the recorded conversations."""
     return from_model(rng, read_model(WORKLOADS / "conversation.toml"), duration_s)
 
 
 def from_model(rng: random.Random, model: Model, duration_s: float) -> list[Arrival]:
-    """Arrivals before ``duration_s`` drawn from ``model``."""
+    """Draw arrivals before ``duration_s`` from a model."""
     _require_limit(
         model.mean_rate_per_s(duration_s) * duration_s,
         f"{duration_s:g} s of the synthetic workload",
@@ -214,8 +221,8 @@ def from_model(rng: random.Random, model: Model, duration_s: float) -> list[Arri
     while start_s < duration_s:
         end_s = start_s + model.level_s
         level = rng.gammavariate(model.level_cv**-2, model.level_cv**2) if model.level_cv else 1.0
-        # The mean is monotonous, so the larger end of the window bounds it: draw at that rate, then
-        # thin.
+        # The mean rate is highest at one end of the window. Times are drawn at that rate, and each
+        # is kept with the probability that brings the rate down to the mean at its time.
         highest_per_s = max(model.mean_rate_per_s(start_s), model.mean_rate_per_s(end_s))
         for t in _times(rng, highest_per_s * level, start_s, min(end_s, duration_s)):
             if rng.random() * highest_per_s < model.mean_rate_per_s(t):
@@ -225,29 +232,32 @@ def from_model(rng: random.Random, model: Model, duration_s: float) -> list[Arri
 
 
 def read_model(path: Path) -> Model:
-    """The model in a file that ``reports/drawing/workload_fit.py`` has written."""
+    """Read the model in a file that ``workload_fit.py`` has written."""
     data = Source(path).data
-    prompts, answers = (
-        Table(tuple(map(float, data[name]["probabilities"])), tuple(data[name]["tokens"]))
-        for name in ("input_tokens", "output_tokens")
-    )
-    return Model(**data["arrivals"], lengths=Lengths(prompts, answers))
+
+    def table(name: str) -> Table:
+        return Table(tuple(map(float, data[name]["probabilities"])), tuple(data[name]["tokens"]))
+
+    lengths = Lengths(table("input_tokens"), table("output_tokens"))
+    return Model(**data["arrivals"], lengths=lengths)
 
 
-# ---------------------------------------------------------------------------------- recorded traces
+# -- recorded workloads
 
 
 class Played(NamedTuple):
-    """The part of a workload file that a run uses.
+    """The part of a workload file that a run uses. The field names are keys of ``--json``.
 
-    rows: the number of rows in the file. from_first_row: time counts from the earliest row, not
-    from 0. without_output: rows with 0 output tokens, which are played with one. without_prompt:
-    rows with 0 prompt tokens, which are skipped.
-    unit_note: the rate that an assumed unit of time gives, and how to change the unit.
-    is_unit_doubtful: that rate is implausible. untimed: the turns that wait for an answer.
-    with_history: rows whose prompt was extended by the earlier turns of their session.
-    columns: the fields that gave the time, the prompt length and the output length.
-    without_request: rows that hold no request, such as a cancelled one without lengths.
+    * rows: the number of rows in the file.
+    * from_first_row: time counts from the earliest row, not from 0.
+    * without_output: the rows with 0 output tokens, which are played with one.
+    * without_prompt: the rows with 0 prompt tokens, which are skipped.
+    * unit_note: the rate that an assumed unit of time gives, and how to change the unit.
+    * is_unit_doubtful: that rate is implausible.
+    * untimed: the turns that wait for an answer.
+    * with_history: the rows whose prompt was extended by the earlier turns of their session.
+    * columns: the fields that gave the time, the prompt length and the output length.
+    * without_request: the rows that hold no request, such as a cancelled one without lengths.
     """
 
     arrivals: list[Arrival]
@@ -267,55 +277,51 @@ class Played(NamedTuple):
     without_request: int = 0
 
     def as_json(self) -> dict[str, object]:
-        """The fields, with the number of played rows in place of the arrivals."""
-        return {
-            **dict(zip(self._fields[1:], self[1:], strict=True)),
-            "rows_played": len(self.arrivals),
-        }
+        """Return the fields, with the number of played rows in place of the arrivals."""
+        fields = self._asdict()
+        fields["rows_played"] = len(fields.pop("arrivals"))
+        return fields
 
     def __str__(self) -> str:
-        unit = "times as dates" if self.time_unit == DATES else f"times in {self.time_unit}"
+        times = "times as dates" if self.time_unit == DATES else f"times in {self.time_unit}"
+        if self.from_first_row:
+            times += " from the first row"
+        played = len(self.arrivals)
+        too_late = self.rows - played - self.without_prompt - self.without_request
+        special_rows = {
+            "without a request skipped": self.without_request,
+            "with 0 output tokens played with 1": self.without_output,
+            "with 0 prompt tokens skipped": self.without_prompt,
+            "later turns wait for the previous answer, and are left out if the run ends first": (
+                self.untimed
+            ),
+            "prompts extended by their earlier turns, as in AIPerf (not with --trace-fields)": (
+                self.with_history
+            ),
+            "after the end of the run (see --minutes)": too_late,
+        }
         parts = [
-            f"{self.format} format, {self.container}, "
-            f"{unit}{' from the first row' * self.from_first_row}"
+            f"{self.format} format, {self.container}, {times}",
+            f"{played:,} of {self.rows:,} rows played",
+            *(f"{count:,} {what}" for what, count in special_rows.items() if count),
+            f"time, prompt and output from {', '.join(self.columns)}",
         ]
-        parts.append(f"{len(self.arrivals):,} of {self.rows:,} rows played")
-        for count, what in (
-            (self.without_request, "without a request skipped"),
-            (self.without_output, "with 0 output tokens played with 1"),
-            (self.without_prompt, "with 0 prompt tokens skipped"),
-            (
-                self.untimed,
-                "later turns wait for the previous answer, and are left out if the run ends first",
-            ),
-            (
-                self.with_history,
-                "prompts extended by their earlier turns, as in AIPerf (not with --trace-fields)",
-            ),
-            (
-                self.rows - len(self.arrivals) - self.without_prompt - self.without_request,
-                "after the end of the run (see --minutes)",
-            ),
-        ):
-            parts += [f"{count:,} {what}"] if count else []
-        parts.append(f"time, prompt and output from {', '.join(self.columns)}")
-        return f"workload {self.path}: {'; '.join(parts)}" + f". {self.unit_note}" * bool(
-            self.unit_note
-        )
+        summary = f"workload {self.path}: {'; '.join(parts)}"
+        return f"{summary}. {self.unit_note}" if self.unit_note else summary
 
 
 class WorkloadFile:
-    """A recorded workload in one of the formats of ``workload_formats``. The file is read once,
-    when first needed.
+    """A recorded workload in a format of ``workload_formats``. It is read once, when first needed.
+
+    fields: the names of the time, the prompt length and the output length, separated by commas.
     """
 
     def __init__(
         self, path: Path | str, time_unit: str | None = None, fields: str | None = None
     ) -> None:
-        """fields: the names of the time, the prompt length and the output length, with commas
-        between them.
-        """
-        self.path, self.time_unit, self.fields = Path(path), time_unit, fields
+        self.path = Path(path)
+        self.time_unit = time_unit
+        self.fields = fields
 
     @functools.cached_property
     def _requests(self) -> Requests:
@@ -325,72 +331,75 @@ class WorkloadFile:
         return self.played(until_s).arrivals
 
     def played(self, until_s: float = math.inf) -> Played:
-        """The requests of the first ``until_s`` seconds, in order of time. Raises BadInput, also if
-        there is none.
+        """Return the requests of the first ``until_s`` seconds, in order of time.
 
         Time counts from the earliest row if times are absolute, or if the run would otherwise end
-        before that row.
+        before that row. Raises BadInput for a file that is invalid, or has no request to play.
         """
-        rows = self._requests
-        per_s, first = TIME_UNITS.get(rows.unit, 1), min(rows.times)
-        from_first_row = rows.is_absolute or first / per_s >= until_s
-        origin = first if from_first_row else 0.0
-        inside = [
-            place for place, time in enumerate(rows.times) if (time - origin) / per_s < until_s
-        ]
-        _require_limit(len(inside), f"{self.path}: the rows of the first {until_s:g} s")
-        places = sorted(
-            (place for place in inside if rows.inputs[place]), key=rows.times.__getitem__
-        )
-        if not places:
+        requests = self._requests
+        time_base = requests.time_base
+        units_per_s = TIME_UNITS.get(time_base.unit, 1)  # Dates have been read as seconds.
+        earliest = min(requests.times)
+        from_first_row = time_base.is_absolute or earliest / units_per_s >= until_s
+        origin = earliest if from_first_row else 0.0
+
+        def arrival_s(row: int) -> float:
+            return (requests.times[row] - origin) / units_per_s
+
+        in_time = [row for row in range(len(requests.times)) if arrival_s(row) < until_s]
+        _require_limit(len(in_time), f"{self.path}: the rows of the first {until_s:g} s")
+        rows = [row for row in in_time if requests.inputs[row]]
+        rows.sort(key=requests.times.__getitem__)
+        if not rows:
             raise BadInput(
                 f"{self.path}: no row of the first {until_s:g} s has a prompt, "
                 "so nothing would be played"
             )
         arrivals = [
-            Arrival(
-                round((rows.times[place] - origin) / per_s, 6),
-                rows.inputs[place],
-                max(rows.outputs[place], 1),
-            )
-            for place in places
+            Arrival(round(arrival_s(row), 6), requests.inputs[row], max(requests.outputs[row], 1))
+            for row in rows
         ]
-        _link_turns(arrivals, places, rows.follows)
+        if requests.follows:
+            _link_turns(arrivals, rows, requests.follows)
         return Played(
-            arrivals,
-            str(self.path),
-            rows.format,
-            rows.container,
-            rows.unit,
-            len(rows.times) + rows.without_request,
-            from_first_row,
-            sum(not rows.outputs[place] for place in places),
-            len(inside) - len(places),
-            rows.unit_note,
-            rows.is_unit_doubtful,
-            sum(isinstance(each, Turn) for each in arrivals),
-            rows.with_history,
-            rows.columns,
-            rows.without_request,
+            arrivals=arrivals,
+            path=str(self.path),
+            format=requests.format,
+            container=requests.container,
+            time_unit=time_base.unit,
+            rows=len(requests.times) + requests.without_request,
+            from_first_row=from_first_row,
+            without_output=sum(1 for row in rows if not requests.outputs[row]),
+            without_prompt=len(in_time) - len(rows),
+            unit_note=time_base.note,
+            is_unit_doubtful=time_base.is_doubtful,
+            untimed=sum(1 for arrival in arrivals if isinstance(arrival, Turn)),
+            with_history=requests.with_history,
+            columns=requests.columns,
+            without_request=requests.without_request,
         )
 
 
-def _link_turns(arrivals: list[Arrival], places: list[int], follows: dict[int, int]) -> None:
-    """Replace each arrival that waits for an answer by a ``Turn``. places: their indexes among the
-    file's rows.
+def _link_turns(arrivals: list[Arrival], rows: list[int], follows: dict[int, int]) -> None:
+    """Replace each arrival that waits for an answer by a ``Turn``.
+
+    * rows: the row of the file that each arrival comes from.
+    * follows: a row -> the row whose answer it waits for.
     """
-    numbers = {place: number for number, place in enumerate(places)} if follows else {}
-    for place, number in numbers.items():
-        previous = follows.get(place)
-        while previous is not None and previous not in numbers:  # it has no prompt, and is skipped
-            previous = follows.get(previous)
-        if previous is not None and numbers[previous] < number:
-            arrivals[number] = turn = Turn(*arrivals[number])
-            turn.after, turn.pause_s = numbers[previous], turn.t - arrivals[numbers[previous]].t
+    index_of_row = {row: index for index, row in enumerate(rows)}
+    for index, row in enumerate(rows):
+        awaited_row = follows.get(row)
+        # A row without a prompt is not played, so its successor waits for the one before it.
+        while awaited_row is not None and awaited_row not in index_of_row:
+            awaited_row = follows.get(awaited_row)
+        if awaited_row is None or index_of_row[awaited_row] >= index:
+            continue
+        turn = Turn(*arrivals[index])
+        turn.after = index_of_row[awaited_row]
+        turn.pause_s = turn.t - arrivals[turn.after].t
+        arrivals[index] = turn
 
 
 def read_mooncake(path: Path | str, until_s: float = math.inf) -> list[Arrival]:
-    """The arrivals of a workload file before ``until_s``. Despite its name it reads every format.
-    Raises BadInput.
-    """
+    """Return the arrivals before ``until_s`` of a workload file in any format. Raises BadInput."""
     return WorkloadFile(path).played(until_s).arrivals

@@ -131,10 +131,11 @@ class ResultFile:
     @property
     def columns(self) -> tuple[str, ...]:
         """The fields that gave the time, the prompt length and the output length."""
-        return tuple(
-            " or ".join(path for path in paths if path in self._used) or "none"
-            for paths in self._paths.values()
-        )
+        columns = []
+        for paths in self._paths.values():
+            used = [path for path in paths if path in self._used]
+            columns.append(" or ".join(used) or "none")
+        return tuple(columns)
 
     def row_of(self, record: Fields) -> Fields | None:
         """Return a record's ``COLUMNS``, or None if it has no request."""
@@ -154,7 +155,7 @@ def transposed(row: Fields, columns: Sequence[str]) -> Iterator[Fields]:
     """Turn a row with one list for each column into one row a request. Raises ValueError."""
     lists = [row.get(name) for name in columns]
     count = len(row[columns[0]])
-    if not all(isinstance(each, list) and len(each) == count for each in lists):
+    if not all(isinstance(values, list) and len(values) == count for values in lists):
         raise ValueError(f"it lists {count:,} times, but not as many prompt and output lengths")
     for index in range(count):
         yield {name: row[name][index] for name in columns}

@@ -1,6 +1,4 @@
-"""Reads the rows of a workload file: CSV, JSON Lines or a JSON array, plain or gzipped. The content
-decides which.
-"""
+"""Reads the records of a workload file: CSV or JSON, plain or gzipped, as its content shows."""
 
 from __future__ import annotations
 
@@ -16,19 +14,29 @@ import re
 import unicodedata
 import zlib
 from collections.abc import Callable, Collection, Iterator
+from enum import StrEnum
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, NamedTuple
 
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
-
-Row = tuple[int, dict[str, Any]]
-"""A line number, and the values of that row by column name, as the file spells it."""
 
 TITLE_LINES_MAX: Final = 20
 """How many lines may precede the header or the first JSON object."""
 
 SEPARATORS: Final = ",;\t| "
+
+GZIP_MAGIC: Final = b"\x1f\x8b"
+
+BINARY_TABLE_MAGICS: Final = (b"PK\x03\x04", b"PAR1", b"\xd0\xcf\x11\xe0")
+"""How zip (and so xlsx), Parquet and xls files begin."""
+
+BLANKS: Final = " \t\n\x1a\xa0\ufeff"
+"""White space, DOS's end of file, the no-break space, and the byte order mark."""
+
+NO_ROW_PREFIXES: Final = ("# ", "#\n", "```")
+"""How comments and Markdown fences begin. A "#" alone is not enough, since "#N/A" is a cell."""
+
 NAME_THEM: Final = (
     "name the fields with --trace-fields TIME,INPUT,OUTPUT (in a scenario file: fields)"
 )
@@ -36,25 +44,59 @@ NOT_JSON: Final = (
     "not a whole JSON object; is the line truncated? Fetch the file again, or delete the line"
 )
 
+_OPEN_OBJECT: Final = re.compile(r"\s*\{(.*[\[{])?\s*")
+"""A line that begins a JSON object, and ends with an opening bracket."""
+
+_ARRAY_START: Final = re.compile(r"\s*\[\s*([{\]]|$)")
+_BETWEEN_ELEMENTS: Final = re.compile(r"[\s,]*")
+
+Lines = Iterator[tuple[int, str]]
+"""Lines of a file, each with its number."""
+
+Rows = Iterator[tuple[int, dict[str, Any]]]
+"""The line number and the values of each record."""
+
+IsHeader = Callable[[Collection[str]], bool]
+"""Returns whether these normalized cells are the header of a CSV file."""
+
+
+class Container(StrEnum):
+    """How a file holds its records."""
+
+    CSV = "CSV"
+    JSON_LINES = "JSON Lines"
+    JSON_ARRAY = "JSON array"
+    JSON_OBJECTS = "JSON"
+    """One object after the other, each over several lines."""
+
+
+class Record(NamedTuple):
+    """One row or object of a file. ``values`` has the column names as the file spells them."""
+
+    line: int
+    values: dict[str, Any]
+    container: Container
+    is_gzipped: bool
+
+    def describe_container(self) -> str:
+        return f"gzipped {self.container}" if self.is_gzipped else str(self.container)
+
 
 @functools.lru_cache(maxsize=1024)
 def normalized(name: str) -> str:
-    """A column name without case, spaces and punctuation: "Request tokens" is "requesttokens"."""
+    """Remove case, spaces and punctuation: the column "Request tokens" is "requesttokens"."""
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFKC", name).casefold())
 
 
-def read_rows(
-    path: Path, is_header: Callable[[Collection[str]], bool]
-) -> Iterator[tuple[str, Row]]:
-    """Yields each row with the name of the container. ``is_header`` recognizes a CSV header. Raises
-    BadInput.
-    """
+def read_records(path: Path, is_header: IsHeader) -> Iterator[Record]:
+    """Yield each record of a file. Raises BadInput."""
     try:
-        with _opened(path) as (file, packing):
-            lines = _lines(file, path)
-            head = list(itertools.islice(lines, TITLE_LINES_MAX + 1))
-            container, rows = _detect(path, head, lines, is_header)
-            yield from zip(itertools.repeat(packing + container), rows)
+        with path.open("rb") as file:
+            is_gzipped = file.peek(2).startswith(GZIP_MAGIC)
+            text = _decoded(gzip.GzipFile(fileobj=file) if is_gzipped else file, path)
+            container, rows = _detect(path, _content_lines(text, path), is_header)
+            for line, values in rows:
+                yield Record(line, values, container, is_gzipped)
     except (gzip.BadGzipFile, EOFError, zlib.error):
         raise BadInput(
             f"{path}: the gzip data is damaged or truncated; fetch the file again"
@@ -63,131 +105,142 @@ def read_rows(
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
 
 
-@contextlib.contextmanager
-def _opened(path: Path) -> Iterator[tuple[IO[str], str]]:
-    """The text of a file, and "gzipped " or "". Only numbers and ASCII names are used, so bad bytes
-    do no harm.
-    """
-    with path.open("rb") as raw:
-        is_gzip = raw.peek(2).startswith(b"\x1f\x8b")
-        data: Any = gzip.GzipFile(fileobj=raw) if is_gzip else raw
-        start = data.peek(4)
-        if start.startswith((b"PK\x03\x04", b"PAR1", b"\xd0\xcf\x11\xe0")):
-            raise BadInput(
-                f"{path}: this is a spreadsheet, zip or Parquet file; save its table as CSV"
-            )
-        encoding = (
-            "utf-16"
-            if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-            else "utf-8-sig"
-        )
-        yield io.TextIOWrapper(data, encoding, errors="replace"), "gzipped " * is_gzip
+def _decoded(file: gzip.GzipFile | io.BufferedReader, path: Path) -> IO[str]:
+    start = file.peek(4)
+    if start.startswith(BINARY_TABLE_MAGICS):
+        raise BadInput(f"{path}: this is a spreadsheet, zip or Parquet file; save its table as CSV")
+    is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    # Only numbers and ASCII names are used, so bytes of another encoding do no harm.
+    return io.TextIOWrapper(file, "utf-16" if is_utf16 else "utf-8-sig", errors="replace")
 
 
-def _lines(file: IO[str], path: Path) -> Iterator[tuple[int, str]]:
-    """The lines with their numbers, except blank ones, comments and Markdown fences. "#N/A" is a
-    cell.
-    """
+def _content_lines(file: IO[str], path: Path) -> Lines:
+    """Yield the lines, except blank ones, comments and Markdown fences."""
     for number, line in enumerate(file_limits.WORKLOAD_VALUE.lines(file, path), 1):
-        if line.strip(" \t\n\x1a\xa0\ufeff") and not line.startswith(("# ", "#\n", "```")):
+        if line.strip(BLANKS) and not line.startswith(NO_ROW_PREFIXES):
+            # Concatenated files have a byte order mark each.
             yield number, line.lstrip("\ufeff")
 
 
-def _detect(
-    path: Path,
-    head: list[tuple[int, str]],
-    rest: Iterator[tuple[int, str]],
-    is_header: Callable[[Collection[str]], bool],
-) -> tuple[str, Iterator[Row]]:
-    for place, (_, line) in enumerate(head):
-        lines = itertools.chain(head[place:], rest)
-        if re.fullmatch(r"\s*\{(.*[\[{])?\s*", line):  # objects over several lines
-            return "JSON", _json_array(path, lines, brackets="[]")
-        if line.lstrip().startswith("{"):
-            return "JSON Lines", _json_lines(path, lines)
-        if re.match(r"\s*\[\s*([{\]]|$)", line):
-            return "JSON array", _json_array(path, lines)
-        for separator in SEPARATORS:
-            with contextlib.suppress(csv.Error):
-                names = [
-                    *map(
-                        normalized,
-                        next(csv.reader([line], delimiter=separator, skipinitialspace=True)),
-                    )
-                ]
-                if is_header(names):
-                    return "CSV", _csv(path, lines, separator)
+def _detect(path: Path, lines: Lines, is_header: IsHeader) -> tuple[Container, Rows]:
+    """Skip any title, and return the container that the next line begins, with its rows."""
+    head = list(itertools.islice(lines, TITLE_LINES_MAX + 1))
     if not head:
         raise BadInput(f"{path}:1: the file is empty; give a workload with one request a row")
+    for index, (_, line) in enumerate(head):
+        rest = itertools.chain(head[index:], lines)
+        if _OPEN_OBJECT.fullmatch(line):
+            return Container.JSON_OBJECTS, _json_array(path, f"[{_joined(path, rest)}]")
+        if line.lstrip().startswith("{"):
+            return Container.JSON_LINES, _json_lines(path, rest)
+        if _ARRAY_START.match(line):
+            return Container.JSON_ARRAY, _json_array(path, _joined(path, rest))
+        if separator := _separator_of(line, is_header):
+            return Container.CSV, _csv(path, rest, separator)
+    number, line = head[0]
     raise BadInput(
-        f"{path}:{head[0][0]}: no JSON and no known CSV header in {head[0][1].strip()[:80]!r}; "
-        f"{NAME_THEM}"
+        f"{path}:{number}: no JSON and no known CSV header in {line.strip()[:80]!r}; {NAME_THEM}"
     )
 
 
-def _object(path: Path, number: int, value: Any) -> Row:
+# -- JSON
+
+
+def _require_object(path: Path, number: int, value: object) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise BadInput(f"{path}:{number}: {NOT_JSON}")
-    return number, value
+    return value
 
 
-def _json_lines(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
+def _json_lines(path: Path, lines: Lines) -> Rows:
     for number, line in lines:
         try:
             value = json.loads(line.rstrip().removesuffix(","))
         except (ValueError, RecursionError):
             value = None
-        yield _object(path, number, value)
+        yield number, _require_object(path, number, value)
 
 
-def _json_array(path: Path, lines: Iterator[tuple[int, str]], brackets: str = "") -> Iterator[Row]:
-    """Decodes one element at a time, so that each has its line number and its hashes are dropped at
-    once.
-
-    brackets: those that the text lacks.
-    """
-    buffer, last = io.StringIO(), 0
+def _joined(path: Path, lines: Lines) -> str:
+    """Join lines. Empty ones stand in for those that were skipped, to keep the line numbers."""
+    text = io.StringIO()
+    previous_number = 0
     for number, line in lines:
-        skipped_lines = number - last - 1
-        file_limits.WORKLOAD_VALUE.check(buffer.tell() + skipped_lines + len(line), path)
-        buffer.write("\n" * skipped_lines + line)
-        last = number
-    text = brackets[:1] + buffer.getvalue() + brackets[1:]
-    decoder, gap = json.JSONDecoder(), re.compile(r"[\s,]*")
-    end, counted, number = text.index("[") + 1, 0, 1
-    while (found := gap.match(text, end)) and not text.startswith("]", start := found.end()):
-        number, counted = number + text.count("\n", counted, start), start
+        skipped = number - previous_number - 1
+        file_limits.WORKLOAD_VALUE.check(text.tell() + skipped + len(line), path)
+        text.write("\n" * skipped + line)
+        previous_number = number
+    return text.getvalue()
+
+
+def _json_array(path: Path, text: str) -> Rows:
+    """Decode an array one element at a time.
+
+    That gives each element its line number, and frees its long list of block hashes at once.
+    """
+    decoder = json.JSONDecoder()
+    number = 1
+    counted_until = 0
+    start = _next_element(text, text.index("[") + 1)
+    while not text.startswith("]", start):
+        number += text.count("\n", counted_until, start)
+        counted_until = start
         try:
             value, end = decoder.raw_decode(text, start)
         except (ValueError, RecursionError):
-            value = None
-        yield _object(path, number, value)
+            raise BadInput(f"{path}:{number}: {NOT_JSON}") from None
+        yield number, _require_object(path, number, value)
+        start = _next_element(text, end)
     if text[start + 1 :].strip():
         raise BadInput(
             f"{path}:{number}: more text follows the JSON array; keep one array in the file"
         )
 
 
-def _csv(path: Path, lines: Iterator[tuple[int, str]], separator: str) -> Iterator[Row]:
-    number = 0
+def _next_element(text: str, position: int) -> int:
+    gap = _BETWEEN_ELEMENTS.match(text, position)
+    assert gap is not None, "the gap may be empty"
+    return gap.end()
+
+
+# -- CSV
+
+
+def _separator_of(line: str, is_header: IsHeader) -> str | None:
+    """Return the separator that splits a line into a known header, if there is one."""
+    for separator in SEPARATORS:
+        with contextlib.suppress(csv.Error):
+            [cells] = csv.reader([line], delimiter=separator, skipinitialspace=True)
+            if is_header([normalized(cell) for cell in cells]):
+                return separator
+    return None
+
+
+def _csv(path: Path, lines: Lines, separator: str) -> Rows:
+    number = 0  # That of the line that the CSV reader has taken last.
 
     def texts() -> Iterator[str]:
         nonlocal number
-        for number, line in lines:  # noqa: B007  (the rows below read it)
+        for line_number, line in lines:
+            number = line_number
             yield line
 
     reader = csv.reader(texts(), delimiter=separator, skipinitialspace=True, strict=False)
     try:
         header = next(reader)
         for cells in reader:
-            if cells == header or not any(map(str.strip, cells)):
-                continue  # concatenated files repeat their header
-            if any(map(str.strip, cells[len(header) :])):
-                problem = (
-                    f"{len(cells)} cells for {len(header)} columns; "
+            # Concatenated files repeat their header.
+            if cells == header or not _has_content(cells):
+                continue
+            if _has_content(cells[len(header) :]):
+                raise BadInput(
+                    f"{path}:{number}: {len(cells)} cells for {len(header)} columns; "
                     f"quote the values that contain {separator!r}"
                 )
-                raise BadInput(f"{path}:{number}: {problem}")
             yield number, dict(zip(header, cells, strict=False))
     except csv.Error as error:
         raise BadInput(f"{path}:{number}: not valid CSV: {error}; check its quotes") from None
+
+
+def _has_content(cells: list[str]) -> bool:
+    return any(map(str.strip, cells))

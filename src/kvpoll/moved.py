@@ -167,6 +167,11 @@ SPLIT: Final = {
     "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
     "kvpoll.fuzzing.findings.causes": ("kvpoll.fuzzing.findings.known",),
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
+    "kvpoll.sim.inputs.workload_formats": (
+        "kvpoll.sim.inputs.workload_reader",
+        "kvpoll.sim.inputs.workload_units",
+        "kvpoll.sim.inputs.workload_values",
+    ),
     "kvpoll.sim.ordered": (
         "kvpoll.sim.simulator.ordered",
         "kvpoll.sim.simulator.ordered_world",
