@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
-# ---------------------------------------------------------------------------------------- scenarios
+from typing import Final
 
-ONE = """
+
+def _one_request(at_s: float = 1.0, input_tokens: int = 4000) -> str:
+    return f"""
 [workload]
 kind = "requests"
-requests = [{ at_s = 1.0, input_tokens = 4000, output_tokens = 16 }]
+requests = [{{ at_s = {at_s}, input_tokens = {input_tokens}, output_tokens = 16 }}]
 """
-TWO = """
+
+
+def _two_requests(first_output_tokens: int = 200, stages: int = 1, decode_pages: int = 12) -> str:
+    """Return two requests of 8 pages each. With 12 pages, the second waits for the first's."""
+    return f"""
 [workload]
 kind = "requests"
 requests = [
-  { at_s = 1.0, input_tokens = 4000, output_tokens = 200 },
-  { at_s = 1.5, input_tokens = 4000, output_tokens = 16 },
+  {{ at_s = 1.0, input_tokens = 4000, output_tokens = {first_output_tokens} }},
+  {{ at_s = 1.5, input_tokens = 4000, output_tokens = 16 }},
 ]
 [topology.prefill]
+pp = {stages}
 kv_pages = 12
 [topology.decode]
-kv_pages = 12
+kv_pages = {decode_pages}
 """
-"""The second request waits for the memory of the first."""
 
-LATE_WRITE = """
+
+def _late_write(late_s: float = 2.0, target: str = "P0") -> str:
+    """Return the faults that delay the first request's write, and abort that request meanwhile."""
+    return f"""
 [[fault]]
 kind = "write_late"
-target = "P0"
+target = "{target}"
 for_s = 1.4
 share = 1.0
-late_s = 2.0
+late_s = {late_s}
 [[fault]]
 kind = "prefill_abort"
 for_s = 1.4
@@ -37,30 +46,44 @@ share = 1.0
 after_s = 0.2
 """
 
-LATE_READS = '[topology]\ntransport = "nvlink"\nends_reads = false\n'
-SLOW_PREFILL = (
-    '[[fault]]\nkind = "message_delay"\ntarget = "P0"\nat_s = 1.1\nfor_s = 1\ndelay_s = 1.0\n'
-)
 
-LOSS = """
+def _loss(sender: str, message: str) -> str:
+    return f"""
 [[fault]]
 kind = "message_loss"
-target = "{}"
-message = "{}"
+target = "{sender}"
+message = "{message}"
 """
 
-SMALL: dict[str, str] = {
+
+ONE: Final = _one_request()
+TWO: Final = _two_requests()
+
+LATE_READS: Final = """
+[topology]
+transport = "nvlink"
+ends_reads = false
+"""
+
+SLOW_PREFILL: Final = """
+[[fault]]
+kind = "message_delay"
+target = "P0"
+at_s = 1.1
+for_s = 1
+delay_s = 1.0
+"""
+
+SMALL: Final = {
     "one request": ONE,
-    "a prompt of two chunks": ONE.replace("4000", "12000"),
+    "a prompt of two chunks": _one_request(input_tokens=12000),
     "two pipeline stages": ONE + "[topology.prefill]\npp = 2\n",
     "two windows": ONE + "[topology.groups]\nnear = { tokens = 512 }\nfar = { tokens = 512 }\n",
     "two data-parallel replicas": ONE + "[topology.prefill]\ndp = 2\n",
-    "a late write, and its request is given up": TWO + LATE_WRITE,
-    "a late write of one of two stages": TWO.replace(
-        "kv_pages = 12", "pp = 2\nkv_pages = 12", 1
-    ).replace(
-        "decode]\nkv_pages = 12", "decode]\nkv_pages = 24"
-    ) + LATE_WRITE.replace('"P0"', '"P0/pp1"'),
+    "a late write, and its request is given up": TWO + _late_write(),
+    "a late write of one of two stages": (
+        _two_requests(stages=2, decode_pages=24) + _late_write(target="P0/pp1")
+    ),
     "rooms are used again while they are alive": """
 [workload]
 kind = "poisson"
@@ -72,7 +95,7 @@ until_s = 3
 kind = "room_reuse"
 share = 0.5
 """,
-    "a scheduler hangs for ten minutes": ONE.replace("4000", "80000") + """
+    "a scheduler hangs for ten minutes": _one_request(input_tokens=80000) + """
 [timing]
 hostile_s = 600
 [[fault]]
@@ -80,8 +103,8 @@ kind = "scheduler_pause"
 target = "P0"
 at_s = 1.5
 """,
-    "the first message is lost": ONE + LOSS.format("D0", "Metadata"),
-    "the last message is lost": ONE + LOSS.format("P0", "Status"),
+    "the first message is lost": ONE + _loss("D0", "Metadata"),
+    "the last message is lost": ONE + _loss("P0", "Status"),
     "the metadata for a rank that writes nothing is lost": ONE + """
 [topology]
 adapter = "vllm"
@@ -95,11 +118,14 @@ target = "P0/tp1"
 peer = "D0"
 at_s = 0.5
 """,
-    "a late read, and its request is given up": TWO + LATE_WRITE.replace("2.0", "0.7") + LATE_READS,
-    "a read ends before prefill's failure is known": ONE + LATE_WRITE.replace("2.0", "0.5")
-    + LATE_READS + SLOW_PREFILL,
-    "a grant is lost": ONE + LOSS.format("D0", "WriteGrant")
-    + '[topology]\ntransport = "unfenced"\n',
+    "a late read, and its request is given up": TWO + _late_write(late_s=0.7) + LATE_READS,
+    "a read ends before prefill's failure is known": (
+        ONE + _late_write(late_s=0.5) + LATE_READS + SLOW_PREFILL
+    ),
+    "a grant is lost": ONE + _loss("D0", "WriteGrant") + """
+[topology]
+transport = "unfenced"
+""",
     "the bootstrap server forgets a DP rank": ONE + """
 [topology]
 load_balance = "total_requests"
@@ -171,14 +197,14 @@ at_s = 1.4
 for_s = 10
 after_s = 1.5
 """,
-    "the bootstrap server loses its memory": ONE.replace("1.0", "15.0") + """
+    "the bootstrap server loses its memory": _one_request(at_s=15.0) + """
 [[fault]]
 kind = "bootstrap_amnesia"
 target = "B0"
 at_s = 5
 for_s = 3
 """,
-    "the bootstrap server is late": ONE.replace("1.0", "15.0") + """
+    "the bootstrap server is late": _one_request(at_s=15.0) + """
 [timing]
 hostile_s = 60
 [[fault]]
@@ -201,10 +227,14 @@ at_s = 0.5
 for_s = 5
 slow_s = 2
 """,
-    "decode has no memory for two minutes": TWO.replace("= 200", "= 4500")
-    + "[timing]\nhostile_s = 160\n",
-    "decode has no memory for an hour": TWO.replace("= 200", "= 120_000")
-    + "[timing]\nhostile_s = 4000\n",
+    "decode has no memory for two minutes": _two_requests(first_output_tokens=4500) + """
+[timing]
+hostile_s = 160
+""",
+    "decode has no memory for an hour": _two_requests(first_output_tokens=120_000) + """
+[timing]
+hostile_s = 4000
+""",
     "decode aborts thousands of requests that prefill never gets": """
 [topology]
 adapter = "sglang"
@@ -294,3 +324,4 @@ at_s = 0.5
 for_s = 199
 """,
 }  # fmt: skip
+"""The text of each scenario, by its title. One without a [timing] has faults for 20 s."""

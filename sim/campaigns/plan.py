@@ -1,5 +1,4 @@
-"""The plan of a run: scenario, profile and overrides as a user names them, and the command that
-repeats the run.
+"""The plan of a run: its scenario, profile and overrides, as a user names them.
 
 A `Plan` is plain text, so it can be sent to worker processes and printed as a command. ``prepare``
 reads and checks every file that it names; after that the input cannot cause an error.
@@ -15,7 +14,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.hooks import Hooks, loading
@@ -33,24 +32,25 @@ from kvpoll.sim.inputs.workload import Arrival, Played, WorkloadFile
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.defects import Defect
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, base_of, changes_of, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
 
-HOUSE = Path(__file__).resolve().parents[2]
-"""The directory that holds ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed
-package.
-"""
+ROOT: Final = Path(__file__).resolve().parents[2]
+"""The folder of ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed package."""
 
-MAIN = "main"
-"""The default scenario of `kvpoll run`, and the only one whose faults are drawn from the seed by
-default.
-"""
+MAIN: Final = "main"
+"""The default scenario of `kvpoll run`. Only its faults are drawn from the seed by default."""
 
-FAULT_MODES = ("all", "none", "scenario")
+FAULT_MODES: Final = ("all", "none", "scenario")
+"""The values of --faults: one drawn fault of every kind, no fault, or those of the file."""
 
-SWARM = "swarm"
+SWARM: Final = "swarm"
 """The fault mode of --swarm, in which the seed also draws which fault kinds occur."""
+
+SEEDS_SAMPLED: Final = 1000
+"""How many seeds may be tried in search of one whose workload has a request."""
 
 
 def shown(path: Path) -> str:
@@ -60,17 +60,16 @@ def shown(path: Path) -> str:
 
 @dataclass(frozen=True)
 class Plan:
-    """The options of a run, except its seed, as the user gave them. None means the scenario's value
-    or the default.
+    """The options of a run, except its seed. None means the scenario's value or the default.
 
-    scenario, defects: by name or path.
-    changes: "name=value" each.
-    trace: the path of a workload file, whose times are in ``time_unit``. trace_fields:
-        "TIME,INPUT,OUTPUT".
-    minutes: the duration of traffic and faults.
-    faults: one of FAULT_MODES, or SWARM.
-    checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
-    adapter: the engine adapter whose settings replace the scenario's.
+    * scenario, defects: by name or path.
+    * changes: "name=value" each.
+    * trace: the path of a workload file, whose times are in ``time_unit``.
+    * trace_fields: the names of that file's fields, as "TIME,INPUT,OUTPUT".
+    * minutes: the duration of traffic and faults.
+    * faults: one of ``FAULT_MODES``, or ``SWARM``.
+    * checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
+    * adapter: the engine adapter whose settings replace the scenario's.
     """
 
     scenario: str = MAIN
@@ -88,46 +87,52 @@ class Plan:
 
     @property
     def fault_mode(self) -> str:
-        """Where the faults come from: drawn for `main`, from the file for every other scenario."""
-        return self.faults or ("all" if self.scenario == MAIN else "scenario")
+        """Where the faults come from: one of ``FAULT_MODES``, or ``SWARM``."""
+        return self.faults or self._default_fault_mode
+
+    @property
+    def _default_fault_mode(self) -> str:
+        return "all" if self.scenario == MAIN else "scenario"
 
     @property
     def words(self) -> list[str]:
         """The scenario and the options that `kvpoll run` and `kvpoll explore` share."""
-        options = {
-            "--profile": filter(None, [self.profile]),
+        words = [self.scenario]
+        if self.profile:
+            words += ["--profile", self.profile]
+        repeatable = {
             "--defect": self.defects,
             "--set": self.changes,
             "--check": self.checks,
             "--hooks": self.hooks,
-            "--adapter": filter(None, [self.adapter]),
         }
-        return [
-            self.scenario,
-            *(
-                word
-                for option, given in options.items()
-                for each in given
-                for word in (option, each)
-            ),
-        ]
+        for option, values in repeatable.items():
+            for value in values:
+                words += [option, value]
+        if self.adapter:
+            words += ["--adapter", self.adapter]
+        return words
 
     def line(self, seed: int, *more: str) -> str:
-        """The command that repeats this run exactly. It omits defaults, but never the profile or
-        the seed.
+        """Return the command that repeats this run exactly, with ``more`` words at its end.
+
+        It omits defaults, but never the profile or the seed.
         """
         words = ["kvpoll", "run", *self.words]
-        trace = {
+        workload_options = {
             "--trace": self.trace,
             "--trace-fields": self.trace_fields,
             "--time-unit": self.time_unit,
         }
-        for option, value in trace.items():
-            words += [] if value is None else [option, value]
+        for option, value in workload_options.items():
+            if value is not None:
+                words += [option, value]
         if self.minutes is not None:
             words += ["--minutes", f"{self.minutes:g}"]
-        if self.fault_mode != Plan(self.scenario).fault_mode:
-            words += ["--swarm"] if self.fault_mode == SWARM else ["--faults", self.fault_mode]
+        if self.fault_mode == SWARM:
+            words.append("--swarm")
+        elif self.fault_mode != self._default_fault_mode:
+            words += ["--faults", self.fault_mode]
         return shlex.join([*words, "--seed", str(seed), *more])
 
 
@@ -135,8 +140,9 @@ class Plan:
 class Prepared:
     """A plan whose files have been read and validated.
 
-    expectation: the scenario's expectation for this run, if it has one.
-    played: the requests of a workload file, whether the plan or the scenario names it.
+    * expectation: the scenario's expectation for this run, if it has one.
+    * arrivals: the requests that replace the scenario's, if the plan names a workload file.
+    * played: what a workload file has given, whether the plan or the scenario names it.
     """
 
     plan: Plan
@@ -148,50 +154,39 @@ class Prepared:
     played: Played | None = None
 
     def run(self, seed: int, **more: Any) -> Run:
-        """The run of one seed; ``more`` are further fields of Run (trace, record, collect,
-        progress).
-        """
+        """Return the run of one seed, with ``more`` fields of ``Run``, such as ``trace``."""
         if self.scenario.has_moves:
-            problem = (
-                "the moves of [schedule] belong to the hand-written models of the first release, "
-                "which are gone"
-            )
-            fix = (
-                f"`kvpoll explore {shlex.quote(self.plan.scenario)}` finds this counterexample "
-                "again and writes it"
-            )
             raise self.scenario.source.error(
-                ("schedule",), f"{problem}; {fix} as a scenario that runs"
+                ("schedule",),
+                "the moves of [schedule] belong to the hand-written models of the first release, "
+                f"which are gone; `kvpoll explore {shlex.quote(self.plan.scenario)}` finds this "
+                "counterexample again and writes it as a scenario that runs",
             )
         line = self.plan.line(seed)
-        faults = self.faults(seed)
-        given = {"arrivals": self.arrivals, "faults": faults, **more}
-        return Run(self.protocol, self.scenario, self.profile, seed, line, **given)
+        fields = {"arrivals": self.arrivals, "faults": self.faults(seed), **more}
+        return Run(self.protocol, self.scenario, self.profile, seed, line, **fields)
 
     def require_requests(self, seeds: Iterable[int]) -> None:
-        """Raises BadInput if the workload is too large, or if none of these seeds would play any of
-        it.
-        """
-        scenario, timing = self.scenario, self.scenario.timing
+        """Raise BadInput if the workload is too large, or none of these seeds plays any of it."""
+        scenario = self.scenario
+        timing = scenario.timing
+        # A workload file is checked when it is read. An empty list of requests is deliberate.
         if self.played is not None or scenario.order or scenario.requests == ():
             return
         end_s = timing.hostile_s + timing.grace_s + timing.quiet_s
-        for seed in itertools.islice(seeds, 1000):
-            arrivals = scenario.workload(
-                random.Random(f"{scenario.seed + seed}/workload"), timing.hostile_s
-            )
+        for seed in itertools.islice(seeds, SEEDS_SAMPLED):
+            rng = random.Random(f"{scenario.seed + seed}/workload")  # As the run will make it.
+            arrivals = scenario.workload(rng, timing.hostile_s)
             if arrivals and arrivals[0].t < end_s:
                 return
-        problem = (
-            f"no request of the workload arrives in {timing.hostile_s:g} s, "
-            "so the run would check nothing"
-        )
         raise scenario.source.error(
-            ("workload",), f"{problem}; raise the duration (--minutes) or the rate"
+            ("workload",),
+            f"no request of the workload arrives in {timing.hostile_s:g} s, "
+            "so the run would check nothing; raise the duration (--minutes) or the rate",
         )
 
     def faults(self, seed: int) -> tuple[Fault, ...]:
-        """The fault schedule of one seed."""
+        """Return the fault schedule of one seed."""
         mode = self.plan.fault_mode
         if mode == "scenario":
             return self.scenario.schedule(seed)
@@ -204,10 +199,13 @@ class Prepared:
 
     @property
     def says(self) -> str:
-        """Describe the profile, and the scenario's own defects that it leaves out."""
-        left = [each.name for each in self.scenario.defects if each not in self.profile.defects]
-        without = f" (without {', '.join(left)}, which the file defines)" if left else ""
-        return f"profile {self.name}{without}"
+        """A description of the profile, with the scenario's own defects that it leaves out."""
+        unused = [
+            defect.name for defect in self.scenario.defects if defect not in self.profile.defects
+        ]
+        if not unused:
+            return f"profile {self.name}"
+        return f"profile {self.name} (without {', '.join(unused)}, which the file defines)"
 
     @property
     def name(self) -> str:
@@ -216,82 +214,95 @@ class Prepared:
         return f"{self.profile.name} as {ADAPTERS[adapter].title}" if adapter else self.profile.name
 
     @property
-    def identity(self) -> dict[str, Any]:
-        """Everything except the seed that determines the outcome. Results with equal identity can
-        be combined.
-        """
-        workload = None if self.arrivals is None else _digest(repr(self.arrivals).encode())
-        return {
-            "spec": self.profile.digest,
-            "simulator": simulator_digest(),
-            "scenario": f"{self.scenario.name} {self.scenario.digest}",
-            "profile": self.name if self.plan.adapter else self.profile.name,
-            "hostile_s": self.scenario.timing.hostile_s,
-            "faults": self.plan.fault_mode,
-            "workload": workload,
-        } | {
-            key: own
-            for key, own in (("checks", self._own_invariants()), ("hooks", self._own_hooks()))
-            if own
-        }
-
-    @property
     def pulls(self) -> bool:
         """Whether the run uses the pull protocol."""
         return self.profile["transfer"] == "pull"
 
+    @property
+    def identity(self) -> dict[str, Any]:
+        """All that determines the outcome of a seed. Results of equal identity can be combined."""
+        identity = {
+            "spec": self.profile.digest,
+            "simulator": simulator_digest(),
+            "scenario": f"{self.scenario.name} {self.scenario.digest}",
+            # A scenario's own adapter is already part of its digest.
+            "profile": self.name if self.plan.adapter else self.profile.name,
+            "hostile_s": self.scenario.timing.hostile_s,
+            "faults": self.plan.fault_mode,
+            "workload": None if self.arrivals is None else _digest(repr(self.arrivals).encode()),
+        }
+        users_code = {"checks": self._digests_of_invariants(), "hooks": self._digests_of_hooks()}
+        return identity | {key: digests for key, digests in users_code.items() if digests}
+
+    def _digests_of_invariants(self) -> list[str]:
+        """Return the id of each of the user's invariants, with the digest of its file."""
+        if not self.plan.checks:
+            return []
+        return sorted(
+            f"{invariant.id} {_digest(Path(invariant.origin).read_bytes())}"
+            for invariant in self.protocol.invariants.values()
+            if invariant.origin
+        )
+
+    def _digests_of_hooks(self) -> list[str]:
+        return [
+            f"{name} {_digest(Path(loading.file_of(hooks)).read_bytes())}"
+            for name, hooks in self.protocol.hooks.items()
+        ]
+
     def decision_warnings(self) -> list[str]:
-        """Name each known defect whose decisions are set by hand, without its table rows."""
-        by_hand = dict(self.profile.chosen)
+        """Warn of each known defect whose decisions the user has set, but not its table rows.
+
+        Such a run may hold, and seem to show that the defect is harmless.
+        """
+        known_defects = load().defects
+        users_values = dict(self.profile.chosen)
         for defect in self.profile.defects:
-            if defect.name not in load().defects and not any(defect.lines.values()):
-                by_hand |= defect.values
+            if defect.name not in known_defects and not _has_rows(defect):
+                users_values |= defect.values
         included = {defect.name for defect in self.profile.defects}
-        found = []
-        for defect in load().defects.values():
-            if defect.name in included or not any(defect.lines.values()):
+        warnings = []
+        for defect in known_defects.values():
+            if defect.name in included or not _has_rows(defect):
                 continue
-            decisions = defect.entry.get("decisions", {})
             shared = [
-                f"{name}={value}" for name, value in decisions.items() if by_hand.get(name) == value
+                f"{name}={value}"
+                for name, value in defect.entry.get("decisions", {}).items()
+                if users_values.get(name) == value
             ]
             if shared:
-                found.append(
+                warnings.append(
                     f"{', '.join(shared)} is only a part of the known bug {defect.name}, which "
                     "also changes the state machines; to run all of it, "
                     f"add --defect {defect.name}"
                 )
-        return found
+        return warnings
 
     def hook_warnings(self, uncalled: Collection[str]) -> list[str]:
-        """Why the user's hooks may have had no effect, given the steps that no run has called."""
+        """Return why the user's hooks may have had no effect, given the steps that never ran."""
         return doubts(self.protocol, self.profile.hooks, uncalled)
 
-    def _own_hooks(self) -> list[str]:
-        files = {name: Path(loading.file_of(each)) for name, each in self.protocol.hooks.items()}
-        return [f"{name} {_digest(file.read_bytes())}" for name, file in files.items()]
 
-    def _own_invariants(self) -> list[str]:
-        own = [
-            each for each in self.protocol.invariants.values() if each.origin and self.plan.checks
-        ]
-        return sorted(f"{each.id} {_digest(Path(str(each.origin)).read_bytes())}" for each in own)
+def _has_rows(defect: Defect) -> bool:
+    """Return whether a defect changes the transition tables."""
+    return any(defect.lines.values())
 
 
-def simulator_digest(house: Path = HOUSE) -> str:
-    """A hash of the code that a seed runs. Results are valid only for the code that
-    produced them.
-    """
-    paths = sorted(
-        path
-        for package in ("spec", "statemachine", "sim")
-        for path in (house / package).rglob("*.py")
-    )
-    return _digest(b"".join(path.read_bytes() for path in (*paths, house / "spec" / "faults.toml")))
+def simulator_digest(root: Path = ROOT) -> str:
+    """Return a hash of the code that a seed runs. A stored result is valid only for that code."""
+    paths: list[Path] = []
+    for package in ("spec", "statemachine", "sim"):
+        paths += (root / package).rglob("*.py")
+    paths.sort()
+    paths.append(root / "spec" / "faults.toml")
+    return _digest(b"".join(path.read_bytes() for path in paths))
 
 
-def _digest(text: bytes) -> str:
-    return hashlib.sha256(text).hexdigest()[:12]
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:12]
+
+
+# -- reading what a plan names
 
 
 def prepare(
@@ -302,72 +313,100 @@ def prepare(
 ) -> Prepared:
     """Read and validate everything that a plan names. Raises BadInput.
 
-    invariants, hooks: in addition to the plan's. text: the scenario's text, if its file is not
-    written yet.
+    * invariants, hooks: in addition to the plan's. The resulting plan names them too, so that its
+      command repeats the run.
+    * text: the scenario's text, if its file is not written yet.
     """
     _check_options(plan)
-    protocol = load().with_invariants(
-        [*(each for check in plan.checks for each in load_invariants(check)), *invariants]
-    )
-    plan = (
-        replace(plan, checks=[*plan.checks, *map(reference_to, invariants)]) if invariants else plan
-    )
-    own = [
-        *(each for reference in plan.hooks for each in loading.load_hooks(reference)),
-        *map(loading.checked, hooks),
-    ]
-    protocol = loading.with_hooks(protocol, own)
-    plan = replace(plan, hooks=[*plan.hooks, *map(loading.reference_to, hooks)]) if hooks else plan
+    protocol = _with_users_code(load(), plan, invariants, hooks)
+    if invariants:
+        plan = replace(plan, checks=[*plan.checks, *map(reference_to, invariants)])
+    if hooks:
+        plan = replace(plan, hooks=[*plan.hooks, *map(loading.reference_to, hooks)])
+
     path = find(plan.scenario)
     scenario = parse_scenario(Source(path, text), protocol, path.stem)
     if plan.minutes is not None:
-        timing = replace(scenario.timing, hostile_s=plan.minutes * 60)
-        scenario = replace(scenario, timing=timing)
-    plan = replace(plan, profile=scenario.profile_named(plan.profile or scenario.profile))
-    scenario = scenario if plan.adapter is None else scenario.as_adapter(plan.adapter)
-    protocol, adapter = protocol.with_defects(scenario.defects), scenario.topology.adapter
+        scenario = replace(scenario, timing=replace(scenario.timing, hostile_s=plan.minutes * 60))
+    # This comes before the adapter, which drops the expectations and their labels.
+    label = scenario.profile_named(plan.profile or scenario.profile)
+    plan = replace(plan, profile=label)
+    if plan.adapter is not None:
+        scenario = scenario.as_adapter(plan.adapter)
+
+    protocol = protocol.with_defects(scenario.defects)
     profile = chosen_profile(
-        protocol, str(plan.profile), plan.defects, plan.changes, path.parent, adapter
+        protocol, label, plan.defects, plan.changes, path.parent, scenario.topology.adapter
     )
-    file = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)
-    played = None
-    if isinstance(file, WorkloadFile):
-        file.time_unit, file.fields = (
-            plan.time_unit or file.time_unit,
-            plan.trace_fields or file.fields,
-        )
-        played = file.played(scenario.timing.hostile_s)
-    elif plan.time_unit or plan.trace_fields:
-        raise BadInput(
-            f"{'--time-unit' if plan.time_unit else '--trace-fields'} requires --trace FILE"
-        )
-    arrivals = played.arrivals if played is not None and plan.trace is not None else None
+    played = _read_workload_file(plan, scenario)
+    replaces_workload = plan.trace is not None
     return Prepared(
-        plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals, played
+        plan=plan,
+        protocol=protocol,
+        scenario=scenario,
+        profile=profile,
+        expectation=_expectation(plan, scenario, profile),
+        arrivals=played.arrivals if played and replaces_workload else None,
+        played=played,
     )
 
 
 def prepare_with_listed_hooks(plan: Plan) -> Prepared:
-    """As ``prepare``, with only those of the plan's hooks that the defects of its profile list."""
-    bare = replace(plan, hooks=())
-    prepared = prepare(bare)
-    loaded = [each for reference in plan.hooks for each in loading.load_hooks(reference)]
-    listed = [each for each in loaded if each.__name__ in prepared.profile.hooks]
-    return prepare(bare, hooks=listed) if listed else prepared
+    """Like ``prepare``, with only those of the plan's hooks that its profile's defects list."""
+    without_hooks = replace(plan, hooks=())
+    prepared = prepare(without_hooks)
+    # A defect file refers to its hooks by the name of their class.
+    listed = [hooks for hooks in _load_hooks(plan) if hooks.__name__ in prepared.profile.hooks]
+    return prepare(without_hooks, hooks=listed) if listed else prepared
 
 
 def _check_options(plan: Plan) -> None:
-    """Validate the options that only the command line's parser would otherwise check. Raises
-    BadInput.
-    """
-    for name, given, valid in (
-        ("faults", plan.faults, (*FAULT_MODES, SWARM)),
-        ("time_unit", plan.time_unit, TIME_UNITS),
-    ):
-        if given is not None and given not in valid:
-            raise BadInput(f"unknown {name} {given!r}{nearest(given, valid)}")
+    """Validate the options that the command line's parser checks, for a caller in Python."""
+    _require_choice("faults", plan.faults, (*FAULT_MODES, SWARM))
+    _require_choice("time_unit", plan.time_unit, TIME_UNITS)
     if plan.minutes is not None and not 0 < plan.minutes < math.inf:
         raise BadInput(f"minutes must be a number above 0, got {plan.minutes!r}")
+
+
+def _require_choice(option: str, given: str | None, valid: Collection[str]) -> None:
+    if given is not None and given not in valid:
+        raise BadInput(f"unknown {option} {given!r}{nearest(given, valid)}")
+
+
+def _with_users_code(
+    protocol: Protocol, plan: Plan, invariants: Sequence[Invariant], hooks: Sequence[type[Hooks]]
+) -> Protocol:
+    """Add the invariants and hooks of the plan's files, and then the given ones."""
+    from_files = [invariant for file in plan.checks for invariant in load_invariants(file)]
+    protocol = protocol.with_invariants([*from_files, *invariants])
+    return loading.with_hooks(protocol, [*_load_hooks(plan), *map(loading.checked, hooks)])
+
+
+def _load_hooks(plan: Plan) -> list[type[Hooks]]:
+    return [hooks for reference in plan.hooks for hooks in loading.load_hooks(reference)]
+
+
+def _read_workload_file(plan: Plan, scenario: Scenario) -> Played | None:
+    """Read the workload file of the plan, or else of the scenario, if there is one."""
+    workload = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)
+    if not isinstance(workload, WorkloadFile):
+        if plan.time_unit or plan.trace_fields:
+            option = "--time-unit" if plan.time_unit else "--trace-fields"
+            raise BadInput(f"{option} requires --trace FILE")
+        return None
+    # The scenario's own file is changed in place, since each run takes its requests from that.
+    workload.time_unit = plan.time_unit or workload.time_unit
+    workload.fields = plan.trace_fields or workload.fields
+    return workload.played(scenario.timing.hostile_s)
+
+
+def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:
+    """Return the scenario's expectation, unless the plan changes workload, duration or faults."""
+    is_changed = plan.trace is not None or plan.minutes is not None or plan.fault_mode != "scenario"
+    return None if is_changed else scenario.expectation(profile.name)
+
+
+# -- profiles
 
 
 def chosen_profile(
@@ -378,8 +417,7 @@ def chosen_profile(
     folder: Path = Path(),
     adapter: str = "",
 ) -> Profile:
-    """The profile that --profile, --defect and --set select, with all hooks that the protocol has
-    loaded.
+    """Return the profile that --profile, --defect and --set select, with the protocol's hooks.
 
     A defect is a known name, a path, or the NAME of a file NAME.toml in ``folder``. Raises
     BadInput.
@@ -394,26 +432,22 @@ def chosen_profile(
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])
     protocol = with_defect_files(protocol.with_files(files), [label], folder)
-    hooked = loading.defects_with(
+    # Hooks become part of a profile as defects.
+    hook_defects = loading.defects_with(
         protocol.hooks.values(), list(protocol.defects.values()), changes_of(label)
     )
-    label = labelled(label, [each.name for each in hooked])
-    return protocol.sound(protocol.with_defects(hooked).profile(label, adapter))
+    label = labelled(label, [defect.name for defect in hook_defects])
+    return protocol.sound(protocol.with_defects(hook_defects).profile(label, adapter))
 
 
 def recorded_profile(header: Mapping[str, Any]) -> str:
-    """The label by which a trace is checked. Hooks change no table, so defects that have nothing
-    else are left out.
+    """Return the label of the profile by which a trace with this header is checked.
+
+    Hooks change no table, so the defects that have nothing else are left out.
     """
-    label, hooked = str(header.get("profile", REFERENCE)), header.get("hook_defects")
-    if not isinstance(hooked, list):
+    label = str(header.get("profile", REFERENCE))
+    hook_defects = header.get("hook_defects")
+    if not isinstance(hook_defects, list):
         return label
-    return labelled(base_of(label), [each for each in changes_of(label) if each not in hooked])
-
-
-def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:
-    """The scenario's expectation for this run. None if the plan changes the workload, the duration
-    or the faults.
-    """
-    is_changed = plan.trace is not None or plan.minutes is not None or plan.fault_mode != "scenario"
-    return None if is_changed else scenario.expectation(profile.name)
+    changes = [change for change in changes_of(label) if change not in hook_defects]
+    return labelled(base_of(label), changes)

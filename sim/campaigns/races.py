@@ -1,6 +1,4 @@
-"""The known races: one run for each expectation of a scenario, and its outcome beside that
-expectation.
-"""
+"""Plans the runs of the known races: one for each expectation of a scenario."""
 
 from __future__ import annotations
 
@@ -16,16 +14,14 @@ from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
 FIELD: Final = "field"
-"""The folder of the races that only ``kvpoll reproduce --all`` runs. The demo and the matrix leave
-them out.
-"""
+"""The folder of the races that the demo and the matrix leave out; `reproduce --all` runs them."""
 
 
 class Row(NamedTuple):
     """The outcome of one scenario under one profile.
 
-    said: the scenario's expectation. simulated: for a run on real processes, what its simulation
-    violates.
+    * said: the scenario's expectation for that profile.
+    * simulated: for a run on real processes, the invariants that its simulation violates.
     """
 
     race: str
@@ -41,54 +37,47 @@ class Row(NamedTuple):
 
 
 def race_names(protocol: Protocol) -> list[str]:
-    """Every scenario that reproduces a known race: those of the demo, then those of further public
-    reports.
-    """
-    return [*_races(protocol), *names_available(FIELD)]
+    """Return every scenario that reproduces a known race, those of the demo first."""
+    return [*_demo_races(protocol), *names_available(FIELD)]
 
 
 def choose(names: Sequence[str], profile: str | None, hooks: Sequence[str] = ()) -> list[Prepared]:
-    """One prepared run for each expectation of these scenarios; without names, of the demo's races.
+    """Prepare one run for each expectation of some scenarios. Raises BadInput.
 
-    hooks: "FILE.py[:NAME]" each. A run gets those classes that its defects list.
+    * names: the scenarios. None, or only "all", selects the races of the demo.
+    * profile: keeps only the expectations with this profile or label.
+    * hooks: "FILE.py[:NAME]" each. A run gets those classes that its defects list.
     """
     protocol = load()
-    given = [] if list(names) == ["all"] else names
-    chosen = [plan for name in given or _races(protocol) for plan in _plans(name, protocol)]
-    if profile is not None:
-        known = {str(plan.profile) for plan in chosen}
-        scenarios = {plan.scenario: load_scenario(find(plan.scenario), protocol) for plan in chosen}
-        chosen = [
-            plan
-            for plan in chosen
-            if plan.profile == scenarios[plan.scenario].profile_named(profile)
-        ]
-        if not chosen:
-            raise BadInput(
-                "--profile: none of these scenarios has an expectation for "
-                f"{profile!r}{nearest(profile, known)}"
-            )
-    return [prepare_with_listed_hooks(replace(plan, hooks=hooks)) for plan in chosen]
-
-
-def _races(protocol: Protocol) -> list[str]:
-    """The scenarios that name a race, sorted by that name so that variants of one race are
-    adjacent.
-    """
-    races = {name: load_scenario(find(name), protocol).race for name in names_available()}
-    return [
-        name for _, name in sorted((race, name) for name, race in races.items() if race is not None)
-    ]
-
-
-def _plans(name: str, protocol: Protocol) -> list[Plan]:
-    scenario = load_scenario(find(name), protocol)
-    if not scenario.expectations:
-        raise scenario.source.error(
-            (), "the scenario has no expectations; add [[expect]], or use `kvpoll run`"
+    if not names or list(names) == ["all"]:
+        names = _demo_races(protocol)
+    plans = []
+    known_profiles = set()
+    for name in names:
+        scenario = load_scenario(find(name), protocol)
+        if not scenario.expectations:
+            problem = "the scenario has no expectations; add [[expect]], or use `kvpoll run`"
+            raise scenario.source.error((), problem)
+        for expected in scenario.expectations:
+            label = expected.profile.name
+            known_profiles.add(label)
+            if profile is None or label == scenario.profile_named(profile):
+                # An expectation holds only for the faults that the file lists, so even `main` gets
+                # no drawn ones.
+                plans.append(Plan(name, label, faults="scenario"))
+    if profile is not None and not plans:
+        raise BadInput(
+            "--profile: none of these scenarios has an expectation for "
+            f"{profile!r}{nearest(profile, known_profiles)}"
         )
-    # Expectations hold only for the faults that the file lists, so `main` too runs without drawn
-    # faults.
-    return [
-        Plan(name, expected.profile.name, faults="scenario") for expected in scenario.expectations
-    ]
+    return [prepare_with_listed_hooks(replace(plan, hooks=hooks)) for plan in plans]
+
+
+def _demo_races(protocol: Protocol) -> list[str]:
+    """Return the top-level scenarios that name a race, with the variants of one race together."""
+    races_and_names = []
+    for name in names_available():
+        race = load_scenario(find(name), protocol).race
+        if race is not None:
+            races_and_names.append((race, name))
+    return [name for _, name in sorted(races_and_names)]

@@ -18,6 +18,7 @@ from collections.abc import Generator, Iterator, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final
 
 from kvpoll.sim.campaigns.campaign import Record, record_or_crash
@@ -31,98 +32,126 @@ RETRIES: Final = 8
 
 KEPT: Final = "what is in the --store is kept"
 
+PRIVATE: Final = "local"
+"""The address with which Ray starts a cluster of its own."""
+
+WAIT_S: Final = 1.0
+"""After this long without a result, the driver looks whether nodes have come or gone."""
+
 
 def played_on_ray(
     prepared: Prepared, seeds: Sequence[int], jobs: int | None = None
 ) -> Generator[Record]:
-    """Yield the record of each seed as it ends, with at most ``jobs`` running at once. Raises
-    BadInput.
-    """
+    """Yield the record of each seed as it ends, with at most ``jobs`` running. Raises BadInput."""
     if not seeds:
         return
     with connected(jobs) as ray:
         task = ray.remote(num_cpus=1, max_retries=RETRIES)(_run_seed)
-        shipped, digest = ray.put(ray.cloudpickle.dumps(prepared)), simulator_digest()
-        waiting, running = iter(seeds), dict[Any, int]()
-        limit = _queue_length(ray, jobs)
+        shipped = ray.put(ray.cloudpickle.dumps(prepared))
+        digest = simulator_digest()
+        unsubmitted = iter(seeds)
+        seed_of_task: dict[object, int] = {}
+        limit = _tasks_max(ray, jobs)
         try:
             while True:
-                for seed in itertools.islice(waiting, max(limit - len(running), 0)):
-                    running[task.remote(shipped, digest, seed)] = seed
-                if not running:
+                free_slots = max(limit - len(seed_of_task), 0)
+                for seed in itertools.islice(unsubmitted, free_slots):
+                    seed_of_task[task.remote(shipped, digest, seed)] = seed
+                if not seed_of_task:
                     return
-                ready, _ = ray.wait(list(running), timeout=1.0)
-                if not ready:
-                    limit = _queue_length(ray, jobs)  # nodes come and go
-                for done in ready:
-                    yield _result(ray, done, running.pop(done))
+                finished, _ = ray.wait(list(seed_of_task), timeout=WAIT_S)
+                if not finished:
+                    limit = _tasks_max(ray, jobs)
+                for reference in finished:
+                    yield _result(ray, reference, seed_of_task.pop(reference))
         finally:
-            for pending in running:
-                ray.cancel(pending, force=True)
+            for reference in seed_of_task:
+                ray.cancel(reference, force=True)
 
 
 @contextlib.contextmanager
-def connected(cores: int | None = None) -> Iterator[Any]:
-    """The module ``ray``, connected to the cluster in RAY_ADDRESS or on this machine, or else to a
-    private one.
+def connected(cores: int | None = None) -> Iterator[ModuleType]:
+    """Connect to a cluster, and yield the module ``ray``. Raises BadInput.
 
-    A private cluster listens on loopback only. Ray's usage statistics are off unless the user has
-    turned them on.
+    It is the cluster in RAY_ADDRESS, or one that runs on this machine, or else a private one with
+    ``cores`` cores that listens on loopback only. Ray's usage statistics are off unless the user
+    has turned them on.
     """
     if find_spec("ray") is None:
         raise BadInput(f"--backend ray needs Ray, which is not installed: {how_to_install('ray')}")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    started_here = Path(
-        os.environ.get("RAY_TMPDIR") or tempfile.gettempdir(), "ray", "ray_current_cluster"
-    )
-    address = os.environ.get("RAY_ADDRESS") or ("auto" if started_here.exists() else "local")
-    if address == "local":  # despite its name, this is what confines Ray to loopback on Linux too
+    address = _cluster_address()
+    if address == PRIVATE:
+        # Despite its name, this is what confines Ray to loopback on Linux too.
         os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
     ray = import_module("ray")
-    if ray.is_initialized():
+    if ray.is_initialized():  # The caller has connected, and will disconnect.
         yield ray
         return
-    private = {"num_cpus": cores, "include_dashboard": False} if address == "local" else {}
+
+    options = {"num_cpus": cores, "include_dashboard": False} if address == PRIVATE else {}
     try:
-        ray.init(address, log_to_driver=False, logging_level="ERROR", **private)
+        ray.init(address, log_to_driver=False, logging_level="ERROR", **options)
     except (ConnectionError, RuntimeError, ValueError) as error:
-        fix = "check RAY_ADDRESS, or set it to `local` for a private cluster"
-        raise BadInput(f"cannot use the Ray cluster {address!r}: {error}; {fix}") from None
-    with contextlib.redirect_stdout(_OwnOutput()):
+        raise BadInput(
+            f"cannot use the Ray cluster {address!r}: {error}; "
+            "check RAY_ADDRESS, or set it to `local` for a private cluster"
+        ) from None
+    with contextlib.redirect_stdout(_StdoutOfOneThread()):
         try:
             yield ray
         finally:
-            # it prints the messages that it had held back
+            # On shutdown, Ray prints the messages that it has held back.
             with contextlib.redirect_stdout(sys.stderr):
                 ray.shutdown()
 
 
-class _OwnOutput:
-    """Standard output for this thread only. Ray's threads print the loss of a node there, which
-    would spoil --json.
+def _cluster_address() -> str:
+    if address := os.environ.get("RAY_ADDRESS"):
+        return address
+    # `ray start` leaves this file.
+    temporary = os.environ.get("RAY_TMPDIR") or tempfile.gettempdir()
+    is_running_here = Path(temporary, "ray", "ray_current_cluster").exists()
+    return "auto" if is_running_here else PRIVATE
+
+
+class _StdoutOfOneThread:
+    """A standard output that sends what other threads print to standard error.
+
+    Ray's threads print the loss of a node, which would spoil the output of --json.
     """
 
     def __init__(self) -> None:
-        self._stdout, self._owner = sys.stdout, threading.get_ident()
+        self._stdout = sys.stdout
+        self._owner = threading.get_ident()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._stdout if threading.get_ident() == self._owner else sys.stderr, name)
+        stream = self._stdout if threading.get_ident() == self._owner else sys.stderr
+        return getattr(stream, name)
 
 
-def _queue_length(ray: Any, jobs: int | None) -> int:
-    """Twice the cluster's cores, so that none waits for the driver."""
-    return jobs or max(2, 2 * int(ray.cluster_resources().get("CPU", 0)))
+def _tasks_max(ray: ModuleType, jobs: int | None) -> int:
+    """Return how many seeds to submit at a time."""
+    if jobs:
+        return jobs
+    # With a second seed queued for each core, none waits for the driver.
+    cores = int(ray.cluster_resources().get("CPU", 0))
+    return 2 * max(1, cores)
 
 
-def _result(ray: Any, done: Any, seed: int) -> Record:
+def _result(ray: ModuleType, reference: object, seed: int) -> Record:
+    """Return the record of a task that has ended. Raises BadInput if the seed could not run."""
     try:
-        record: Record | None = ray.get(done)
+        record: Record | None = ray.get(reference)
     except ray.exceptions.RayError as error:
-        if isinstance(cause := getattr(error, "cause", None), HookError):
+        cause = getattr(error, "cause", None)
+        if isinstance(cause, HookError):
             raise cause from None
-        reason = str(error).strip().rpartition("\n")[2]
-        fix = "install the same kvpoll[sim,ray] on every node, and check their memory"
-        raise BadInput(f"seed {seed} could not run on Ray: {reason}; {fix}; {KEPT}") from None
+        _, _, last_line = str(error).strip().rpartition("\n")
+        raise BadInput(
+            f"seed {seed} could not run on Ray: {last_line}; "
+            f"install the same kvpoll[sim,ray] on every node, and check their memory; {KEPT}"
+        ) from None
     if record is None:
         raise BadInput(
             f"a Ray node has another version of kvpoll; install the same one on every node; {KEPT}"
@@ -130,12 +159,19 @@ def _result(ray: Any, done: Any, seed: int) -> Record:
     return record
 
 
+# -- a Ray worker
+
+
 def _run_seed(shipped: bytes, digest: str, seed: int) -> Record | None:
-    """Run one seed in a Ray worker. None if this node's simulator differs from the driver's."""
-    prepared = _unpacked(shipped, digest)
+    """Run one seed. Returns None if this node's simulator differs from the driver's."""
+    prepared = _unpickled(shipped, digest)
     return None if prepared is None else record_or_crash(prepared, seed)
 
 
 @functools.lru_cache(maxsize=1)
-def _unpacked(shipped: bytes, digest: str) -> Prepared | None:
-    return pickle.loads(shipped) if simulator_digest() == digest else None
+def _unpickled(shipped: bytes, digest: str) -> Prepared | None:
+    # The digest comes first, because another version of kvpoll may fail to unpickle the plan.
+    if simulator_digest() != digest:
+        return None
+    prepared: Prepared = pickle.loads(shipped)
+    return prepared

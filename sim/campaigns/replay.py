@@ -17,8 +17,9 @@ from kvpoll.spec.trace import read_trace
 class Replayed(NamedTuple):
     """The result of a replay.
 
-    lines: how many were compared. difference: the last of them as (recorded, repeated), if they
-    differ; a side is None where its trace has ended.
+    * lines: how many lines were compared.
+    * difference: the last of them as (recorded, repeated), if they differ. A side is None where its
+      trace has ended.
     """
 
     outcome: Outcome
@@ -27,26 +28,30 @@ class Replayed(NamedTuple):
 
 
 def replay(run: Run, path: Path) -> Replayed:
-    """Simulate ``run``, which was made from the command in the trace at ``path``, and compare.
-    Raises BadInput.
+    """Simulate a run, and compare its trace with the one at ``path``. Raises BadInput.
+
+    run: is made from that trace's ``recorded_line``. Its scenario, line and trace are replaced.
     """
     run.scenario = as_recorded(run.scenario, _header(path).get("scenario_digest"))
-    run.line = recorded_line(path)  # it is part of the header, so even its spacing must be the same
+    # The command is part of the header, so even its spacing must be the same.
+    run.line = recorded_line(path)
     with (
         path.open(encoding="utf-8", errors="replace", newline="\n") as recorded,
-        TemporaryFile("w+", encoding="utf-8", newline="\n") as run.trace,
+        TemporaryFile("w+", encoding="utf-8", newline="\n") as repeated,
     ):
-        outcome, number = run(), 0
-        run.trace.seek(0)
-        lines = file_limits.TRACE_LINE.lines(recorded, path)
-        for number, (old, new) in enumerate(zip_longest(lines, run.trace), start=1):
+        run.trace = repeated
+        outcome = run()
+        repeated.seek(0)
+        compared = 0
+        for old, new in zip_longest(file_limits.TRACE_LINE.lines(recorded, path), repeated):
+            compared += 1
             if old != new:
-                return Replayed(outcome, number, (old, new))
-    return Replayed(outcome, number, None)
+                return Replayed(outcome, compared, difference=(old, new))
+    return Replayed(outcome, compared, difference=None)
 
 
 def _header(path: Path) -> dict[str, Any]:
-    """The header of a recorded trace. Raises BadInput."""
+    """Return the header of a recorded trace. Raises BadInput."""
     try:
         with path.open(encoding="utf-8") as file:
             header, _ = read_trace(file, str(path))
@@ -58,7 +63,7 @@ def _header(path: Path) -> dict[str, Any]:
 
 
 def recorded_line(path: Path) -> str:
-    """The command in the header of a recorded trace. Raises BadInput."""
+    """Return the command in the header of a recorded trace. Raises BadInput."""
     line = _header(path).get("repeat")
     if not isinstance(line, str) or not line:
         raise BadInput(

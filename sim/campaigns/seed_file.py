@@ -1,4 +1,4 @@
-"""A seed store on disk: locking it and appending to it. Format: ``seed_store``."""
+"""Locks the file of a seed store, and appends to it. ``seed_store.py`` has its format."""
 
 from __future__ import annotations
 
@@ -6,72 +6,80 @@ import errno
 import fcntl
 import json
 from collections.abc import Callable, Mapping
+from io import FileIO
 from pathlib import Path
 from typing import Any
 
-from kvpoll.sim.campaigns.campaign import CRASHED, Record
-from kvpoll.sim.campaigns.seed_store import Section, read_store
+from kvpoll.sim.campaigns.seed_store import CRASHED, Record, Section, complete_lines, read_store
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
+
+Append = Callable[[Mapping[str, Any]], None]
+"""Appends one JSON object to a file, as a line."""
 
 
 def open_store(
     name: str | None, identity: Mapping[str, Any]
-) -> tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]:
-    """Lock a store. Returns this run's results, the sections of other versions, and a function that
-    appends a result.
+) -> tuple[dict[int, Record], list[Section], Append]:
+    """Lock the store ``name`` until the process ends. None keeps no results. Raises BadInput.
 
-    A seed that crashed the simulator is not stored, so the next call tries it again. Raises
-    BadInput.
+    Returns the results with this identity by seed, the sections of other identities, and a function
+    that appends a result.
     """
     if name is None:
         return {}, [], lambda record: None
-    text, write = append_to(name)
-
-    def add(record: Mapping[str, Any]) -> None:
-        if record.get("verdict") != CRASHED:
-            write(record)
-
+    text, append = append_to(name)
     store = read_store(text, name, identity)
     if store.header is not None:
-        add(store.header)
-    return store.current.results, store.earlier, add
+        append(store.header)
+
+    def append_result(record: Mapping[str, Any]) -> None:
+        # A seed that has crashed the simulator is left out, so that the next campaign retries it.
+        if record.get("verdict") != CRASHED:
+            append(record)
+
+    return store.current.results, store.earlier, append_result
 
 
-def append_to(name: str) -> tuple[bytes, Callable[[Mapping[str, Any]], None]]:
-    """Lock a file of JSON lines. Returns its content and a function that appends a line. Raises
-    BadInput.
+def opened(name: str | None, identity: Mapping[str, Any]) -> tuple[dict[int, Record], Append]:
+    """Return what ``open_store`` returned in release 0.1.0, which had no other sections."""
+    results, _, append_result = open_store(name, identity)
+    return results, append_result
+
+
+def append_to(name: str) -> tuple[bytes, Append]:
+    """Lock a file of JSON lines until the process ends. Raises BadInput.
+
+    Returns its content, and a function that appends a line.
     """
+    path = Path(name)
     try:
-        Path(name).parent.mkdir(parents=True, exist_ok=True)
-        if Path(name).exists() and not Path(name).is_file():  # a device may never end
-            raise OSError(errno.EINVAL, "it is not a regular file")
-        file = Path(name).open("a+b", buffering=0)  # noqa: SIM115  (closed with the process)
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        file = _open_locked(path)
     except OSError as error:
-        reason = (
-            "another kvpoll is writing to it"
-            if isinstance(error, BlockingIOError)
-            else error.strerror
-        )
+        is_locked = isinstance(error, BlockingIOError)
+        reason = "another kvpoll is writing to it" if is_locked else error.strerror
         raise BadInput(
             f"{name}: cannot be used as a store: {reason}; choose another --store"
         ) from None
-    text = file_limits.SEED_STORE.read(Path(name))
-    cut_off = [text.rfind(b"\n") + 1]
+    text = file_limits.SEED_STORE.read(path)
+    is_repaired = False
 
-    def write(record: Mapping[str, Any]) -> None:
-        # a line that a crash has cut off is dropped only once the caller has accepted the file
-        if cut_off:
-            file.truncate(cut_off.pop())
+    def append(record: Mapping[str, Any]) -> None:
+        # A crash may have left half a line. It is cut off only now, since the caller may yet find
+        # that this is no store at all.
+        nonlocal is_repaired
+        if not is_repaired:
+            file.truncate(len(complete_lines(text)))
+            is_repaired = True
         file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
 
-    return text, write
+    return text, append
 
 
-def opened(
-    name: str | None, identity: Mapping[str, Any]
-) -> tuple[dict[int, Record], Callable[[Mapping[str, Any]], Any]]:
-    """``open_store`` without the sections of other versions, as release 0.1.0 returned it."""
-    records, _, add = open_store(name, identity)
-    return records, add
+def _open_locked(path: Path) -> FileIO:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.exists() and not path.is_file():  # Reading a device may never end.
+        raise OSError(errno.EINVAL, "it is not a regular file")
+    file = path.open("a+b", buffering=0)
+    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    return file

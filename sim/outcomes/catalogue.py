@@ -14,11 +14,14 @@ from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
 
 
 class Race(NamedTuple):
-    """One known race. upstream: "owner/repository#number". analogue: how it differs from its
-    report, or "".
+    """One known race.
 
-    logs: the messages of ``sim/logs`` that it can produce, the most typical first. fixed_in: a
-    release, or "".
+    * upstream: its report, as "owner/repository#number".
+    * symptom, cause: the title and the story of its scenario.
+    * invariants: those that it violates.
+    * analogue: how it differs from its report, or "".
+    * logs: the messages of ``sim/logs`` that it can produce, the most typical first.
+    * fixed_in: the engine release that has fixed it, or "".
     """
 
     name: str
@@ -36,78 +39,84 @@ class Race(NamedTuple):
         return f"kvpoll reproduce {self.name}"
 
     def as_json(self) -> dict[str, object]:
-        """Its fields, the link to its report, and its command."""
+        """Return its fields, the link to its report, and its command."""
         return {**self._asdict(), "link": link(self.upstream), "command": self.command}
 
     def matches(self, words: Sequence[str]) -> bool:
-        """Does every word occur in its texts, or in what its invariants mean? Case does
-        not matter.
-        """
-        texts = [
-            self.name,
-            self.upstream,
-            self.symptom,
-            self.cause,
-            *map(in_words, self.invariants),
-        ]
-        text = " ".join(texts).casefold()
-        return all(
-            word.upper() in self.invariants
-            or word.casefold() in text
-            or numbered(word, [self.name])
-            for word in words
-        )
+        """Return whether each word is in its texts, or names one of its invariants or issues."""
+        meanings = map(in_words, self.invariants)
+        text = " ".join([self.name, self.upstream, self.symptom, self.cause, *meanings]).casefold()
+
+        def has(word: str) -> bool:
+            is_issue = bool(numbered(word, [self.name]))
+            return word.casefold() in text or word.upper() in self.invariants or is_issue
+
+        return all(map(has, words))
 
 
 def link(upstream: str) -> str:
-    """The address of a report. GitHub redirects it if the report is a pull request."""
+    """Return the address of a report. GitHub redirects it if the report is a pull request."""
     return f"https://github.com/{upstream.replace('#', '/issues/')}"
 
 
 def known_races(protocol: Protocol) -> list[Race]:
-    """All races, by name."""
-    return sorted(_race(load_scenario(find(name), protocol)) for name in race_names(protocol))
+    """Return all races, sorted by name."""
+    return sorted(map(_race_of, _scenarios(protocol)))
 
 
 def races_of(profile: Profile, protocol: Protocol) -> list[Race]:
-    """The known races that a profile still has, by name."""
-    scenarios = (load_scenario(find(name), protocol) for name in race_names(protocol))
-    return sorted(
-        _race(scenario)
-        for scenario in scenarios
-        if any(
-            _has(profile, scenario, expected, protocol)
-            for expected in scenario.expectations
-            if expected.shows
-        )
-    )
+    """Return the known races that a profile still has, sorted by name."""
+    races = []
+    for scenario in _scenarios(protocol):
+        showing = [expected for expected in scenario.expectations if expected.shows]
+        if any(_has_race(profile, scenario, expected, protocol) for expected in showing):
+            races.append(_race_of(scenario))
+    return sorted(races)
 
 
-def _has(profile: Profile, scenario: Scenario, expected: Expectation, protocol: Protocol) -> bool:
-    """Whether the profile has the defects with which an expectation shows its race.
+def _scenarios(protocol: Protocol) -> list[Scenario]:
+    return [load_scenario(find(name), protocol) for name in race_names(protocol)]
 
-    A release can fix one of them in part, and an expectation for a whole release does not say which
-    of its defects matter. So if the profile lacks some that its base has, the scenario is run with
-    what the profile has instead.
-    """
-    had, shown = _defects(profile), _defects(expected.profile)
-    base = _defects(protocol.profiles[profile.base or REFERENCE])
-    if shown <= had or not shown <= had | base:
-        return shown <= had
+
+def _has_race(
+    profile: Profile, scenario: Scenario, expected: Expectation, protocol: Protocol
+) -> bool:
+    """Return whether the profile has the defects with which an expectation shows its race."""
+    present = _defect_names(profile)
+    needed = _defect_names(expected.profile)
+    if needed <= present:
+        return True
+    of_base = _defect_names(protocol.profiles[profile.base or REFERENCE])
+    if not needed <= present | of_base:
+        return False
+
+    # The profile has fixed a defect of the release that it is based on. But it may have done so
+    # only in part, and an expectation for a whole release does not say which of its defects matter.
+    # So the scenario is run with the needed defects that are left, and with the profile's new ones.
     defects = [
-        defect.name for defect in profile.defects if defect.name in shown or defect.name not in base
+        defect.name
+        for defect in profile.defects
+        if defect.name in needed or defect.name not in of_base
     ]
     changes = [f"{name}={value}" for name, value in expected.profile.chosen.items()]
-    outcome = prepare(Plan(scenario.name, REFERENCE, changes, defects, faults="scenario")).run(0)()
-    return set(expected.shows) <= outcome.violations.keys()
+    plan = Plan(scenario.name, REFERENCE, changes, defects, faults="scenario")
+    run = prepare(plan).run(seed=0)
+    return set(expected.shows) <= run().violations.keys()
 
 
-def _defects(profile: Profile) -> set[str]:
+def _defect_names(profile: Profile) -> set[str]:
     return {defect.name for defect in profile.defects}
 
 
-def _race(scenario: Scenario) -> Race:
-    shown = dict.fromkeys(name for expected in scenario.expectations for name in expected.shows)
-    cause = " ".join(scenario.story.split())
-    known = (scenario.analogue, scenario.logs, scenario.fixed_in)
-    return Race(scenario.name, scenario.upstream or "", scenario.title, cause, tuple(shown), *known)
+def _race_of(scenario: Scenario) -> Race:
+    shown = [name for expected in scenario.expectations for name in expected.shows]
+    return Race(
+        name=scenario.name,
+        upstream=scenario.upstream or "",
+        symptom=scenario.title,
+        cause=" ".join(scenario.story.split()),
+        invariants=tuple(dict.fromkeys(shown)),
+        analogue=scenario.analogue,
+        logs=scenario.logs,
+        fixed_in=scenario.fixed_in,
+    )

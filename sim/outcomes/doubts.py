@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import table
@@ -55,6 +56,7 @@ def unfired_in(outcome: Outcome) -> list[str]:
 
 
 def _how_to_fire(kinds: Iterable[str]) -> str:
+    """Return the advice for faults of these kinds that had no effect."""
     if any("after_s" in table()[kind].parameters for kind in kinds if kind in table()):
         return f"{TO_FIRE}; the request must be on its target `after_s` after its dispatch"
     return TO_FIRE
@@ -99,46 +101,65 @@ def untested_in_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") ->
     return [*messages, *unapplied(prepared, tool), *outcome.caveats]
 
 
+class _FaultIdentity(NamedTuple):
+    """What two runs have in common if they have the same fault."""
+
+    kind: str
+    name: str
+    details: str
+
+
+def _identity_of(fault: Mapping[str, Any]) -> _FaultIdentity:
+    kind = fault["kind"]
+    name = kind
+    if "at_s" in fault:  # The first release stored only the kind.
+        name = _fault_name(kind, fault["target"], fault["at_s"], fault["trigger"])
+    details = repr([fault.get(key) for key in ("for_s", "trigger", "parameters")])
+    return _FaultIdentity(kind, name, details)
+
+
 def unfired_in_seeds(records: Sequence[Mapping[str, Any]]) -> list[str]:
     """Name the faults that fired in none of these runs, which are results in JSON.
 
     A fault that every run has is named by itself. Those that each seed draws count by their kind.
     """
     schedules = [record["faults"] for record in records if "faults" in record]
-    effects: dict[tuple[str, str, str], list[bool]] = {}
-    for faults in schedules:
-        for fault in faults:
-            name = fault["kind"]
-            if "at_s" in fault:  # The first release stored only the kind.
-                name = _fault_name(name, fault["target"], fault["at_s"], fault["trigger"])
-            details = repr([fault.get(key) for key in ("for_s", "trigger", "parameters")])
-            effects.setdefault((fault["kind"], name, details), []).append(fault["fired"])
+    occurrences = Counter[_FaultIdentity]()
+    fired = set()
+    for schedule in schedules:
+        for fault in schedule:
+            identity = _identity_of(fault)
+            occurrences[identity] += 1
+            if fault["fired"]:
+                fired.add(identity)
 
-    fired_kinds = {kind for (kind, _, _), fired in effects.items() if any(fired)}
+    fired_kinds = {identity.kind for identity in fired}
     names = set()
-    for (kind, name, _), fired in effects.items():
-        if len(fired) >= len(schedules) and not any(fired):
-            names.add(name)
-        elif kind not in fired_kinds:
-            names.add(kind)
+    for identity in occurrences.keys() - fired:
+        is_in_every_run = occurrences[identity] >= len(schedules)
+        if is_in_every_run:
+            names.add(identity.name)
+        elif identity.kind not in fired_kinds:
+            names.add(identity.kind)
     return sorted(names)
 
 
 def untested_in_seeds(prepared: Prepared, records: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Do ``untested_in_run`` for what none of these runs has tested."""
+    """Like ``untested_in_run``, for what none of these runs has tested."""
     messages = never_called_messages(total_of(records))
     if unfired := ", ".join(unfired_in_seeds(records)):
         kinds = [fault["kind"] for fault in records[0].get("faults", ()) if not fault["fired"]]
         messages.append(f"faults that never fired in any seed: {unfired}; {_how_to_fire(kinds)}")
     if records and all(record.get("requests") == 0 for record in records):
         messages.append(NO_REQUEST)
-    if by_seed := [set(_shortfalls(prepared, record)) for record in records]:
-        messages += sorted(set.intersection(*by_seed))
+    if records:
+        shortfalls_by_seed = [set(_shortfalls(prepared, record)) for record in records]
+        messages += sorted(set.intersection(*shortfalls_by_seed))
     return messages + unapplied(prepared, "run")
 
 
 def untested_in_search(prepared: Prepared, explored: Explored) -> list[str]:
-    """Do ``untested_in_run`` for an exploration."""
+    """Like ``untested_in_run``, for an exploration."""
     messages = never_called_messages(explored.coverage) + unapplied(prepared, "explore")
     if not explored.holds:
         return messages
@@ -155,17 +176,25 @@ def untested_in_search(prepared: Prepared, explored: Explored) -> list[str]:
     scenario = explored.scenario
     if not scenario.requests and not scenario.timing.probes:
         messages.append(NO_REQUEST)
-    elif not explored.stopped and not any(counts.checked for counts in explored.coverage.values()):
-        messages.append("no selected invariant had anything to check here; select others")
     elif not explored.stopped:
-        for name in explored.selected:
-            if name in explored.unjudged:
-                messages.append(f"{name} was selected, but not checked: {explored.unjudged[name]}")
+        messages += _idle_invariants(explored)
     return messages
+
+
+def _idle_invariants(explored: Explored) -> list[str]:
+    """Name the selected invariants that a complete search has not checked."""
+    if not any(counts.checked for counts in explored.coverage.values()):
+        return ["no selected invariant had anything to check here; select others"]
+    return [
+        f"{name} was selected, but not checked: {explored.unjudged[name]}"
+        for name in explored.selected
+        if name in explored.unjudged
+    ]
 
 
 def is_hypothesis_searching() -> bool:
     """Return whether Hypothesis is trying examples, of which it will report at most one."""
+    # Hypothesis is optional. Unless a test has imported it, it cannot be running.
     control = sys.modules.get("hypothesis.control")
     return (
         control is not None
@@ -175,5 +204,8 @@ def is_hypothesis_searching() -> bool:
 
 
 def warnings_for(untested: list[str], coverage: Mapping[str, Coverage]) -> list[str]:
-    """Select what to warn of. Many generated examples have a fault that meets no request."""
+    """Select what to warn of.
+
+    Many examples that Hypothesis generates have a fault that meets no request, which is no mistake.
+    """
     return never_called_messages(coverage) if is_hypothesis_searching() else untested

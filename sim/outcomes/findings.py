@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import os
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,18 +30,26 @@ from kvpoll.spec.trace import Admitted, Pair
 SAVED: Final = Path(".kvpoll")
 """The folder, below the working directory, for scenario files that a printed command needs."""
 
-SIZE_NAMES: Final = {each.name: each.name for each in dataclasses.fields(Size)} | {
+SIZE_NAMES: Final = {
+    "faults": "faults",
     "departures": "reordered messages",
+    "requests": "requests",
+    "ranks": "ranks",
+    "steps": "steps",
     "story": "steps of the violating request",
 }
+"""What a user reads for each field of ``Size``."""
 
 
 @dataclass(frozen=True)
 class Violation:
     """The first violation of one invariant.
 
-    invariant: its id, such as "S3". sentence: what it requires. text: the evidence. t, node: where
-    it broke, in simulated seconds; None in an exploration. times: how often it broke in the run.
+    * invariant, name: its id, such as "S3", and its name.
+    * sentence: what it requires.
+    * text: the evidence.
+    * t, node: when it broke, in simulated seconds, and where. Both are None in an exploration.
+    * times: how often it broke in the run.
     """
 
     invariant: str
@@ -54,16 +62,17 @@ class Violation:
 
     @classmethod
     def of(cls, known: Mapping[str, Invariant], invariant: str, *evidence: Any) -> Violation:
-        """The violation of a known invariant.
+        """Return the violation of a known invariant.
 
         evidence: the fields from ``text`` on. The first may be an ``Evidence`` instead.
         """
-        seen, *place = evidence
+        seen, *other_fields = evidence
         if not isinstance(seen, Evidence):
             seen = Remark(seen)
         broken = known[invariant]
-        violation = cls(invariant, broken.name, broken.sentence, seen.text, *place)
-        # This is no field, so that ``dataclasses.asdict`` gives plain JSON values.
+        violation = cls(invariant, broken.name, broken.sentence, seen.text, *other_fields)
+        # This fills the cached property. It is no field, so that ``dataclasses.asdict`` gives plain
+        # JSON values.
         vars(violation)["evidence"] = seen
         return violation
 
@@ -76,7 +85,11 @@ class Violation:
         return self.describe()
 
     def describe(self, names: Mapping[Pair, str] | None = None, *, pulls: bool = False) -> str:
-        """Say what was required and seen. names: ids of requests. pulls: the protocol was pull."""
+        """Describe what was required, and what was seen.
+
+        * names: the id of each request, by room and attempt.
+        * pulls: the run used the pull protocol.
+        """
         seen = self.evidence.plain(names, pulls=pulls)
         title = self.invariant if self.name == self.invariant else f"{self.invariant} ({self.name})"
         symptom = f": {SYMPTOMS[self.invariant]}" if self.invariant in SYMPTOMS else ""
@@ -86,8 +99,9 @@ class Violation:
 
 @dataclass(frozen=True, repr=False)
 class RunResult:
-    """The result of one simulated run. ``outcome`` has its counts, failure causes, latencies and
-    faults.
+    """The result of one simulated run.
+
+    ``outcome`` has its counts, failure causes, latencies and faults.
     """
 
     prepared: Prepared
@@ -106,10 +120,11 @@ class RunResult:
     @property
     def violations(self) -> tuple[Violation, ...]:
         """The first violation of each invariant, in order of time."""
-        known, counts = self.prepared.protocol.invariants, self.outcome.counts
+        known = self.prepared.protocol.invariants
+        counts = self.outcome.counts
         return tuple(
-            Violation.of(known, name, found.evidence, found.t, found.node, counts.get(name, 1))
-            for name, found in by_first_violation(self.outcome.violations)
+            Violation.of(known, name, first.evidence, first.t, first.node, counts.get(name, 1))
+            for name, first in by_first_violation(self.outcome.violations)
         )
 
     @property
@@ -119,9 +134,7 @@ class RunResult:
 
     @property
     def unchecked(self) -> Mapping[str, str]:
-        """Invariant id -> why it checked nothing in this run. ``holds`` says nothing
-        about these.
-        """
+        """Invariant id -> why it checked nothing in this run. ``holds`` does not cover these."""
         return unchecked(self.coverage)
 
     @property
@@ -132,28 +145,23 @@ class RunResult:
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        return untested_in_run(self.prepared, self.outcome) + self.prepared.hook_warnings(
-            self.outcome.uncalled
-        )
+        hook_warnings = self.prepared.hook_warnings(self.outcome.uncalled)
+        return untested_in_run(self.prepared, self.outcome) + hook_warnings
 
     @property
     def deviations(self) -> list[str]:
-        """How the run differs from the scenario's ``[[expect]]`` entry for its profile, if there is
-        one.
-        """
+        """How the run differs from the scenario's ``[[expect]]`` for its profile, if it has one."""
         expected = self.prepared.expectation
         return [] if expected is None else deviations(self.outcome, expected)
 
     @property
     def repeat(self) -> str:
-        """The command that repeats the run. A scenario that was given as a dictionary is saved for
-        it.
-        """
+        """The command that repeats the run. This saves a scenario that was a dictionary."""
         _save_scenario(self.prepared)
         return self.outcome.line
 
     def as_json(self) -> dict[str, Any]:
-        """What `kvpoll run --json` prints."""
+        """Return what `kvpoll run --json` prints."""
         played = self.prepared.played
         workload = {} if played is None else {"workload": played.as_json()}
         return as_object(self.outcome, self.prepared.expectation) | workload
@@ -167,8 +175,9 @@ class RunResult:
 
 @dataclass(frozen=True)
 class Counterexample:
-    """The shortest interleaving that violates an invariant. steps: its moves, as lines of a
-    scenario's ``order``.
+    """The shortest interleaving that violates an invariant.
+
+    steps: its moves, as lines of a scenario's ``order``.
     """
 
     violation: Violation
@@ -177,8 +186,9 @@ class Counterexample:
 
 @dataclass(frozen=True, repr=False)
 class ExploreResult:
-    """The result of an exploration. ``counterexamples`` has one for each violated invariant, the
-    shortest first.
+    """The result of an exploration.
+
+    ``counterexamples`` has one for each violated invariant, the shortest first.
     """
 
     prepared: Prepared
@@ -224,29 +234,32 @@ class ExploreResult:
     @property
     def violations(self) -> tuple[Violation, ...]:
         """The violation of each counterexample."""
-        return tuple(each.violation for each in self.counterexamples)
+        return tuple(example.violation for example in self.counterexamples)
 
     @property
     def repeat(self) -> str:
-        """The command that repeats the search. A scenario that was given as a dictionary is saved
-        for it.
-        """
+        """The command that repeats the search. This saves a scenario that was a dictionary."""
         _save_scenario(self.prepared)
         return self._line
 
     def save(self, invariant: str, folder: str | os.PathLike[str] = SAVED) -> Path | None:
-        """Write one counterexample as a scenario file. Returns None if the simulator does not
-        confirm it.
+        """Write one counterexample as a scenario file, and return its path.
+
+        Returns None if the simulator does not confirm it.
         """
-        explored, profile = self.explored, self.explored.profile.name.partition(" ")[0]
+        explored = self.explored
+        profile, _, _ = explored.profile.name.partition(" ")
         path = Path(folder) / f"{explored.scenario.name}-{profile}-{invariant}.toml"
-        broken, remark = explored.broken[invariant], f"  {self.command(path)}"
-        text = counterexample.write(self.prepared.protocol, explored, broken, remark)
+        remark = f"  {self.command(path)}"  # Indented, it stays on one line.
+        text = counterexample.write(
+            self.prepared.protocol, explored, explored.broken[invariant], remark
+        )
         return None if text is None else _write(path, text)
 
     def command(self, path: Path) -> str:
-        """The command that plays a saved counterexample."""
-        return Plan(shown(path), checks=self.prepared.plan.checks).line(0).removesuffix(" --seed 0")
+        """Return the command that plays a saved counterexample. An order needs no seed."""
+        plan = Plan(shown(path), checks=self.prepared.plan.checks)
+        return shlex.join(["kvpoll", "run", *plan.words])
 
     def __repr__(self) -> str:
         extent = f"{self.states:,} states"
@@ -260,8 +273,10 @@ class ExploreResult:
 
 @dataclass(frozen=True)
 class ShrinkResult:
-    """A minimized failure. original: the command of the run that was shrunk. before, after: the
-    sizes of both.
+    """A minimized failure.
+
+    * original: the command of the run that was shrunk.
+    * before, after: the sizes of that run and of the minimized one.
     """
 
     prepared: Prepared = field(repr=False)
@@ -278,9 +293,7 @@ class ShrinkResult:
 
     @property
     def complete(self) -> bool:
-        """Whether the search ended because no smaller run fails, and not at its time budget or by
-        Ctrl-C.
-        """
+        """Whether no smaller run fails. If False, the time budget or Ctrl-C ended the search."""
         return self.shrunk.ended == DONE
 
     @property
@@ -302,6 +315,7 @@ class ShrinkResult:
         return {event.pair: event.rid for event in self._events() if isinstance(event, Admitted)}
 
     def _events(self) -> list[Any]:
+        """Repeat the minimized run up to the violation, and return its events."""
         events: list[Any] = []
         self.judge(self.scenario, events)
         return events
@@ -309,49 +323,48 @@ class ShrinkResult:
     @property
     def changes(self) -> str:
         """Both sizes as text: "faults 14 -> 1, ..."."""
-        sizes = [
-            (words, getattr(self.before, name), getattr(self.after, name))
-            for name, words in SIZE_NAMES.items()
-        ]
-        return ", ".join(f"{words} {old:,} -> {new:,}" for words, old, new in sizes)
+        return ", ".join(
+            f"{label} {getattr(self.before, name):,} -> {getattr(self.after, name):,}"
+            for name, label in SIZE_NAMES.items()
+        )
 
     def command(self, path: str | os.PathLike[str]) -> str:
-        """The command that runs the scenario once it is saved at ``path``."""
+        """Return the command that runs the scenario once it is saved at ``path``."""
         return self.plan(path).line(0)
 
     def plan(self, path: str | os.PathLike[str]) -> Plan:
-        """The plan of that command."""
+        """Return the plan of that command."""
         original = self.prepared.plan
         return Plan(
             shown(Path(path)), self.judge.profile.name, checks=original.checks, hooks=original.hooks
         )
 
     def save(self, path: str | os.PathLike[str]) -> bool:
-        """Write the minimized scenario as a file. Returns whether every invariant holds in it under
-        ``reference``.
-        """
+        """Write the minimized scenario as a file. Returns whether it holds under ``reference``."""
         remarks = [
             "Written by `kvpoll shrink`, from",
             f"  {self.original}",
             f"{self.changes}, all up to the violation",
+            "To see it break:",
+            f"  {self.command(path)}",
         ]
-        text, holds = shrunk_text(
-            self.judge, self.scenario, [*remarks, "To see it break:", f"  {self.command(path)}"]
-        )
+        text, holds = shrunk_text(self.judge, self.scenario, remarks)
         _write(Path(path), text)
         return holds
 
 
 def _verdict(result: RunResult | ExploreResult) -> str:
-    names = ", ".join(each.invariant for each in result.violations)
+    names = ", ".join(violation.invariant for violation in result.violations)
     verdict = f"violates {names}" if names else "holds"
     if result.holds and result.unfired:
         verdict += f" (never fired: {', '.join(result.unfired)})"
-    idle = ", ".join(never_called(result.coverage))
-    return f"{verdict} (never called: {idle})" if idle else verdict
+    if uncalled := never_called(result.coverage):
+        verdict += f" (never called: {', '.join(uncalled)})"
+    return verdict
 
 
 def _save_scenario(prepared: Prepared) -> None:
+    """Write the file of a scenario that was given as a dictionary, which a command needs."""
     path = Path(prepared.scenario.source.name)
     if path.parent == SAVED and not path.exists():
         _write(path, prepared.scenario.source.text)
@@ -360,7 +373,7 @@ def _save_scenario(prepared: Prepared) -> None:
 def _write(path: Path, text: str) -> Path:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        # a file name in the text may be undecodable
+        # A file name in the text may be undecodable.
         path.write_text(text, encoding="utf-8", errors="replace")
     except OSError as error:
         raise BadInput(

@@ -17,15 +17,18 @@ ANSWERS_MIN: Final = 5
 """If fewer races match, the nearest ones fill the answer up to this number."""
 
 TITLE_WEIGHT: Final = 3
+"""How often the words of a race's title and keywords count."""
 
 LIKELY_STRENGTH: Final = 4.0
 LIKELY_SHARE: Final = 0.6
-"""A race is likely if its score times its coverage reaches the first, and this share of the best.
+"""A likely race has this strength at least, and this share of the best race's strength.
 
-reports/results/diagnosis.md says how they were chosen.
+The strength of a hit is its score times its coverage. reports/results/diagnosis.md says how they
+were chosen.
 """
 
 _REPORT: Final = re.compile(r"\S*\d{4,}\S*")
+"""A word with the number of an issue or pull request."""
 
 
 class Ranking(NamedTuple):
@@ -67,13 +70,14 @@ def search(races: Sequence[Race], words: Sequence[str]) -> Ranking:
 
 
 def _strong(hits: list[Hit]) -> list[Hit]:
+    """Return the hits that are strong enough for a likely race."""
     strengths = {hit: hit.score * hit.coverage for hit in hits}
     needed = max(LIKELY_STRENGTH, LIKELY_SHARE * max(strengths.values(), default=0.0))
     return [hit for hit in hits if strengths[hit] >= needed]
 
 
 def _is_identifier(word: str, races: Sequence[Race]) -> bool:
-    """Whether a word names an invariant, a report, a race or a log message exactly."""
+    """Return whether a word names an invariant, a report, a race or a log message exactly."""
     if word.upper() in INVARIANTS or _REPORT.fullmatch(word):
         return True
     # The message `aborted` is also a plain word.
@@ -81,13 +85,15 @@ def _is_identifier(word: str, races: Sequence[Race]) -> bool:
 
 
 def _hits(races: Sequence[Race], description: str) -> list[Hit]:
-    given = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    vocabulary = Vocabulary(given["stop_words"], given["synonyms"])
+    """Search the races' texts. The number of a hit's document is the index of its race."""
+    lexicon = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+    vocabulary = Vocabulary(lexicon["stop_words"], lexicon["synonyms"])
     documents = []
     for race in races:
-        keywords = (given["keywords"].get(key, "") for key in (race.name, *race.invariants))
-        title = vocabulary.words(" ".join([race.symptom, *keywords]))
+        keywords = [lexicon["keywords"].get(key, "") for key in (race.name, *race.invariants)]
         symptoms = [*race.invariants, *map(in_words, race.invariants), *race.logs]
         cause = [race.name, race.upstream, race.cause, race.analogue]
-        documents.append(TITLE_WEIGHT * title + vocabulary.words(" ".join(symptoms + cause)))
+        title = vocabulary.words(" ".join([race.symptom, *keywords]))
+        body = vocabulary.words(" ".join(symptoms + cause))
+        documents.append(title * TITLE_WEIGHT + body)
     return TextIndex(documents).search(vocabulary.words(description))

@@ -1,12 +1,10 @@
-"""The results of a run as data: its JSON record, percentiles, and how it differs from the
-scenario's expectation.
-"""
+"""The results of a run as data: its JSON record, and how it differs from its expectation."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import ceil
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.scenario import ANY, Expectation
@@ -14,75 +12,70 @@ from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.trace import Violated
 
+PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
 
-def deviations(outcome: Outcome, said: Expectation) -> list[str]:
-    """How an outcome differs from the expectation ``said``, one sentence each. Empty if it is as
-    expected.
-    """
-    seen, wanted = set(outcome.violations), set(said.violates)
-    unseen = [mark for mark in said.marks if not outcome.marks.get(mark)]
-    causes = [cause for cause in said.causes if not outcome.causes.get(cause)]
+
+def deviations(outcome: Outcome, expected: Expectation) -> list[str]:
+    """Return one sentence for each way in which an outcome differs from an expectation."""
+    unexpected = [name for name in outcome.violations if not expected.allows(name)]
     # A brief secondary violation can fit into the slack of real processes.
-    optional = outcome.with_slack - set(said.shows)
-    missing = wanted - seen - {ANY, *outcome.inconclusive, *optional}
-    surprises = {name for name in seen if not said.allows(name)}
+    optional = outcome.with_slack - set(expected.shows)
+    missing = set(expected.violates) - {ANY, *outcome.violations, *outcome.inconclusive, *optional}
+    missing_marks = [mark for mark in expected.marks if not outcome.marks.get(mark)]
+    missing_causes = [cause for cause in expected.causes if not outcome.causes.get(cause)]
     return [
-        *(f"{name} broke and was not expected to" for name in sorted(surprises)),
+        *(f"{name} broke and was not expected to" for name in sorted(unexpected)),
         *(f"{name} was expected to break and did not" for name in sorted(missing)),
         *(f"{name} is inconclusive" for name in sorted(outcome.inconclusive)),
-        *(f"mark {mark!r} was never seen" for mark in unseen),
-        *(f"no request failed with cause {cause!r}" for cause in causes),
+        *(f"mark {mark!r} was never seen" for mark in missing_marks),
+        *(f"no request failed with cause {cause!r}" for cause in missing_causes),
         *(f"fault {fault!r} never did anything" for fault in outcome.unfired),
     ]
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """The smallest value with at least that share of all values at or below it; None without
-    values.
-    """
-    ordered = sorted(values)
-    return ordered[max(ceil(share * len(ordered) - 1e-9) - 1, 0)] if ordered else None
+    """Return the smallest value that this share of all values does not exceed, or None if empty."""
+    if not values:
+        return None
+    # Without the margin, a rounding error in the product could raise the rank by one.
+    rank = max(ceil(share * len(values) - 1e-9), 1)
+    return sorted(values)[rank - 1]
 
 
 def percentiles(values: Sequence[float]) -> dict[str, float | None]:
-    """p50, p90 and p99, to the microsecond."""
-    found = {
-        name: percentile(values, share)
-        for name, share in (("p50", 0.5), ("p90", 0.9), ("p99", 0.99))
-    }
-    return {name: None if value is None else round(value, 6) for name, value in found.items()}
+    """Return the ``PERCENTILES`` of some times in seconds, to the microsecond."""
+    rounded = [round(value, 6) for value in values]
+    return {name: percentile(rounded, share) for name, share in PERCENTILES.items()}
 
 
 def by_count(counts: dict[str, int]) -> dict[str, int]:
-    """Largest first; equal counts by name."""
+    """Sort counts with the largest first, and equal ones by name."""
     return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
 
 
-def in_order(outcome: Outcome, said: Expectation | None) -> tuple[list[str], list[str]]:
-    """The broken invariants: those that the race is about, then those that follow, each in order of
-    time.
-    """
-    names = sorted(outcome.violations, key=lambda name: (outcome.violations[name].t, name))
-    shown = said.shows if said is not None else ()
-    return [name for name in names if name in shown], [name for name in names if name not in shown]
+def in_order(outcome: Outcome, expected: Expectation | None) -> tuple[list[str], list[str]]:
+    """Return the broken invariants that the race is about, and the others, in order of time."""
+    names = [name for name, _ in by_first_violation(outcome.violations)]
+    shows = expected.shows if expected is not None else ()
+    primary = [name for name in names if name in shows]
+    secondary = [name for name in names if name not in shows]
+    return primary, secondary
 
 
-def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
-    """An outcome as one JSON object. Wall-clock times apart, the same seed gives the
-    same object.
-    """
-    compared = (
-        {}
-        if said is None
-        else {"as_expected": not deviations(outcome, said), "deviations": deviations(outcome, said)}
-    )
+def as_object(outcome: Outcome, expected: Expectation | None) -> dict[str, Any]:
+    """Return an outcome as JSON. But for wall-clock times, the same seed gives the same object."""
+    comparison = {}
+    if expected is not None:
+        differences = deviations(outcome, expected)
+        comparison = {"as_expected": not differences, "deviations": differences}
+    hooks = {"uncalled_hooks": outcome.uncalled} if outcome.uncalled else {}
     return {
         "scenario": outcome.scenario,
         "profile": outcome.profile,
         "seed": outcome.seed,
         "verdict": outcome.verdict,
         "interrupted": outcome.interrupted,
-        **compared,
+        **comparison,
         "violations": violation_objects(outcome.violations, outcome.counts),
         **coverage_json(outcome.coverage),
         "faults": [fault_object(fault, outcome) for fault in by_time(outcome.faults)],
@@ -91,7 +84,7 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "failed_by_first_cause": by_count(outcome.causes),
         "ttft_s": percentiles(outcome.ttft_s),
         "marks": dict(sorted(outcome.marks.items())),
-        **({"uncalled_hooks": outcome.uncalled} if outcome.uncalled else {}),
+        **hooks,
         **shortfalls_json(outcome),
         "events": outcome.events,
         "simulated_s": outcome.simulated_s,
@@ -119,32 +112,32 @@ def shortfalls_json(outcome: Outcome) -> dict[str, Any]:
 def violation_objects(
     first: Mapping[str, Violated], counts: Mapping[str, int]
 ) -> list[dict[str, Any]]:
-    """The first violation of each invariant that broke, in order of time."""
+    """Return the first violation of each invariant as JSON, in order of time."""
     return [
         {
             "invariant": name,
-            "t": found.t,
-            "node": found.node,
-            "text": found.text,
-            "evidence": found.evidence.as_json(),
+            "t": violation.t,
+            "node": violation.node,
+            "text": violation.text,
+            "evidence": violation.evidence.as_json(),
             "times": counts.get(name, 1),
         }
-        for name, found in by_first_violation(first)
+        for name, violation in by_first_violation(first)
     ]
 
 
 def by_first_violation(first: Mapping[str, Violated]) -> list[tuple[str, Violated]]:
-    """The broken invariants, in the order in which they first broke."""
+    """Sort the first violations of the invariants by time."""
     return sorted(first.items(), key=lambda item: (item[1].t, item[0]))
 
 
 def by_time(faults: Sequence[Fault]) -> list[Fault]:
-    """Faults in order of their beginning; those that wait for an event come last."""
+    """Sort faults by their beginning. Those that wait for an event come last."""
     return sorted(faults, key=lambda fault: (fault.trigger is not None, fault.at_s, fault.id))
 
 
 def fault_object(fault: Fault, outcome: Outcome) -> dict[str, Any]:
-    """One fault of a schedule; for_s is None when it lasts to the end of the hostile phase."""
+    """Return a fault as JSON. Its ``for_s`` is None if it lasts to the end of the fault phase."""
     return {
         "kind": fault.kind.name,
         "target": fault.target,

@@ -1,11 +1,10 @@
-"""Turns a run into the data of a scenario file that repeats it, with nothing left for the seed to
-draw.
-"""
+"""Turns a run into the data of a scenario file that repeats it, with nothing left to draw."""
 
 from __future__ import annotations
 
 import dataclasses
 import random
+from collections.abc import Mapping
 from typing import Any
 
 from kvpoll.sim.inputs.migration import FORMAT
@@ -19,13 +18,15 @@ from kvpoll.statemachine.mapping import Sizes
 
 
 def document_of(run: Run) -> Document:
-    """The scenario data of a run, listing every request and fault that its seed draws."""
-    scenario, seed = run.scenario, run.scenario.seed + int(run.seed)
+    """Return the scenario data of a run, which lists every request and fault of its seed."""
+    scenario = run.scenario
+    seed = scenario.seed + int(run.seed)
     arrivals = run.arrivals
     if arrivals is None:
         arrivals = scenario.workload(random.Random(f"{seed}/workload"), scenario.timing.hostile_s)
-    if any(isinstance(each, Turn) for each in arrivals) and not scenario.order:
+    if any(isinstance(arrival, Turn) for arrival in arrivals) and not scenario.order:
         arrivals = _as_sent(run, arrivals)
+    own_defects = [defect for defect in run.profile.defects if not defect.is_shipped]
     document = {
         "format": FORMAT,
         "title": scenario.title,
@@ -33,78 +34,85 @@ def document_of(run: Run) -> Document:
         "profile": run.profile.name,
         "seed": seed,
         "order": list(scenario.order),
-        "topology": _topology(scenario.topology),
-        "model": _changed(scenario.model),
-        "workload": {"kind": "requests", "requests": list(map(_request, arrivals))},
-        "timing": _changed(scenario.timing),
+        "topology": _topology_table(scenario.topology),
+        "model": _changed_fields(scenario.model),
+        "workload": {"kind": "requests", "requests": list(map(_request_table, arrivals))},
+        "timing": _changed_fields(scenario.timing),
         "faults": dict(scenario.budget) if scenario.order else {},
-        "fault": list(map(fault_entry, scenario.faults if run.faults is None else run.faults)),
-        "defect": {
-            defect.name: dict(defect.entry)
-            for defect in run.profile.defects
-            if not defect.is_shipped
-        },
+        "fault": list(map(fault_entry, run.schedule)),
+        "defect": {defect.name: dict(defect.entry) for defect in own_defects},
     }
-    return {key: value for key, value in document.items() if value}
-
-
-def _as_sent(run: Run, arrivals: list[Arrival]) -> list[Arrival]:
-    """The requests with the times at which the run sends them, which for later turns only a
-    simulation tells.
-    """
-    sent: list[Admitted] = []
-
-    def listen(stream: Stream) -> None:
-        stream.subscribe(Admitted, sent.append)
-
-    if dataclasses.replace(run, trace=None, collect=None, listen=listen)().interrupted:
-        raise KeyboardInterrupt
-    named = {f"r{number}": each for number, each in enumerate(arrivals)}
-    return [Arrival(each.t, *named[each.rid][1:]) for each in sent if each.rid in named]
-
-
-def _topology(topology: Topology) -> dict[str, Any]:
-    """The table [topology], without the settings that its adapter implies."""
-    if not topology.adapter:
-        return _changed(topology)
-    return {"adapter": topology.adapter} | _changed(
-        topology, Topology().as_adapter(topology.adapter)
-    )
-
-
-def _changed(value: Any, plain: Any = None) -> dict[str, Any]:
-    """The fields of a dataclass that differ from ``plain`` or the defaults. Parallel sizes are
-    flattened.
-    """
-    plain, found = plain or type(value)(), dict[str, Any]()
-    for name in (each.name for each in dataclasses.fields(value)):
-        now = getattr(value, name)
-        if isinstance(now, Sizes):
-            found |= {size: number for size, number in now._asdict().items() if number != 1}
-        elif name == "groups" and now:
-            found[name] = {each.name: _changed(each, CacheGroup(each.name)) for each in now}
-        elif now != getattr(plain, name):
-            found[name] = _changed(now) if dataclasses.is_dataclass(now) else now
-    return found
-
-
-def _request(arrival: Arrival) -> dict[str, Any]:
-    t, input_tokens, output_tokens, room, leaves_at_s = arrival
-    entry = {
-        "at_s": t,
-        "input_tokens": input_tokens,
-        "output_tokens": output_tokens,
-        "leaves_at_s": leaves_at_s,
-    }
-    entry["room"] = room
-    return {key: value for key, value in entry.items() if value is not None}
+    return _without_empty(document)
 
 
 def expected_of(outcome: Outcome, about: str = "") -> dict[str, Any]:
-    """The ``[[expect]]`` table that matches an outcome. about: the invariant that the scenario is
-    meant to show.
+    """Return the ``[[expect]]`` table that matches an outcome.
+
+    about: the invariant that the scenario is meant to show.
     """
-    shows, follows = ({about} & outcome.violations.keys(), outcome.violations.keys() - {about})
-    marks = {mark for mark in outcome.marks if mark.startswith("fault:")}
-    names = {"shows": sorted(shows), "follows": sorted(follows), "marks": sorted(marks)}
-    return {"profile": outcome.profile, **{key: value for key, value in names.items() if value}}
+    lists = {
+        "shows": [about] if about in outcome.violations else [],
+        "follows": sorted(outcome.violations.keys() - {about}),
+        "marks": sorted(mark for mark in outcome.marks if mark.startswith("fault:")),
+    }
+    return {"profile": outcome.profile, **_without_empty(lists)}
+
+
+def _without_empty(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in table.items() if value}
+
+
+def _as_sent(run: Run, arrivals: list[Arrival]) -> list[Arrival]:
+    """Return the requests with the times at which the run sends them.
+
+    A later turn of a session waits for an answer, so only a simulation tells its time.
+    """
+    admissions: list[Admitted] = []
+
+    def listen(stream: Stream) -> None:
+        stream.subscribe(Admitted, admissions.append)
+
+    trial = dataclasses.replace(run, trace=None, collect=None, listen=listen)
+    if trial().interrupted:
+        raise KeyboardInterrupt
+    by_rid = {f"r{number}": arrival for number, arrival in enumerate(arrivals)}
+    # The other admissions are probes.
+    sent = [admitted for admitted in admissions if admitted.rid in by_rid]
+    # ``_replace`` would keep the class ``Turn``.
+    return [Arrival(*by_rid[admitted.rid])._replace(t=admitted.t) for admitted in sent]
+
+
+def _topology_table(topology: Topology) -> dict[str, Any]:
+    """Return the table [topology], without the settings that its adapter implies."""
+    if not topology.adapter:
+        return _changed_fields(topology)
+    implied = Topology().as_adapter(topology.adapter)
+    return {"adapter": topology.adapter} | _changed_fields(topology, implied)
+
+
+def _changed_fields(record: Any, baseline: Any = None) -> dict[str, Any]:
+    """Return the fields of a dataclass that differ from ``baseline``, or else from its defaults."""
+    baseline = baseline or type(record)()
+    table: dict[str, Any] = {}
+    for field in dataclasses.fields(record):
+        value = getattr(record, field.name)
+        if isinstance(value, Sizes):  # A file has dp, pp, tp and cp beside the other keys.
+            table |= {size: count for size, count in value._asdict().items() if count != 1}
+        elif field.name == "groups" and value:
+            table["groups"] = {
+                group.name: _changed_fields(group, CacheGroup(group.name)) for group in value
+            }
+        elif value != getattr(baseline, field.name):
+            table[field.name] = _changed_fields(value) if dataclasses.is_dataclass(value) else value
+    return table
+
+
+def _request_table(arrival: Arrival) -> dict[str, Any]:
+    table = {
+        "at_s": arrival.t,
+        "input_tokens": arrival.input_tokens,
+        "output_tokens": arrival.output_tokens,
+        "leaves_at_s": arrival.leaves_at_s,
+        "room": arrival.room,
+    }
+    return {key: value for key, value in table.items() if value is not None}

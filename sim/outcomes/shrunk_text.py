@@ -12,24 +12,28 @@ from kvpoll.spec.protocol import REFERENCE
 
 
 def shrunk_text(judge: Judge, document: Document, remarks: Iterable[str]) -> tuple[str, bool]:
-    """The file's text, with ``remarks`` as its opening comment, and whether the reference holds in
-    it.
+    """Return the file's text, and whether the scenario holds under the reference profile.
 
-    The file gets an expectation for the reference only if every invariant holds and every fault
-    fires under it.
+    ``remarks`` become its opening comment. It gets an expectation for the reference only if every
+    invariant holds and every fault fires under that.
     """
-    violated, profile, protocol = judge.seen, judge.profile, judge.protocol
-    scenario, invariant = read(document, protocol), protocol.invariants[violated.invariant]
-    expected = [expected_of(Run(protocol, scenario, profile)(), invariant.id)]
+    protocol = judge.protocol
+    violation = judge.seen
+    invariant = protocol.invariants[violation.invariant]
+    scenario = read(document, protocol)
+    failing = Run(protocol, scenario, judge.profile)()
+    expectations = [expected_of(failing, about=invariant.id)]
     reference = Run(protocol, scenario, protocol.profile(REFERENCE))()
-    holds = reference.holds and not reference.unfired and not reference.interrupted
-    if holds:
-        expected.append(expected_of(reference))
-    about = {
-        "title": f"{invariant.id} {invariant.name} breaks under {profile.name}",
+    reference_holds = reference.holds and not reference.unfired and not reference.interrupted
+    if reference_holds:
+        expectations.append(expected_of(reference))
+
+    heading = {
+        "title": f"{invariant.id} {invariant.name} breaks under {judge.profile.name}",
         "story": (
-            f"{invariant.sentence} At {violated.t:,.3f} s it broke on {violated.node}: "
-            f"{violated.text}."
+            f"{invariant.sentence} At {violation.t:,.3f} s it broke on {violation.node}: "
+            f"{violation.text}."
         ),
     }
-    return write(about | document | about | {"expect": expected}, remarks), holds
+    body = {key: value for key, value in document.items() if key not in heading}
+    return write(heading | body | {"expect": expectations}, remarks), reference_holds

@@ -2,56 +2,67 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
 from kvpoll.spec import trace
 
 
-def steps_of(events: Iterable[Any]) -> tuple[str, ...]:
-    """One line for each request, fault, change of a request's state and result. Other events are
-    left out.
-    """
-    names: dict[int, str] = {}
+def steps_of(events: Iterable[trace.Event]) -> tuple[str, ...]:
+    """Return a line for each request, fault, change of a request's state, and result."""
+    rooms = _RoomNames()
     lines = []
     for event in events:
-        if text := _describe(event, names):
+        if text := _describe(event, rooms):
             lines.append(f"{event.t:8.3f} s  {event.node}: {text}")
         if isinstance(event, trace.Admitted):
-            first = names.setdefault(event.pair[0], event.rid)
-            if first != event.rid:
-                # Ranks may confuse the requests of one room, so later steps name only the room.
-                names[event.pair[0]] = _room_of(first)
+            rooms.admit(event)
     return tuple(lines)
 
 
-def _room_of(name: str) -> str:
-    return "the room of " + name.removeprefix("the room of ")
+class _RoomNames:
+    """Names each room after its request, since room numbers mean nothing to a reader."""
+
+    def __init__(self) -> None:
+        self.first_request: dict[int, str] = {}
+        self._shared: set[int] = set()
+
+    def admit(self, event: trace.Admitted) -> None:
+        room, _ = event.pair
+        if self.first_request.setdefault(room, event.rid) != event.rid:
+            self._shared.add(room)
+
+    def name(self, room: int) -> str:
+        if room not in self.first_request:
+            return f"room {room}"
+        rid = self.first_request[room]
+        # Ranks may confuse the requests of one room, so a step cannot be ascribed to either.
+        return f"the room of {rid}" if room in self._shared else rid
 
 
-def _describe(event: Any, names: Mapping[int, str]) -> str | None:
-    def named(room: int) -> str:
-        return names.get(room, f"room {room}")
-
+def _describe(event: trace.Event, rooms: _RoomNames) -> str | None:
+    """Describe an event, or return None if it is left out."""
     match event:
-        case trace.Admitted() if event.pair[0] in names:
-            return f"request {event.rid} arrives in {_room_of(named(event.pair[0]))}"
+        case trace.Admitted(pair=(room, _)) if room in rooms.first_request:
+            return f"request {event.rid} arrives in the room of {rooms.first_request[room]}"
         case trace.Admitted():
             return f"request {event.rid} arrives"
-        case trace.FaultBegan() | trace.FaultEnded():
-            return (
-                f"fault {event.kind} {'begins' if isinstance(event, trace.FaultBegan) else 'ends'}"
-            )
+        case trace.FaultBegan():
+            return f"fault {event.kind} begins"
+        case trace.FaultEnded():
+            return f"fault {event.kind} ends"
         case trace.Stepped() if event.poll_before != event.poll_after:
             cause = f" ({event.cause})" if event.poll_after == "Failed" else ""
             change = f"from {event.poll_before} to {event.poll_after}{cause}"
-            return f"{event.fact} moves {named(event.incarnation.room)} {change}"
+            return f"{event.fact} moves {rooms.name(event.incarnation.room)} {change}"
         case trace.IllegalFactRaised():
-            return f"{event.fact} is illegal for {named(event.incarnation.room)} in {event.state}"
-        case trace.GivenUp():
-            return f"{named(event.pair[0])} is aborted ({event.cause})"
+            request = rooms.name(event.incarnation.room)
+            return f"{event.fact} is illegal for {request} in {event.state}"
+        case trace.GivenUp(pair=(room, _)):
+            return f"{rooms.name(room)} is aborted ({event.cause})"
+        case trace.Resulted(ok=True):
+            return f"request {event.rid} succeeds"
         case trace.Resulted():
-            return f"request {event.rid} {'succeeds' if event.ok else f'fails ({event.cause})'}"
+            return f"request {event.rid} fails ({event.cause})"
         case trace.LoopStopped():
             return f"the {event.loop} loop stops ({event.cause})"
     return None

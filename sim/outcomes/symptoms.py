@@ -1,5 +1,6 @@
-"""What went wrong, in words, when an invariant breaks. ``kvpoll list invariants`` has the exact
-statements.
+"""What a violation of each invariant means, in plain words.
+
+``kvpoll list invariants`` has the exact statements.
 """
 
 from __future__ import annotations
@@ -45,25 +46,24 @@ SYMPTOMS: Final = {
 
 
 def in_words(invariant: str, known: Mapping[str, Invariant] = INVARIANTS) -> str:
-    """What went wrong when this invariant broke. ``known`` supplies the sentences of a user's own
-    invariants.
-    """
-    own = (
-        f"it is not true that: {known[invariant].sentence.rstrip('.')}"
-        if invariant in known
-        else "it was violated"
-    )
-    return SYMPTOMS.get(invariant, own)
+    """Return what went wrong when an invariant broke. ``known`` may have a user's own ones."""
+    if invariant in SYMPTOMS:
+        return SYMPTOMS[invariant]
+    if invariant in known:
+        return f"it is not true that: {known[invariant].sentence.rstrip('.')}"
+    return "it was violated"
 
 
 def symptom(invariant: str, known: Mapping[str, Invariant] = INVARIANTS) -> str:
-    """What went wrong, followed by the id: "a request hung past its time limit (L1)"."""
+    """Return what went wrong, followed by the id: "a request hung past its time limit (L1)"."""
     return f"{in_words(invariant, known)} ({invariant})"
 
 
 def with_names(text: str) -> str:
-    """``text`` with the name after each invariant id: "S1" becomes "S1 (page-lifetime)"."""
-    ids = "|".join(INVARIANTS)
-    return re.sub(
-        rf"(?<![\w'])({ids})\b", lambda found: f"{found[1]} ({INVARIANTS[found[1]].name})", text
-    )
+    """Add the name after each invariant id in a text: "S1" becomes "S1 (page-lifetime)"."""
+
+    def with_name(found: re.Match[str]) -> str:
+        return f"{found[0]} ({INVARIANTS[found[0]].name})"
+
+    # An id in quotes is the name of something else, such as a mark.
+    return re.sub(rf"(?<![\w'])(?:{'|'.join(INVARIANTS)})\b", with_name, text)

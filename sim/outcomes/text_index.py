@@ -10,6 +10,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 SATURATION: Final = 1.2
@@ -27,7 +28,7 @@ _SUFFIX_RULES: Final = (
     (re.compile(r"(?<=..[^e])(?<!^don)e$"), ""),
     (re.compile(r"(?<=..)([glmnprt])\1$"), r"\1"),
 )
-"""They are applied in this order, so "cancellations" and "cancelled" both become "cancel"."""
+"""The rules of the stemmer. In this order, "cancellations" and "cancelled" become "cancel"."""
 
 Word = frozenset[str]
 """The terms that stand for one word: its stem, and one for each of its lines of synonyms."""
@@ -45,7 +46,10 @@ def _stems(text: str) -> tuple[str, ...]:
 
 
 class Vocabulary:
-    """Turns a text into words. A synonym counts, and the same word counts more.
+    """Turns a text into words.
+
+    A word has its stem and its lines of synonyms as terms. So a synonym of a query's word matches,
+    and the same word matches better.
 
     synonyms: lines of words and phrases, with commas between them.
     """
@@ -62,12 +66,13 @@ class Vocabulary:
         """Return the words of a text, without the stop words."""
         stems = _stems(text)
         terms = [{stem} for stem in stems]
+        # Each word of a phrase such as "out of memory" gets the synonyms of the whole phrase.
         for length in range(1, self._phrase_words_max + 1):
             for start in range(len(stems) - length + 1):
                 phrase = slice(start, start + length)
                 for word in terms[phrase]:
                     word.update(self._synonyms.get(stems[phrase], ()))
-        return [frozenset(each) for each in terms if each.isdisjoint(self._stop_words)]
+        return [frozenset(word) for word in terms if word.isdisjoint(self._stop_words)]
 
 
 class Hit(NamedTuple):
@@ -89,8 +94,9 @@ class TextIndex:
     """Ranks documents, each of which is a list of words."""
 
     def __init__(self, documents: Sequence[Sequence[Word]]) -> None:
-        self._counts = [Counter(term for word in each for term in word) for each in documents]
-        self._mean_length = sum(each.total() for each in self._counts) / max(1, len(documents))
+        self._counts = [Counter(chain.from_iterable(words)) for words in documents]
+        total_length = sum(counts.total() for counts in self._counts)
+        self._mean_length = total_length / max(1, len(documents))
 
     def search(self, query: Iterable[Word]) -> list[Hit]:
         """Return the documents that have any of these words, best first."""
@@ -101,9 +107,9 @@ class TextIndex:
             present = [word for word in weights if not counts.keys().isdisjoint(word)]
             if not present:
                 continue
-            length = 1 - LENGTH_WEIGHT + LENGTH_WEIGHT * counts.total() / self._mean_length
+            length_factor = 1 - LENGTH_WEIGHT + LENGTH_WEIGHT * counts.total() / self._mean_length
             score = math.fsum(
-                rarities[term] * counts[term] / (counts[term] + SATURATION * length)
+                rarities[term] * counts[term] / (counts[term] + SATURATION * length_factor)
                 for word in present
                 for term in word
             )
@@ -118,5 +124,5 @@ class TextIndex:
 
     def _rarity(self, terms: Iterable[str]) -> float:
         """Return the inverse document frequency of having any of these terms."""
-        having = sum(not counts.keys().isdisjoint(terms) for counts in self._counts)
+        having = sum(1 for counts in self._counts if not counts.keys().isdisjoint(terms))
         return math.log(1 + (len(self._counts) - having + 0.5) / (having + 0.5))

@@ -7,8 +7,8 @@ Refusing them would break files that several tools share. So they get a warning,
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping
-from typing import Any, Final, Literal
+from collections.abc import Iterator
+from typing import Any, Final, Literal, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import Fault
@@ -30,29 +30,38 @@ GUARANTEES: Final = (
 _NETWORK: Final = ("latency_s", "http_latency_s", "jitter", "numbers_messages")
 _SKEWS: Final = ("prefill.skew", "decode.skew")
 _OF_OTHER_SIDE: Final = ("prefill.slots", "prefill.iteration_s", "decode.tokens_per_s")
+"""Both sides have the same keys, but these mean something only on the other one."""
 
-IGNORED: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
-    "run": ("the simulator", _OF_OTHER_SIDE),
-    "explore": ("the explorer", (*_OF_OTHER_SIDE, "numbers_messages", "stall_s")),
-    "real": (
+
+class Ignored(NamedTuple):
+    """The keys that a tool or mode does not read, and its name in a warning."""
+
+    subject: str
+    keys: tuple[str, ...]
+
+
+IGNORED: Final = {
+    "run": Ignored("the simulator", _OF_OTHER_SIDE),
+    "explore": Ignored("the explorer", (*_OF_OTHER_SIDE, "numbers_messages", "stall_s")),
+    "real": Ignored(
         "--real",
         (*_OF_OTHER_SIDE, *_NETWORK, *_SKEWS, "link_bytes_per_s", "kv_bytes_per_token"),
     ),
-    "pull": (
+    "pull": Ignored(
         "the pull protocol",
         (
             "prefill.rows", "decode.rows", "decode.slots", "decode.idle_s", "counts_attempts",
             "has_digest", "refuses_writes", "proves_exit", "mapped", "ends_reads",
         ),
     ),
-    "direct": (
+    "direct": Ignored(
         'scheduler = "direct"',
         (*_SKEWS, "decode.slots", "prefill.tokens_per_s", "decode.iteration_s"),
     ),
-    "unfenced": ("a transport without fences_writes", ("mapped",)),
-    "unmapped": ("a transport without `mapped`", ("ends_reads",)),
+    "unfenced": Ignored("a transport without fences_writes", ("mapped",)),
+    "unmapped": Ignored("a transport without `mapped`", ("ends_reads",)),
 }  # fmt: skip
-"""For each tool or mode: its name in a warning, and the keys that it does not read."""
+"""What each tool ignores, and each mode that ``_ignored_keys`` detects."""
 
 READ_BY_ENGINES: Final = (
     "prefill.sizes", "decode.sizes", "load_balance", "hostile_s", "probes", "real_speed", "tick_s",
@@ -102,6 +111,7 @@ def unapplied(prepared: Prepared, tool: Tool) -> list[str]:
 
 
 def _values(topology: Topology, timing: Timing) -> dict[str, Any]:
+    """Return all settings in one table, those of an engine under keys such as "prefill.rows"."""
     values = dataclasses.asdict(topology) | dataclasses.asdict(timing)
     for side in ("prefill", "decode"):
         values |= {f"{side}.{key}": value for key, value in values.pop(side).items()}
@@ -120,6 +130,7 @@ def changed_keys(scenario: Scenario) -> list[str]:
 
 
 def _ignored_keys(prepared: Prepared, tool: Tool) -> Iterator[str]:
+    """Name the keys of [topology] and [timing] that nothing reads."""
     topology = prepared.scenario.topology
     changed = changed_keys(prepared.scenario)
     for fault in prepared.scenario.faults:
@@ -135,9 +146,9 @@ def _ignored_keys(prepared: Prepared, tool: Tool) -> Iterator[str]:
         "unfenced": not topology.fences_writes,
         "unmapped": not topology.mapped,
     }
-    for mode, (subject, keys) in IGNORED.items():
+    for mode, ignored in IGNORED.items():
         if applies.get(mode):
-            yield from _ignores(subject, [key for key in changed if key in keys])
+            yield from _ignores(ignored.subject, [key for key in changed if key in ignored.keys])
 
 
 def _ignores(subject: str, names: list[str], remedy: str = "leave that out") -> Iterator[str]:
@@ -166,23 +177,28 @@ def _ignored_changes(prepared: Prepared) -> Iterator[str]:
 
 
 def _left_out_of_search(scenario: Scenario) -> Iterator[str]:
+    """Warn of the times in a scenario, which the explorer does not have."""
     if scenario.faults:
         yield (
             "the explorer injects each [[fault]] once, anywhere, and ignores its target, times and "
             "parameters; give a budget under [faults] instead"
         )
-    leaves = any(request.leaves_at_s is not None for request in scenario.requests or ())
-    if leaves and not scenario.budget.get("client_abort"):
+    has_leaving_client = any(request.leaves_at_s is not None for request in scenario.requests or ())
+    if has_leaving_client and not scenario.budget.get("client_abort"):
         yield "the explorer ignores leaves_at_s; add client_abort = 1 to [faults]"
 
 
 def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
+    """Warn of a fault that ignores a part of its target, or that cannot have an effect."""
     name = fault.kind.name
     target = NodeName.parse(fault.target)
     topology = prepared.scenario.topology
     if fault.kind.effect in AT_THE_ROUTER and fault.target not in ("R", "*"):
-        side = ("P", topology.prefill) if target.is_prefill else ("D", topology.decode)
-        if not all(covers(fault.target, rank) for rank in rank_names(*side)):
+        if target.is_prefill:
+            ranks_of_side = rank_names("P", topology.prefill)
+        else:
+            ranks_of_side = rank_names("D", topology.decode)
+        if not all(covers(fault.target, rank) for rank in ranks_of_side):
             yield f"{name} hits requests on all ranks, not only {fault.target}; leave out target"
     if fault.kind.effect == "stage_abort" and fault.target != target.engine:
         yield f"{name} ignores the rank in {fault.target}; name the engine, and set `stage`"
@@ -195,17 +211,18 @@ def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
 
 
 def _cut_workload(prepared: Prepared) -> Iterator[str]:
+    """Warn if the run ends before its workload does."""
     scenario = prepared.scenario
     if prepared.plan.minutes is not None:
         if scenario.order:
             yield "an `order` sets the duration, so --minutes has no effect; leave it out"
         return  # The user has chosen where the traffic ends.
-    ends = f"traffic ends at hostile_s = {scenario.timing.hostile_s:g}"
+    ending = f"traffic ends at hostile_s = {scenario.timing.hostile_s:g}"
     until_s = scenario.source.data.get("workload", {}).get("until_s", 0)
     played = prepared.played
     if played is not None:
         skipped = played.without_prompt + played.without_request
         if len(played.arrivals) + skipped < played.rows:
-            yield f"{ends}, before the end of {played.path}; choose the duration with --minutes"
+            yield f"{ending}, before the end of {played.path}; choose the duration with --minutes"
     elif until_s > scenario.timing.hostile_s:
-        yield f"{ends}, before until_s = {until_s:g}; raise hostile_s in [timing]"
+        yield f"{ending}, before until_s = {until_s:g}; raise hostile_s in [timing]"
