@@ -1,13 +1,15 @@
-"""From an engine's log to its first error, its set-up faults and the known races that can have
-produced it.
+"""From an engine's log to its first error, its set-up faults, and the races that may explain it.
 
-messages: the transfer errors that SGLang and vLLM log. reading: streams the lines of a log that may
-    hold one.
-search: finds those lines. records: unwraps a JSON record. exports: splits a JSON document into such
-    records.
-errors: recognizes any crash or exception. history: the errors of one server, and which it has
-    survived.
-figures: compares a failed allocation with the free memory that the log reports.
-diagnosis: tells causes from consequences, and ranks the races.
+A log passes through the files in this order:
+
+* ``reading``: streams a file in blocks. ``exports`` splits a log service's JSON into records.
+* ``search``: finds the few lines that may matter. ``records`` unwraps them from JSON.
+* ``errors``: recognizes any crash or exception by its form, with the patterns of ``wordings``.
+* ``messages``: the transfer errors whose text is known. ``groups`` counts the lines of each.
+* ``history``: the errors of one server, and which it has survived. ``figures`` compares a failed
+  allocation with the free memory that the log reports.
+* ``scan``: feeds each line to all of these.
+* ``diagnosis``: tells causes from consequences, and ranks the races.
+
 Each race names its messages in its scenario file, under ``logs``.
 """

@@ -1,6 +1,4 @@
-"""Recognizes crashes, exceptions and error lines by their form, whether or not kvpoll knows their
-text.
-"""
+"""Recognizes crashes, exceptions and error lines by their form, even if their text is unknown."""
 
 from __future__ import annotations
 
@@ -8,156 +6,62 @@ import re
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
+from kvpoll.sim.logs import wordings
+
 Form = Literal[
     "crash", "fatal", "thread", "error", "logged", "symptom", "notice", "warning", "survived"
 ]
-"""fatal, thread: an exception that has ended a process, or a thread. error: any other, or an error
-of a native library.
-logged: any other line at the level ERROR. symptom: what a process reports when another has failed,
-or when it is shut down. notice: it only announces a traceback. survived: the server went on, as
-after a request that it has rejected.
-warning: a failure that is logged as a warning or without a level, as all of SGLang's are.
+"""How severe an error is. ``--json`` shows these names.
+
+* crash: a signal or a native library has ended a process.
+* fatal, thread: an exception has ended a process, or a thread.
+* error: any other exception, or an error of a native library.
+* logged: any other line at the level ERROR.
+* symptom: what a process reports when another has failed, or when it is shut down.
+* notice: a line that only announces a traceback.
+* warning: a failure that is logged as a warning or without a level, as all of SGLang's are.
+* survived: the server went on, as it does after a request that it has rejected.
 """
 
-ANCHORS: Final = (
-    "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault",
-    "core dumped", "killed", "what():", "terminate called", "panicked", "assert", "exit code",
-    ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt", "fired up", "startup complete", "traceback",
-    "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ", "sigbus",
-    "illegal instruction", "keyboardinterrupt", "corrupted size", "cannot ", "could not ",
-    "unable to ", "timed out", "mismatch", "conflict", "refused", "sigterm", "shut", "server_args=",
-    "non-default args", ".h:", ".hpp:", ".cu:", "ucx ", "nccl warn", "[warning] ", "libibverbs",
-    "libfabric:",
-)  # fmt: skip
-"""Each line that matters here contains one of these in lower case."""
-
-SERVED: Final = (("post ", " ok"), ("request completed", "success"))
-"""The same for a line that reports a successful request."""
+Stage = Literal["launched", "ready", "served", "stopping"]
+"""A server's progress: it has started, listens, has answered a request, or was asked to stop."""
 
 CHARACTERS_MAX: Final = 400
+"""How much of an error's text is kept."""
+
+EXAMINED_CHARACTERS_MAX: Final = 4000
+PREFIX_CHARACTERS_MAX: Final = 120
+
 PROCESSES_MAX: Final = 1000
+"""How many processes or containers of one log are told apart. This bounds the memory."""
 
-_GLOG: Final = r"\d{4,8} [\d:.]{8,} +\w+ \S+:\d+\]"
 _FORMS: Final[dict[Form, re.Pattern[str]]] = {
-    "crash": re.compile(
-        r"Fatal Python error|Caught signal (?:4|6|7|8|11)\b|Segmentation fault|[Ss]egfault "
-        r"(?:enc|at)|Bus error"
-        r"|Illegal instruction|Aborted +\(core|\bSIG(?:SEGV|ABRT|BUS)\b(?! handler)|what\(\): "
-        rf"|panicked at|\bF{_GLOG}"
-        r"|terminate called without|Assertion [`'].* failed|[Ee]xit code:? -(?:4|6|7|9|11)\b|(?:^|"
-        r"\d )Killed(?:$|  )"
-        r"|(?<= )Fatal: |double free or corruption|\b(?:free|malloc)\(\): "
-        r"(?:invalid|corrupt|double|unaligned)"
-        r"|LLVM ERROR: |corrupted size vs|(?<!Error: )\bAssertion failed"
-    ),
-    "error": re.compile(
-        rf"\bE{_GLOG}|\b(?:\w+\.[ch]:\d+ +)?UCX +(?:ERROR|FATAL)"
-        r"|\b(?:CUDA|Cuda|HIP|NCCL) error\b|(?<!\S)\S{1,40}: error: "
-        r"|\[error\] |(?<=\d )error \d+ pid\["  # spdlog, as in mori; Ascend's transfer engine
-        r"|\[E\d{3,4} [\d:.]{8,} \S+:\d+\]|(?<!\S)\S{1,200}: non-zero status: "  # torch; NVSHMEM
-        r"|(?<![^\s:\]`*])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|"
-        r"exceptions)\.\w+|StopIteration"
-        r"|(?:socket|struct)\.(?:\w*error|timeout)|httpx\.\w+Timeout|_?queue\.(?:Empty|Full))(?:: "
-        r"|:?$)"
-        r"|(?:(?<=[\]:] )|(?<![^`\"]))\w{1,80}Error\((?:\)$|['\"])"  # its repr
-    ),
-    "logged": re.compile(
-        r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?: "
-        r"  |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
-    ),
+    "crash": wordings.CRASH,
+    "error": wordings.EXCEPTION_OR_NATIVE_ERROR,
+    "logged": wordings.LOGGED_ERROR,
 }
-_LEVEL: Final = re.compile(
-    rf"\b(?:(INFO|DEBUG|TRACE|WARN|WARNING|[IW]{_GLOG}|(?<=\[)W\d{{3,4}}|\w*Warning(?=:)|"
-    r"Ignor(?:e|ing)"
-    r"|disabled(?=:))|ERROR)(?!\w)"
-)
-_FAILURE: Final = re.compile(
-    r"(?i)\b(?:failed|error[:.]|cannot (?!be)|could not |unable to |timed out|mismatch|"
-    r"conflicting|refused)"
-    r"(?![=:] ?0\b)"  # a counter
-)
-_NO_FAILURE: Final = re.compile(
-    rf"\b(?:INFO|DEBUG|TRACE|I{_GLOG})|^\s\s|\wWarning:|(?i:fall(?:ing|s)? ?back|ignor|skip|"
-    r"default|disabl|to import)"
-)
-"""A lower level, quoted code, or a line that says how the program goes on."""
+"""The forms that a line shows by itself. The first that matches counts."""
 
-_LIBRARY_WARNING: Final = re.compile(
-    r"\bW\d{3,8} [\d:.]{8,} +(?:\w+ )?\S+\.(?:cpp|cc|cu|h|hpp):\d+\]"  # Mooncake, NIXL and torch
-    r"|\b(?:UCX|NCCL) +WARN\b|\[warning\] |libibverbs: Warning|libfabric:\S{1,200}<warn>"
-)
-_USUAL_WARNING: Final = re.compile(
-    r"Using default malloc|hostname of the client socket|NUMA binding|unused env"
-)
-
-_SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most")
-_FRAME: Final = re.compile(r'File "([^"]+)", line (\d+), in (\S+)')
-_ASSERTION: Final = re.compile(r"(?:^|(?<=\s\s))assert .*")
-_SYMPTOM: Final = re.compile(
-    r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|"
-    r"ServerDisconnectedError"
-    r"|TransferEncodingError|Connection (?:closed|reset) by peer|[Ss]ee root cause above|died "
-    r"unexpectedly"
-    r"|(?i:work request flushed)|ReadTimeout|RemoteProtocolError|RuntimeError: "
-    r"cancelled|server returned error status"
-    r"|See stack trace for root cause|: "
-    r"worker died|ZMQError\W+Operation not supported|Engine process .* died"
-)
-_REJECTION: Final = re.compile(
-    r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The "
-    r"model `.*` does not exist"
-    r"|400 Bad Request|Request is disconnected|ClientDisconnect|cause=(?:bad_request|aborted|"
-    r"client_left|declined)"
-    r"|\[http_server\] Error: (?!.*KVTransferError)|room_in_use: another request had"
-)
-_ROUTINE: Final = re.compile(
-    r"Local segment descriptor not found|Found ulimit of|Ignore import error|Unable to register "
-    r"cu\w+ factory"
-    r"|\bserver_args=|non-default args: "
-    r"|obj=\w+ReqInput\(|Received request \S+ prompt|\] Dumping (?:input|scheduler)"
-    r"|ras/client_support|Could not collect"
-)
-"""What is logged at a normal start, and lines that quote settings or prompts, which may contain any
-text.
-"""
-
-_READY: Final = re.compile(r"The server is fired up|Application startup complete")
-_SERVED: Final = re.compile(
-    r"POST /\S*(?:completions|generate|responses|messages)\S* \S+ 200 OK|request "
-    r"completed.*status\W+success"
-)
-_LAUNCHED: Final = re.compile(r"\bserver_args=|non-default args: ")
-_STOPPING: Final = re.compile(
-    r"SIGTERM received|[Rr]eceived (?:signal[= ])?(?:SIGTERM|SIGINT|shutdown signal)|(?:^|[\])]:? "
-    r")KeyboardInterrupt"
-    r"|\[shutdown\] (?:EngineCore: exiting busy loop|API server: "
-    r"shutdown triggered)|Shutting down FastAPI HTTP server"
-)
 _ANNOUNCEMENTS: Final[dict[Form, re.Pattern[str]]] = {
-    "fatal": re.compile(
-        r"hit an exception|(?:EngineCore|WorkerProc) failed|encountered a fatal error"
-    ),
-    "thread": re.compile(r"Exception in thread"),
-    "survived": re.compile(
-        r"Exception ignored|Error in preprocessing prompt|freeze_gc failed|--- Logging error"
-    ),
-    "error": re.compile(
-        r"output_handler failed|Exception in ASGI application|Error in .*stream generator"
-    ),
+    "fatal": wordings.ENDS_PROCESS,
+    "thread": wordings.ENDS_THREAD,
+    "survived": wordings.ENDS_NOTHING,
+    "error": wordings.ENDS_REQUEST,
 }
 """The form of an exception, by the line that introduces its traceback."""
 
-_CHAINED: Final = re.compile(
-    r"The above exception was the direct cause|During handling of the above exception"
-)
-_PROCESS: Final = re.compile(r"\bpid=\d+(?=[,)])|\[rank\d+\]|^ *\d+: ")
-_TIME: Final = re.compile(r"(0[1-9]|1[0-2])[-/]?([0-3]\d)[ T](\d\d):(\d\d):(\d\d)")
-_DAYS_BEFORE: Final = (0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334)
+_EXCEPTION_START: Final = re.compile(r"[\w.]+(: |\(|:?$)")
+
+_TRACEBACK_END: Final = re.compile(r"[\w.]+(:(?!\d)|$)")
+"""An exception as a traceback prints it. Unlike "file.c:12", no digit follows the colon."""
+
+_DAYS_BEFORE_MONTH: Final = (0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334)
 
 
 class Error(NamedTuple):
-    """An error, without the prefixes of its line. frame: the innermost one of an exception's
-    traceback.
+    """An error, without the prefixes of its line.
+
+    frame: the innermost one of an exception's traceback, as "FILE:LINE in FUNCTION".
     """
 
     form: Form
@@ -167,7 +71,7 @@ class Error(NamedTuple):
     @property
     def is_exception(self) -> bool:
         """Whether it starts with the name of a Python exception."""
-        return re.match(r"[\w.]+(: |\(|:?$)", self.text) is not None
+        return _EXCEPTION_START.match(self.text) is not None
 
     @property
     def with_frame(self) -> str:
@@ -177,155 +81,180 @@ class Error(NamedTuple):
 
 @dataclass
 class _Traceback:
-    """What one process has printed of a traceback. form: of the exception to come. last_form: of
-    the one before.
+    """What one process has printed so far of a traceback.
+
+    * form: that of the exception to come.
+    * previous_form: that of the exception before, which a chained one inherits.
+    * frame, assertion: the latest frame, and its line of code if that is an ``assert``.
     """
 
     form: Form = "error"
-    last_form: Form = "error"
+    previous_form: Form = "error"
     frame: str = ""
     assertion: str = ""
 
+    def follow(self, line: str) -> bool:
+        """Take a line from the body of a traceback. Returns False for any other line."""
+        if wordings.CHAINED.search(line):
+            self.form = self.previous_form
+        elif "KeyboardInterrupt" in line:
+            self._reset()
+        elif frame := wordings.FRAME.search(line):
+            folder_and_file = "/".join(frame["file"].split("/")[-2:])
+            self.frame = f"{folder_and_file}:{frame['line']} in {frame['function']}"
+            self.assertion = ""
+        elif assertion := wordings.ASSERTION.search(line):
+            self.assertion = assertion[0]
+        else:
+            return is_source(line)
+        return True
+
     def end(self, text: str) -> Error:
+        """Take the last line of a traceback, and return its exception."""
         if text == "AssertionError" and self.assertion:
             text += f": {self.assertion}"
         error = Error(self.form, text, printable(self.frame))
-        self.last_form, self.form, self.frame, self.assertion = self.form, "error", "", ""
+        self._reset()
         return error
+
+    def _reset(self) -> None:
+        self.previous_form = self.form
+        self.form = "error"
+        self.frame = ""
+        self.assertion = ""
 
 
 class Scanner:
-    """Follows the lines of one log. time_s: the latest time that it has shown, within the year; 0
-    before the first.
+    """Follows the lines of one log.
 
-    has_time: whether the last line has a time.
+    * time_s: the latest time that the log has shown, in seconds within the year; 0 before the
+      first.
+    * has_time: whether the latest line has a time.
     """
 
     def __init__(self) -> None:
-        self.time_s, self.has_time = 0, False
+        self.time_s = 0
+        self.has_time = False
         self._tracebacks: dict[str, _Traceback] = {}
 
     def error_in(self, line: str) -> Error | None:
-        """The error that a line reports, if any."""
-        line = line[: 10 * CHARACTERS_MAX].rstrip()
+        """Take the next line, and return the error that it reports, if any."""
+        line = line[:EXAMINED_CHARACTERS_MAX].rstrip()
         self.read_time(line)
         if is_tolerated(line):
-            return _warning(line)
+            return _warning_in(line)
         traceback = self._traceback_of(line)
-        announced = next(
-            (form for form, regex in _ANNOUNCEMENTS.items() if regex.search(line)), None
-        )
-        traceback.form = announced or traceback.form
-        if _CHAINED.search(line):
-            traceback.form = traceback.last_form
-        elif "KeyboardInterrupt" in line:
-            traceback.end("")
-        elif frame := _FRAME.search(line):
-            traceback.frame, traceback.assertion = (
-                f"{'/'.join(frame[1].split('/')[-2:])}:{frame[2]} in {frame[3]}",
-                "",
-            )
-        elif assertion := _ASSERTION.search(line):
-            traceback.assertion = assertion[0]
-        elif not is_source(line):
-            for form, regex in _FORMS.items():
-                if found := regex.search(line):
-                    if form == "logged" and announced:
-                        form = "survived" if announced == "survived" else "notice"
-                    return _error(form, line, found.start(), traceback)
-            return None if announced else _warning(line)
-        return None
+        announced = _announced_form(line)
+        if announced is not None:
+            traceback.form = announced
+        if traceback.follow(line):
+            return None
+        for form, regex in _FORMS.items():
+            found = regex.search(line)
+            if found is None:
+                continue
+            text = line[found.start() :]
+            if form == "error" and _TRACEBACK_END.match(text):
+                error = traceback.end(text)
+            elif form == "logged" and announced is not None:
+                error = Error("survived" if announced == "survived" else "notice", text)
+            else:
+                error = Error(form, text)
+            return Error(_final_form(error, line), printable(error.text), error.frame)
+        return None if announced else _warning_in(line)
 
     def read_time(self, line: str) -> None:
         """Take the time from a line, if it has one."""
-        time = _TIME.search(line, 0, CHARACTERS_MAX)
+        time = wordings.TIME.search(line, 0, CHARACTERS_MAX)
         self.has_time = time is not None
         if time is not None:
             month, day, hour, minute, second = map(int, time.groups())
-            self.time_s = (
-                ((_DAYS_BEFORE[month - 1] + day) * 24 + hour) * 60 + minute
-            ) * 60 + second
+            days = _DAYS_BEFORE_MONTH[month - 1] + day
+            self.time_s = days * 86_400 + hour * 3600 + minute * 60 + second
 
     def _traceback_of(self, line: str) -> _Traceback:
-        """Ranks print their tracebacks at the same time, so each prefix has its own."""
+        """Return the traceback of a line's process. Ranks print theirs at the same time."""
         if len(self._tracebacks) > PROCESSES_MAX:
             self._tracebacks.clear()
-        return self._tracebacks.setdefault("".join(_PROCESS.findall(line, 0, 120)), _Traceback())
+        process = "".join(wordings.PROCESS.findall(line, 0, PREFIX_CHARACTERS_MAX))
+        return self._tracebacks.setdefault(process, _Traceback())
 
 
-def _error(form: Form, line: str, start: int, traceback: _Traceback) -> Error:
-    text = line[start:]
-    is_exception = form == "error" and re.match(r"[\w.]+(:(?!\d)|$)", text)
-    form, text, frame = traceback.end(text) if is_exception else (form, text, "")
-    if form in ("error", "logged") and _REJECTION.search(line):
-        form = "survived"
-    return Error(
-        "symptom" if form != "survived" and _SYMPTOM.search(text) else form, printable(text), frame
-    )
+def _announced_form(line: str) -> Form | None:
+    for form, regex in _ANNOUNCEMENTS.items():
+        if regex.search(line):
+            return form
+    return None
 
 
-def _warning(line: str) -> Error | None:
-    is_failure = _FAILURE.search(line) and not (_NO_FAILURE.search(line) or _REJECTION.search(line))
-    return Error("warning", printable(line)) if is_failure else None
+def _final_form(error: Error, line: str) -> Form:
+    """Lower the form of an error whose text shows that a client or another process is the cause."""
+    if error.form == "survived":
+        return "survived"
+    if error.form in ("error", "logged") and wordings.REJECTION.search(line):
+        return "survived"
+    return "symptom" if wordings.SYMPTOM.search(error.text) else error.form
+
+
+def _warning_in(line: str) -> Error | None:
+    """Return the failure that a line below the level ERROR reports, if any."""
+    if not wordings.FAILURE.search(line):
+        return None
+    if wordings.NO_FAILURE.search(line) or wordings.REJECTION.search(line):
+        return None
+    return Error("warning", printable(line))
 
 
 def library_warning(line: str) -> Error | None:
     """Return the warning of a native library in a line, unless healthy servers usually log it."""
-    found = _LIBRARY_WARNING.search(line)
-    if found is None or _USUAL_WARNING.search(line):
+    found = wordings.LIBRARY_WARNING.search(line)
+    if found is None or wordings.USUAL_LIBRARY_WARNING.search(line):
         return None
     return Error("warning", printable(line[found.start() :]))
 
 
-def stage_in(line: str) -> Literal["launched", "ready", "served", "stopping", ""]:
-    """What a line says of the server's progress. stopping: it was asked to shut down."""
-    if _LAUNCHED.search(line):
+def stage_in(line: str) -> Stage | None:
+    """Return what a line reports of the server's progress, if anything."""
+    if wordings.LAUNCHED.search(line):
         return "launched"
-    if is_routine(line):
-        return ""
-    return (
-        "served"
-        if _SERVED.search(line)
-        else "ready"
-        if _READY.search(line)
-        else "stopping"
-        if _STOPPING.search(line)
-        else ""
-    )
+    if is_routine(line):  # It may quote a prompt that looks like any of the following.
+        return None
+    if wordings.SERVED.search(line):
+        return "served"
+    if wordings.READY.search(line):
+        return "ready"
+    if wordings.STOPPING.search(line):
+        return "stopping"
+    return None
 
 
 def is_chatter(line: str) -> bool:
-    """Whether a line reports no failure, whatever its numbers are, and no other line can be wrapped
-    in it.
-    """
-    if library_warning(line):
+    """Return whether a line reports nothing, and neither would one with other numbers in it."""
+    if library_warning(line) or not is_tolerated(line):
         return False
-    is_low = is_tolerated(line) and _warning(line.replace("0", "1")) is None
-    return (
-        is_low
-        and not re.search(r'\{\s*"|\r.|most recent call|::subprocess:', line)
-        and not stage_in(line)
-    )
+    # "failed=0" reports no failure, but "failed=1" does.
+    may_report_failure = _warning_in(line.replace("0", "1")) is not None
+    return not (may_report_failure or wordings.WRAPPED_LINES.search(line) or stage_in(line))
 
 
 def is_routine(line: str) -> bool:
-    """Whether a line only looks like an error."""
-    return _ROUTINE.search(line) is not None
+    """Return whether a line only looks like an error."""
+    return wordings.ROUTINE.search(line) is not None
 
 
 def is_source(line: str) -> bool:
-    """Whether a line quotes code, as in a traceback, and so reports nothing itself."""
-    return _SOURCE.search(line) is not None
+    """Return whether a line quotes code, as in a traceback, and so reports nothing itself."""
+    return wordings.QUOTED_SOURCE.search(line) is not None
 
 
 def is_tolerated(line: str) -> bool:
-    """Whether the program that wrote a line has given it a level below ERROR."""
-    found = _LEVEL.search(line)
-    if found is None or found[1] is None or "event=failed" in line:
+    """Return whether the program that wrote a line has given it a level below ERROR."""
+    level = wordings.LEVEL.search(line)
+    if level is None or level["low"] is None or wordings.OWN_FAILURE in line:
         return False
-    return not re.search("Error|Exception| error", line[: found.start()])
+    return not wordings.ERROR_WORD.search(line, 0, level.start())
 
 
 def printable(text: str) -> str:
-    """The start of a text, without control characters."""
+    """Return the start of a text, without control characters."""
     return "".join(filter(str.isprintable, text[:CHARACTERS_MAX])).strip()

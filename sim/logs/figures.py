@@ -24,7 +24,10 @@ _FIGURES: Final = {
         re.compile(rf"{_SIZE} (?:is )?free"),
     ),
 }
-"""By cause, the requested amount and the available one. Each captures a number and its unit."""
+"""By cause, the requested amount and the available one.
+
+Each captures a number and its unit, which is empty for a count of tokens.
+"""
 
 
 class Figures:

@@ -1,44 +1,64 @@
-"""The errors of one server's log in order, and which of them the server has survived."""
+"""The errors of one server's log, and which of them the server has survived.
+
+Healthy servers log errors too, so the first error of a log is often not the one that matters. An
+error is dismissed in two ways:
+
+* For good, while the log is read: it moves to the form "survived". That happens if the server
+  becomes ready in spite of it, or if the next failure comes only much later.
+* Provisionally, after each file (``Log.review``): it is *outlived* if the server has answered a
+  request since. A failed transfer in another file can revoke that.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final
 
-from kvpoll.sim.logs.errors import Error, Form, Scanner
+from kvpoll.sim.logs import wordings
+from kvpoll.sim.logs.errors import Error, Form, Scanner, Stage
 from kvpoll.sim.logs.figures import Figures
 from kvpoll.sim.logs.messages import known_messages
 from kvpoll.spec.causes import Cause
 
 ERRORS_MAX: Final = 4
-"""How many different errors of each form are kept for one log."""
+"""How many different errors of each form are kept for one log. Known messages are always kept."""
 
 TRACEBACK_LINES: Final = 200
+"""Lines that are this close may belong to one report of a failure."""
+
 QUIET_S: Final = 900
-"""An error that has not recurred for this long explains no later failure. The engines' timeouts are
-shorter.
+"""An error that has not recurred for this long explains no later failure.
+
+The engines' timeouts are shorter.
 """
 
 SHUTDOWN_S: Final = 120
 """A server that still logs so long after it was asked to stop has not stopped."""
 
 DEADLY: Final[tuple[Form, ...]] = ("crash", "fatal")
+"""The forms of the errors that end a process."""
+
 REAL: Final[tuple[Form, ...]] = (*DEADLY, "thread", "error")
+"""The forms of the errors that can be the cause of a failure."""
+
+_NEVER_OUTLIVED: Final[tuple[Form, ...]] = (*DEADLY, "thread", "survived")
 
 
 @dataclass(eq=False)
 class Sighting:
-    """The first occurrence of an error. names: the known messages in its line. time_s: see
-    ``Scanner``.
+    """The first occurrence of an error in a log.
 
-    last_line: of its last occurrence. until_s: the first time that the log shows from there on, or
-        0.
-    has_consequence: a transfer or a process has failed soon after it. is_outlived: see
-        ``Log.review``.
-    precedes_restart: its process never worked again, so a later success is another's.
-    warnings: the warnings of native libraries that came shortly before it.
+    * time_s: the latest time that the log had shown by then; see ``Scanner``.
+    * names: the known messages in its line.
+    * last_line: the line of its last occurrence.
+    * until_s: the first time that the log shows from that line on, or 0.
+    * has_consequence: a transfer or a process has failed soon after it.
+    * is_outlived: see ``Log.review``.
+    * precedes_restart: its process never worked again, so a later success is another's.
+    * warnings: the warnings of native libraries that came shortly before it.
     """
 
     error: Error
@@ -61,208 +81,243 @@ class Sighting:
     @property
     def causes(self) -> list[Cause]:
         """The set-up faults that it names."""
-        return [cause for name in self.names if (cause := known_messages()[name].cause)]
+        messages = [known_messages()[name] for name in self.names]
+        return [message.cause for message in messages if message.cause]
 
     @property
     def is_per_request(self) -> bool:
         """Whether it has failed only its own request."""
-        return self.error.form == "error" and any(each.is_per_request for each in self.causes)
+        return self.error.form == "error" and any(cause.is_per_request for cause in self.causes)
 
     @property
     def is_conclusive(self) -> bool:
         """Whether it is a set-up fault or the end of a process, which accounts for what follows."""
-        return any(not each.is_symptom for each in self.causes) or self.error.form in DEADLY
+        return self.error.form in DEADLY or any(not cause.is_symptom for cause in self.causes)
 
 
 @dataclass(eq=False)
 class Log:
-    """One server's lines while they are read. container: its prefix, in a file that several share.
+    """The lines of one server, while they are read.
 
-    seen: its first errors by form, and by their text without numbers. ready_line: where its startup
-    has ended.
-    served_line: its last successful request. failed_line: its last failed transfer before any
-    crash. stopping_s: when it was asked to shut down.
+    * name: its file, or "" for pasted text.
+    * container: its prefix, in a file that several servers share.
+    * ready_line: where its startup has ended.
+    * served_line: its last successful request.
+    * failed_line: its last failed transfer before any crash.
+    * stopping_s: when it was asked to shut down, if it is doing so.
     """
 
     name: str
     container: str = ""
     scanner: Scanner = field(default_factory=Scanner)
-    seen: dict[Form, dict[str, Sighting]] = field(default_factory=dict)
+    figures: Figures = field(default_factory=Figures)
     ready_line: int | None = None
     served_line: int = 0
     failed_line: int = 0
     stopping_s: int | None = None
-    figures: Figures = field(default_factory=Figures)
-    _warnings: dict[str, Sighting] = field(default_factory=dict)
+    # By form, and then by what all occurrences of one error have in common.
+    _sightings: dict[Form, dict[str, Sighting]] = field(default_factory=dict)
+    _library_warnings: dict[str, Sighting] = field(default_factory=dict)
     _undated: set[Sighting] = field(default_factory=set)
-
-    def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
-        """Keep an error, or note that it has recurred."""
-        key = " ".join(names) or _without_numbers(error.text)
-        own = self.seen.setdefault(error.form, {})
-        if key not in own and len(own) >= ERRORS_MAX and error.form not in (*DEADLY, "survived"):
-            last_key, last = next(reversed(own.items()))
-            # the new one may be the end of the server
-            if not last.names and last.last_line < self.served_line:
-                del own[last_key]
-        if key in own or names or len(own) < ERRORS_MAX:
-            if key not in own:
-                own[key] = Sighting(error, self, line, self.scanner.time_s, names)
-                own[key].warnings = self.warnings_before(line)
-            seen = own[key]
-            seen.last_line, seen.until_s = line, 0
-            self._undated.add(seen)
-
-    def add_library_warning(self, warning: Error, line: int) -> None:
-        """Keep a native library's warning in case a failure follows. Only the latest few stay."""
-        key = _without_numbers(warning.text)
-        self._warnings.pop(key, None)
-        self._warnings[key] = Sighting(warning, self, line, self.scanner.time_s, names=())
-        if len(self._warnings) > ERRORS_MAX:
-            del self._warnings[next(iter(self._warnings))]
-
-    def warnings_before(self, line: int) -> tuple[Sighting, ...]:
-        """Return the libraries' warnings that are close to the current line, in lines or
-        in time.
-        """
-
-        def is_recent(warning: Sighting) -> bool:
-            if line - warning.line <= TRACEBACK_LINES:
-                return True
-            return warning.time_s > 0 and self.scanner.time_s - warning.time_s <= QUIET_S
-
-        return tuple(filter(is_recent, self._warnings.values()))
-
-    def note_time(self) -> None:
-        """Date the errors since the previous line with a time. Tracebacks and UCX's lines have none
-        of their own.
-        """
-        while self.scanner.has_time and self._undated:
-            self._undated.pop().until_s = self.scanner.time_s
-
-    def reached(self, stage: str, line: int) -> list[Sighting]:
-        """Take the result of ``stage_in``. Returns the errors that this sets aside."""
-        if stage == "served":
-            self.served_line = line
-        elif stage == "stopping":
-            self.stopping_s = None if self.errors(*DEADLY) else self.scanner.time_s
-        elif stage:
-            self.stopping_s = None
-        if stage == "launched" and self.worked_line:
-            self._restarted()
-        return self.started(line) if stage == "ready" and self.ready_line is None else []
-
-    def _restarted(self) -> None:
-        """Mark the exceptions that may have ended the previous process. Every start repeats those
-        of the first one.
-        """
-        usual = self.seen.get("survived", {})
-        for key, each in self.seen.get("error", {}).items():
-            each.precedes_restart |= (
-                bool(each.error.frame) and each.line > self.worked_line and key not in usual
-            )
-
-    def is_of_shutdown(self, error: Error) -> bool:
-        """Whether an error is a usual part of a shutdown. A failed startup stops its processes
-        before it reports.
-        """
-        if self.stopping_s is None or 0 < self.stopping_s < self.scanner.time_s - SHUTDOWN_S:
-            return False
-        if error.form in DEADLY:
-            return re.search(r"Killed|code:? -9", error.text) is not None
-        return error.form not in REAL or self.worked_line > 0
 
     @property
     def worked_line(self) -> int:
         """The last line that shows a working server, or 0."""
         return max(self.ready_line or 0, self.served_line)
 
-    def review(self, has_transfer_failed: bool) -> list[Sighting]:
-        """Set aside the errors after which the server has worked, and return them.
-
-        A server with a broken transport also starts and answers, so none is set aside if a transfer
-        has failed.
-        """
-        crash = next((each.line for each in self.errors(*DEADLY)), None)
-        until = self.served_line
-        if crash is not None:
-            ready = self.ready_line or 0
-            until = max(min(until, crash - TRACEBACK_LINES), ready if ready < crash else 0)
-        lesser = [
-            each
-            for form, own in self.seen.items()
-            if form not in (*DEADLY, "thread", "survived")
-            for each in own.values()
-        ]
-        for each in lesser:
-            each.is_outlived = (
-                not (has_transfer_failed or each.precedes_restart) and each.last_line < until
-            )
-        return [each for each in lesser if each.is_outlived]
-
-    def started(self, line: int) -> list[Sighting]:
-        """Set aside the unknown errors and failed imports in spite of which the server is ready.
-        Returns them.
-        """
-        self.ready_line = line
-        self.seen.pop("warning", None)
-        if self.errors(*DEADLY, "thread"):
-            return []
-        for each in self.seen.pop("logged", {}).values():
-            self.add(each.error._replace(form="survived"), each.line, each.names)
-        return self._set_aside(
-            lambda each: not each.names or any(cause.kind == "build" for cause in each.causes)
-        )
-
-    def failed(self, line: int, is_deadly: bool, is_transfer: bool) -> list[Sighting]:
-        """Set aside the errors that ended long before a failure at this line. Returns them.
-
-        is_deadly, is_transfer: what has failed is the process, or a transfer. Any recent error then
-        stays for good.
-        """
-
-        def is_old(each: Sighting) -> bool:
-            if each.has_consequence:
-                return False
-            if each.is_per_request:
-                return is_deadly and each.last_line < line - TRACEBACK_LINES
-            # Lines count too, because the libraries in one log may use different time zones.
-            is_far = (
-                0 < each.until_s < self.scanner.time_s - QUIET_S
-                and each.last_line < line - TRACEBACK_LINES
-            )
-            return is_far and (not each.names or (is_deadly and not each.is_conclusive))
-
-        survived = self._set_aside(is_old)
-        for each in self.seen.get("error", {}).values():
-            each.has_consequence |= is_deadly or (is_transfer and not each.names)
-        return survived
-
-    def _set_aside(self, is_survived: Callable[[Sighting], bool]) -> list[Sighting]:
-        errors = self.seen.get("error", {})
-        survived = [errors.pop(key) for key in list(errors) if is_survived(errors[key])]
-        for each in survived:
-            self.add(each.error._replace(form="survived"), each.line, each.names)
-        return survived
-
     def place(self, line: int) -> str:
-        """FILE:LINE, or "" for pasted text."""
-        return self.name and f"{self.name}:{line}"
+        """Return FILE:LINE, or "" for pasted text."""
+        return f"{self.name}:{line}" if self.name else ""
 
     def errors(self, *forms: Form) -> list[Sighting]:
-        """The errors of these forms, in order."""
-        found = [
-            each
-            for form in forms
-            for each in self.seen.get(form, {}).values()
-            if not each.is_outlived
-        ]
+        """Return the errors of these forms, by line. An outlived one counts as "survived"."""
+        errors = []
+        for form in forms:
+            errors += [seen for seen in self._of_form(form).values() if not seen.is_outlived]
         if "survived" in forms:
-            found += [
-                each for own in self.seen.values() for each in own.values() if each.is_outlived
-            ]
-        return sorted(found, key=lambda each: each.line)
+            for sightings in self._sightings.values():
+                errors += [seen for seen in sightings.values() if seen.is_outlived]
+        return sorted(errors, key=attrgetter("line"))
+
+    def _of_form(self, form: Form) -> dict[str, Sighting]:
+        return self._sightings.get(form, {})
+
+    # -- errors and warnings
+
+    def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
+        """Keep an error if there is room, or note that it has recurred."""
+        key = " ".join(names) or _without_numbers(error.text)
+        sightings = self._sightings.setdefault(error.form, {})
+        if key not in sightings:
+            if len(sightings) >= ERRORS_MAX and error.form not in (*DEADLY, "survived"):
+                self._evict_newest_if_outlived(sightings)
+            if len(sightings) >= ERRORS_MAX and not names:
+                return
+            sightings[key] = Sighting(
+                error, self, line, self.scanner.time_s, names, warnings=self.warnings_before(line)
+            )
+        seen = sightings[key]
+        seen.last_line = line
+        seen.until_s = 0
+        self._undated.add(seen)
+
+    def _evict_newest_if_outlived(self, sightings: dict[str, Sighting]) -> None:
+        """Make room for a new error, which may be the one that ends the server."""
+        key, newest = next(reversed(sightings.items()))
+        if not newest.names and newest.last_line < self.served_line:
+            del sightings[key]
+
+    def add_survived(self, error: Error, line: int, names: tuple[str, ...] = ()) -> None:
+        """Keep an error as one that the server has survived."""
+        self.add(error._replace(form="survived"), line, names)
+
+    def add_library_warning(self, warning: Error, line: int) -> None:
+        """Keep a native library's warning in case a failure follows. Only the latest few stay."""
+        warnings = self._library_warnings
+        key = _without_numbers(warning.text)
+        warnings.pop(key, None)  # A repeated one moves to the end.
+        warnings[key] = Sighting(warning, self, line, self.scanner.time_s, names=())
+        if len(warnings) > ERRORS_MAX:
+            del warnings[next(iter(warnings))]
+
+    def warnings_before(self, line: int) -> tuple[Sighting, ...]:
+        """Return the libraries' warnings that are close to the current line, in lines or time."""
+
+        def is_recent(warning: Sighting) -> bool:
+            if line - warning.line <= TRACEBACK_LINES:
+                return True
+            return warning.time_s > 0 and self.scanner.time_s - warning.time_s <= QUIET_S
+
+        return tuple(filter(is_recent, self._library_warnings.values()))
+
+    def date_errors(self) -> None:
+        """If the latest line has a time, date the errors before it that have none.
+
+        Tracebacks and the lines of UCX have no time of their own.
+        """
+        if self.scanner.has_time:
+            for seen in self._undated:
+                seen.until_s = self.scanner.time_s
+            self._undated.clear()
+
+    # -- the server's progress
+
+    def reach(self, stage: Stage | None, line: int) -> list[Sighting]:
+        """Take the stage that a line reports. Returns the errors that this dismisses."""
+        match stage:
+            case "served":
+                self.served_line = line
+            case "stopping":
+                # After a crash, what follows is no orderly shutdown.
+                self.stopping_s = None if self.errors(*DEADLY) else self.scanner.time_s
+            case "launched":
+                self.stopping_s = None
+                if self.worked_line:
+                    self._mark_restart()
+            case "ready":
+                self.stopping_s = None
+                if self.ready_line is None:
+                    return self._become_ready(line)
+        return []
+
+    def _mark_restart(self) -> None:
+        """Mark the exceptions that may have ended the previous process."""
+        # Every start repeats the errors that the first one has survived.
+        usual = self._of_form("survived")
+        for key, seen in self._of_form("error").items():
+            if seen.error.frame and seen.line > self.worked_line and key not in usual:
+                seen.precedes_restart = True
+
+    def _become_ready(self, line: int) -> list[Sighting]:
+        """Dismiss the unknown errors and failed imports of a startup that has succeeded."""
+        self.ready_line = line
+        self._sightings.pop("warning", None)
+        if self.errors(*DEADLY, "thread"):
+            return []
+        for seen in self._sightings.pop("logged", {}).values():
+            self.add_survived(seen.error, seen.line, seen.names)
+
+        def is_harmless(seen: Sighting) -> bool:
+            return not seen.names or any(cause.kind == "build" for cause in seen.causes)
+
+        return self._dismiss(is_harmless)
+
+    def is_of_shutdown(self, error: Error) -> bool:
+        """Return whether an error is a usual part of a shutdown that is under way."""
+        if self.stopping_s is None:
+            return False
+        has_kept_running = 0 < self.stopping_s < self.scanner.time_s - SHUTDOWN_S
+        if has_kept_running:
+            return False
+        if error.form in DEADLY:
+            return wordings.SIGKILL.search(error.text) is not None
+        # A failed startup stops its processes first, and reports its reason only then.
+        return error.form not in REAL or self.worked_line > 0
+
+    # -- dismissing errors
+
+    def note_failure(self, line: int, *, ends_process: bool, is_transfer: bool) -> list[Sighting]:
+        """Dismiss the errors that ended long before a failure at this line, and return them.
+
+        If the process or a transfer has failed, the recent errors can no longer be dismissed so.
+        """
+
+        def is_unrelated(seen: Sighting) -> bool:
+            # Lines count beside time, because the libraries in one log may use different zones.
+            if seen.has_consequence or seen.last_line >= line - TRACEBACK_LINES:
+                return False
+            if seen.is_per_request:
+                return ends_process
+            is_long_ago = 0 < seen.until_s < self.scanner.time_s - QUIET_S
+            if not is_long_ago:
+                return False
+            return not seen.names or (ends_process and not seen.is_conclusive)
+
+        dismissed = self._dismiss(is_unrelated)
+        for seen in self._of_form("error").values():
+            if ends_process or (is_transfer and not seen.names):
+                seen.has_consequence = True
+        return dismissed
+
+    def _dismiss(self, is_harmless: Callable[[Sighting], bool]) -> list[Sighting]:
+        """Move these errors from the form "error" to "survived", and return them."""
+        errors = self._of_form("error")
+        keys = [key for key, seen in errors.items() if is_harmless(seen)]
+        dismissed = [errors.pop(key) for key in keys]
+        for seen in dismissed:
+            self.add_survived(seen.error, seen.line, seen.names)
+        return dismissed
+
+    def review(self, has_transfer_failed: bool) -> list[Sighting]:
+        """Decide anew which errors the server has outlived, and return them.
+
+        A server with a broken transport also starts and answers, so if a transfer has failed, no
+        error counts as outlived.
+        """
+        healthy_line = self._last_healthy_line()
+        outlived = []
+        for form, sightings in self._sightings.items():
+            if form in _NEVER_OUTLIVED:
+                continue
+            for seen in sightings.values():
+                has_worked_since = seen.last_line < healthy_line and not seen.precedes_restart
+                seen.is_outlived = has_worked_since and not has_transfer_failed
+                if seen.is_outlived:
+                    outlived.append(seen)
+        return outlived
+
+    def _last_healthy_line(self) -> int:
+        """Return the line up to which the server has proved to be working."""
+        crashes = self.errors(*DEADLY)
+        if not crashes:
+            return self.served_line
+        # Requests still succeed while a crash is being reported, and again after a restart.
+        crash_line = crashes[0].line
+        served_before = min(self.served_line, crash_line - TRACEBACK_LINES)
+        was_ready_before = self.ready_line is not None and self.ready_line < crash_line
+        return max(served_before, (self.ready_line or 0) if was_ready_before else 0)
 
 
 def _without_numbers(text: str) -> str:
+    """Remove white space and each word with a digit, such as a time, a port or a request's id."""
     return re.sub(r"\w*\d\w*|\s", "", text)

@@ -1,22 +1,25 @@
-"""The transfer errors that stock SGLang and vLLM log, read from ``messages.toml`` and
-``spec/causes.toml``.
-"""
+"""The known transfer errors of SGLang and vLLM, from ``messages.toml`` and ``spec/causes.toml``."""
 
 from __future__ import annotations
 
 import functools
+import itertools
 import re
 import tomllib
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.causes import GAP as GAP
 from kvpoll.spec.causes import Cause, known_causes, regex_of
 
+_NEVER_ESCAPED: Final = re.compile(r"[\w .:,()-]+")
+"""A run of characters that look the same in every log format, also inside JSON."""
+
 
 class LogMessage(NamedTuple):
-    """One kind of error. ``messages.toml`` describes the fields. cause: the set-up fault that it
-    stands for.
+    """One kind of error. ``messages.toml`` describes the fields.
+
+    cause: the set-up fault that it stands for, if it is from ``spec/causes.toml``.
     """
 
     name: str
@@ -35,70 +38,82 @@ class LogMessage(NamedTuple):
     @property
     def is_error(self) -> bool:
         """Whether it says what has gone wrong, so that it can be the first error of a log."""
-        return bool(self.cause) or not (
-            self.is_general or self.is_normal or self.is_symptom or self.has_traceback
-        )
+        if self.cause:
+            return True
+        return not (self.is_general or self.is_normal or self.is_symptom or self.has_traceback)
 
 
 class Pattern(NamedTuple):
-    """One text of a message. anchor: its longest part that no log format escapes, in lower case.
+    """One of the texts of a message.
 
-    parts: all such parts, the longest first.
+    * parts: its literal parts that no log format escapes, in lower case, the longest first.
+    * is_hint: the text only suggests the message's set-up fault.
     """
 
-    anchor: str
-    regex: re.Pattern[str]
     message: LogMessage
-    is_hint: bool = False
-    parts: tuple[str, ...] = ()
+    regex: re.Pattern[str]
+    parts: tuple[str, ...]
+    is_hint: bool
+
+    @property
+    def anchor(self) -> str:
+        """The longest part. Looking for it rules out most lines faster than the regex does."""
+        return self.parts[0]
 
 
 @functools.cache
 def known_messages() -> dict[str, LogMessage]:
-    """All messages by name."""
-    engines = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    found = {
-        name: LogMessage(name, engine, **entry)
-        for engine, own in engines.items()
-        for name, entry in own.items()
-    }
+    """Return all messages, by name."""
+    messages = {}
+    for engine, entries in _read("messages.toml").items():
+        for name, entry in entries.items():
+            messages[name] = LogMessage(name, engine, **entry)
     for name, cause in known_causes().items():
-        texts = [text for own in (*cause.texts.values(), *cause.hints.values()) for text in own]
-        found[name] = LogMessage(
-            name,
-            ", ".join({**cause.texts, **cause.hints}),
-            texts,
-            cause.means,
-            cause.check,
-            cause.is_general,
+        # A cause lists its texts and its hints by the program that logs them.
+        programs = {**cause.texts, **cause.hints}
+        messages[name] = LogMessage(
+            name=name,
+            engine=", ".join(programs),
+            texts=list(itertools.chain(*cause.texts.values(), *cause.hints.values())),
+            means=cause.means,
+            look_at=cause.check,
+            is_general=cause.is_general,
             cause=cause,
         )
-    return found
+    return messages
 
 
 @functools.cache
 def patterns() -> list[Pattern]:
-    """The texts of all messages."""
-    hints = {
-        text for cause in known_causes().values() for own in cause.hints.values() for text in own
-    }
-    return [
-        Pattern(parts[0], regex_of(text), message, text in hints, tuple(parts))
-        for message in known_messages().values()
-        for text in message.texts
-        if (parts := sorted(re.findall(r"[\w .:,()-]+", text.lower()), key=len, reverse=True))
-    ]
+    """Return the texts of all messages."""
+    hints: set[str] = set()
+    for cause in known_causes().values():
+        hints.update(*cause.hints.values())
+    all_patterns = []
+    for message in known_messages().values():
+        for text in message.texts:
+            parts = sorted(_NEVER_ESCAPED.findall(text.lower()), key=len, reverse=True)
+            if parts:
+                all_patterns.append(Pattern(message, regex_of(text), tuple(parts), text in hints))
+    return all_patterns
 
 
 @functools.cache
 def families() -> dict[str, re.Pattern[str]]:
-    """The wordings of ``families.toml``, by the name of their message."""
-    table = tomllib.loads(Path(__file__).with_name("families.toml").read_text(encoding="utf-8"))
-    return {name: re.compile("|".join(regexes), re.IGNORECASE) for name, regexes in table.items()}
+    """Return the wordings of ``families.toml``, by the name of their message."""
+    return {
+        name: re.compile("|".join(regexes), re.IGNORECASE)
+        for name, regexes in _read("families.toml").items()
+    }
 
 
 def family_of(text: str) -> LogMessage | None:
-    """The general message that the wording of an unknown error suggests."""
-    return next(
-        (known_messages()[name] for name, regex in families().items() if regex.search(text)), None
-    )
+    """Return the general message that the wording of an unknown error suggests, if any."""
+    for name, regex in families().items():
+        if regex.search(text):
+            return known_messages()[name]
+    return None
+
+
+def _read(file_name: str) -> dict[str, Any]:
+    return tomllib.loads(Path(__file__).with_name(file_name).read_text(encoding="utf-8"))

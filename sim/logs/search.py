@@ -1,10 +1,14 @@
-"""Finds the few lines of a log that matter. Most lines repeat with other numbers, so each shape is
-searched once.
+"""Finds the few lines of a log that matter.
+
+Most lines repeat with other numbers and ids. A line's *shape* is its text without decimal and
+hexadecimal digits, and each shape is searched only once. The work is done on whole blocks of bytes
+where possible, because a Python loop over a gigabyte of lines would take minutes.
 """
 
 from __future__ import annotations
 
 import re
+import string
 from collections.abc import Callable, Collection
 from typing import Final
 
@@ -12,44 +16,38 @@ Anchor = tuple[str, ...]
 """Lower-case texts that a line must all contain. The first is the longest."""
 
 COLOUR: Final = re.compile(
-    rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]|\[\d\d?m(?![s\]])"
+    # The escape character as it is, as JSON or Python quote it, or as syslog or a pager show it.
+    rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]"
+    # Or it was lost in copying. That code must not be mistaken for a duration, such as [5ms].
+    rb"|\[\d\d?m(?![s\]])"
 )
-DIGITS: Final = b"0123456789"
-SHAPE_BYTES_MAX: Final = 1 << 24
-"""The shapes are forgotten when they take more memory."""
 
+DIGITS: Final = string.digits.encode()
+HEX_DIGITS: Final = DIGITS + b"abcdef"
+
+SHAPE_BYTES_MAX: Final = 1 << 24
+"""The known shapes are forgotten when they take more memory."""
+
+_COLOUR_STARTS: Final = (b"\x1b", b"\\", b"#033", b"^")
+_BARE_COLOUR: Final = re.compile(rb"\[\d\d?m")
 _PROMPT: Final = re.compile(rb"Received request \S+ prompt|obj=\w+ReqInput\(")
-_LETTERS: Final = bytes(
-    each if each in range(ord("a"), ord("z") + 1) else ord(" ") for each in range(256)
+
+_ONLY_LETTERS: Final = bytes(
+    byte if chr(byte) in string.ascii_lowercase else ord(" ") for byte in range(256)
 )
+"""A table for ``bytes.translate`` that turns everything but a to z into spaces."""
 
 
 def plain(text: bytes) -> bytes:
-    """A text without colour codes and no-break spaces."""
-    if any(each in text for each in (b"\x1b", b"\\", b"#033", b"^")) or re.search(
-        rb"\[\d\d?m", text
-    ):
+    """Return a text without colour codes and no-break spaces."""
+    # These tests are much faster than the substitution.
+    if any(start in text for start in _COLOUR_STARTS) or _BARE_COLOUR.search(text):
         text = COLOUR.sub(b"", text)
     return text if text.isascii() else text.replace("\N{NO-BREAK SPACE}".encode(), b" ")
 
 
-def _without_prompt(line: bytes) -> bytes:
-    """Each logged prompt would be a new shape, and reports nothing. It stays if other lines may be
-    wrapped with it.
-    """
-    found = _PROMPT.search(line)
-    if (
-        found is None
-        or b"{" in line[: found.start()]
-        or b"\r" in line[:-1]
-        or b"most recent call" in line
-    ):
-        return line
-    return line[: found.end()]
-
-
 class Search:
-    """Searches one log. A line's shape is its text without decimal and hexadecimal digits.
+    """Searches one log for lines with anchors. Digits are ignored, in the anchors too.
 
     relevant: given the first line of a shape and its anchors, returns those that matter.
     """
@@ -58,50 +56,68 @@ class Search:
         self, anchors: Collection[Anchor], relevant: Callable[[str, list[Anchor]], list[Anchor]]
     ) -> None:
         self._relevant = relevant
-        self._parts = {
-            each: [part.encode().translate(None, DIGITS) for part in each] for each in anchors
-        }
-        self._words = {
-            each: max(parts[0].translate(_LETTERS).split(), key=len, default=b"")
-            for each, parts in self._parts.items()
-        }
-        self._known: dict[bytes, list[Anchor]] = {}
-        self._bytes = 0
+        self._parts: dict[Anchor, list[bytes]] = {}
+        self._longest_word: dict[Anchor, bytes] = {}
+        for anchor in anchors:
+            parts = [part.encode().translate(None, DIGITS) for part in anchor]
+            self._parts[anchor] = parts
+            self._longest_word[anchor] = max(_words(parts[0]), key=len, default=b"")
+        self._anchors_of_shape: dict[bytes, list[Anchor]] = {}
+        self._shape_bytes = 0
 
     def hits(self, block: bytes, lines: list[bytes]) -> dict[int, list[Anchor]]:
-        """The anchors of each line of a block that has any, by its index. Their digits are not
-        compared.
-        """
-        if self._bytes > SHAPE_BYTES_MAX:
-            self._known, self._bytes = {}, 0
+        """Return the anchors of each line that has any, by its index in a block's ``lines``."""
+        if self._shape_bytes > SHAPE_BYTES_MAX:
+            self._anchors_of_shape = {}
+            self._shape_bytes = 0
         if b"Received request " in block or b"ReqInput(" in block:
             lines = [
                 _without_prompt(line) if b"Req" in line or b"request " in line else line
                 for line in lines
             ]
             block = b"\n".join(lines)
-        shapes, known = block.translate(None, DIGITS + b"abcdef").split(b"\n"), self._known
-        if new := {
-            shape: line for shape, line in zip(shapes, lines, strict=True) if shape not in known
-        }:
-            self._bytes += sum(map(len, new))
-            known.update(zip(new, self._search(plain(b"\n".join(new.values()))), strict=True))
-        return {index: found for index, found in enumerate(map(known.get, shapes)) if found}
 
-    def _search(self, text: bytes) -> list[list[Anchor]]:
-        lowered, lines = text.lower().translate(None, DIGITS), text.split(b"\n")
-        # few, so most anchors are ruled out quickly
-        words = b" ".join(set(lowered.translate(_LETTERS).split()))
-        found: list[list[Anchor]] = [[] for _ in lines]
+        known = self._anchors_of_shape
+        shapes = block.translate(None, HEX_DIGITS).split(b"\n")
+        new = {shape: line for shape, line in zip(shapes, lines, strict=True) if shape not in known}
+        if new:
+            self._shape_bytes += sum(map(len, new))
+            text = plain(b"\n".join(new.values()))
+            known.update(zip(new, self._anchors_by_line(text), strict=True))
+        return {index: anchors for index, anchors in enumerate(map(known.get, shapes)) if anchors}
+
+    def _anchors_by_line(self, text: bytes) -> list[list[Anchor]]:
+        """Return the relevant anchors of each line of a text."""
+        lowered = text.lower().translate(None, DIGITS)
         lowered_lines = lowered.split(b"\n")
-        for anchor in [each for each, word in self._words.items() if word in words]:
-            first, *others = parts = self._parts[anchor]
-            for index, line in (
-                enumerate(lowered_lines) if all(each in lowered for each in parts) else ()
-            ):
-                if line.find(first) >= 0 and all(each in line for each in others):
-                    found[index].append(anchor)
+        # A text has few distinct words, so they rule out most anchors quickly.
+        vocabulary = b" ".join(set(_words(lowered)))
+        anchors_by_line: list[list[Anchor]] = [[] for _ in lowered_lines]
+        for anchor, parts in self._parts.items():
+            if self._longest_word[anchor] not in vocabulary:
+                continue
+            if not all(part in lowered for part in parts):
+                continue
+            first, *others = parts
+            for index, line in enumerate(lowered_lines):
+                # For bytes, ``find`` is faster than ``in``.
+                if line.find(first) >= 0 and all(part in line for part in others):
+                    anchors_by_line[index].append(anchor)
         return [
-            own and self._relevant(line.decode(errors="replace"), own)
-            for line, own in zip(lines, found, strict=True)
+            self._relevant(line.decode(errors="replace"), anchors) if anchors else anchors
+            for line, anchors in zip(text.split(b"\n"), anchors_by_line, strict=True)
         ]
+
+
+def _words(lowered: bytes) -> list[bytes]:
+    return lowered.translate(_ONLY_LETTERS).split()
+
+
+def _without_prompt(line: bytes) -> bytes:
+    """Cut off a logged prompt. It reports nothing, and would make each such line a new shape."""
+    prompt = _PROMPT.search(line)
+    if prompt is None:
+        return line
+    is_in_json = b"{" in line[: prompt.start()]
+    may_hold_other_lines = is_in_json or b"\r" in line[:-1] or b"most recent call" in line
+    return line if may_hold_other_lines else line[: prompt.end()]

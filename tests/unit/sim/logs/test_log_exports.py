@@ -144,7 +144,7 @@ def test_an_error_under_an_unknown_key_is_found(answer, record, indent):
 @pytest.mark.parametrize("level", [{"severity": "ERROR"}, {"level": "error"}, {"status": "Error"}])
 def test_a_collectors_level_does_not_make_every_line_worth_examining(answer, monkeypatch, level):
     examined = []
-    monkeypatch.setattr(Diagnosis, "_add", lambda self, line, *rest: examined.append(line))
+    monkeypatch.setattr(Diagnosis, "_add_line", lambda self, line, *rest: examined.append(line))
     answer(series(records([*["Decode batch"] * 9, "KeyError: 3"], **level)))
     assert list(filter(None, examined)) == ["KeyError: 3"]
 

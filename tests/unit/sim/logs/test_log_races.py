@@ -348,7 +348,7 @@ def test_a_collectors_level_changes_no_answer(listed, level):
 
 def test_routine_lines_are_not_examined_one_by_one(monkeypatch):
     examined = []
-    monkeypatch.setattr(Diagnosis, "_add", lambda self, line, *rest: examined.append(line))
+    monkeypatch.setattr(Diagnosis, "_add_line", lambda self, line, *rest: examined.append(line))
     Path("a").write_text(
         "".join(f"INFO request {number:x}: failed=0\n{SERVED}" for number in range(1000))
     )
