@@ -165,6 +165,7 @@ SPLIT: Final = {
     "kvpoll.commands.staging": ("kvpoll.harness.real_run", "kvpoll.commands.real"),
     "kvpoll.commands.verdict": ("kvpoll.sim.outcomes.results",),
     "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
+    "kvpoll.engines.weights.stamps": ("kvpoll.engines.weights.comparison",),
     "kvpoll.fuzzing.findings.causes": ("kvpoll.fuzzing.findings.known",),
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
     "kvpoll.sim.inputs.workload_formats": (
@@ -207,6 +208,7 @@ RENAMED: Final = {
     "EmbeddedRank": "Rank",
     "PrefillRank": "PrefillScheduler",
     "DecodeRank": "DecodeScheduler",
+    "Described": "Description",
     "TUNING": "RETIRED_OPTIONS",
 }
 """Old name -> the name that does its job now."""

@@ -29,7 +29,7 @@ for name in sys.argv[1:]:
     importlib.import_module(name)
 ours = ("kvpoll.runtime", "kvpoll.engines", "__main__")
 forms = [each for each in subclasses(msgspec.Struct) if each.__module__.startswith(ours) and each.__struct_fields__]
-assert {"Hello", "Frame", "Offer", "Topology", "Described"} <= {each.__name__ for each in forms}
+assert {"Hello", "Frame", "Offer", "Topology", "Description"} <= {each.__name__ for each in forms}
 print(*(f"{each.__module__}.{each.__name__}" for each in forms if prepares(each)))
 """
 

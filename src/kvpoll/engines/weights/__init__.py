@@ -7,7 +7,8 @@ decode compares that with its own. In the order in which the data flows:
 * ``tensors`` samples each tensor that passes the model's ``load_weights``.
 * ``corners`` samples the model's parameters, for loaders that bypass that method.
 * ``digests`` reduces the samples to one digest for each part of the model.
-* ``stamps`` follows updates, and makes and compares the stamps. Start reading there.
+* ``stamps`` follows updates, and makes the stamps. Start reading there.
+* ``comparison`` has the contents of a stamp, and decides whether two agree.
 
 Two modules describe weights by their files instead:
 

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -29,6 +30,18 @@ READERS: Final = 16
 """How many files are read at a time. On a network file system, the reads mostly wait."""
 
 OTHER_WEIGHTS: Final = ("pytorch_model*.bin", "adapter_model.bin", "*.pt", "*.pth", "*.gguf")
+"""The files that hold the weights of a folder without safetensors."""
+
+LANDMARK_FILES: Final = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "adapter_config.json",
+    "config.json",
+)
+"""A repository's cached folder has one of these. Engines download only a part of its files."""
+
+HEADER_BYTES_MAX: Final = 100_000_000
+"""The limit that the safetensors format puts on its header."""
 
 DERIVED_TENSOR: Final = "inv_freq"
 """The end of the names of tensors that some checkpoints have and no engine loads."""
@@ -45,12 +58,19 @@ class Range(NamedTuple):
     begin: int
     end: int
 
+    @property
+    def nbytes(self) -> int:
+        return self.end - self.begin
+
 
 class Sample(NamedTuple):
     """Holds a tensor's size, and a digest of its pieces; b"" if its contents are unknown."""
 
     nbytes: int
     digest: bytes
+
+
+UNKNOWN_SAMPLE: Final = Sample(nbytes=0, digest=b"")
 
 
 def folder(path: str, revision: str | None = None, cache: str | None = None) -> Path:
@@ -62,67 +82,64 @@ def folder(path: str, revision: str | None = None, cache: str | None = None) -> 
         return Path(path)
     from huggingface_hub import try_to_load_from_cache
 
-    # Engines download only a part of a repository's files.
-    for file in (
-        "model.safetensors",
-        "model.safetensors.index.json",
-        "adapter_config.json",
-        "config.json",
-    ):
-        found = try_to_load_from_cache(path, file, cache_dir=cache, revision=revision)
-        if isinstance(found, str):
-            return Path(found).parent
+    for name in LANDMARK_FILES:
+        cached_file = try_to_load_from_cache(path, name, cache_dir=cache, revision=revision)
+        if isinstance(cached_file, str):
+            return Path(cached_file).parent
     raise FileNotFoundError(path)
 
 
 def ranges(path: str, revision: str | None = None, cache: str | None = None) -> list[Range]:
     """Return the tensors of a model by name, however they are split into files.
 
-    Other formats are cut by position.
+    Other formats are cut by position. The list is empty if the files cannot be found or read.
     """
     try:
         if Path(path).is_file():
             return _by_position(Path(path))
-        found = folder(path, revision, cache)
-        tensors = sorted(span for file in found.glob("*.safetensors") for span in _by_name(file))
-        others = (file for pattern in OTHER_WEIGHTS for file in sorted(found.glob(pattern)))
-        return tensors or [span for file in others for span in _by_position(file)]
+        model = folder(path, revision, cache)
+        tensors = sorted(span for file in model.glob("*.safetensors") for span in _by_name(file))
+        if tensors:
+            return tensors
+        other_files = [file for pattern in OTHER_WEIGHTS for file in sorted(model.glob(pattern))]
+        return [span for file in other_files for span in _by_position(file)]
     except (ImportError, OSError, ValueError):
         return []
 
 
-def head_digest(found: list[Range]) -> str:
-    """Return twelve digits from the beginnings of these ranges, as release 0.2.0 computes them;
-    "" if there are none.
+def head_digest(spans: list[Range]) -> str:
+    """Return the digest of release 0.2.0, which reads the beginning of each range.
+
+    It is "" if there are no ranges, or if they cannot be read.
     """
+    if not spans:
+        return ""
     heads = hashlib.sha256()
     try:
-        for name, file, begin, end in found:
-            with file.open("rb") as opened:
-                opened.seek(begin)
-                heads.update(name.encode() + opened.read(min(end - begin, HEAD_BYTES)))
+        for span in spans:
+            with span.file.open("rb") as file:
+                file.seek(span.begin)
+                heads.update(span.name.encode() + file.read(min(span.nbytes, HEAD_BYTES)))
     except OSError:
         return ""
-    return heads.hexdigest()[:12] if found else ""
+    return heads.hexdigest()[:12]
 
 
-def of_files(found: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Sample]:
+def of_files(spans: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Sample]:
     """Return the sample of every tensor in these ranges, by name. Empty if they cannot be read.
 
-    loaded: the samples that the engine has taken in. They prevail, because the files may have
-    changed since.
+    loaded: the samples that the engine has taken in. Those of the same size as in the files
+    prevail, because the files may have changed since.
     """
-    counts = Counter(span.name for span in found)
-    sizes = {name: end - begin for name, _, begin, end in found if counts[name] == 1}
-    samples = {name: seen for name, seen in loaded.items() if seen.nbytes == sizes.get(name)}
-    in_order = sorted(
-        (span for span in found if span.name not in samples),
-        key=lambda span: (span.file, span.begin),
-    )
-    by_file = [list(group) for _, group in groupby(in_order, lambda span: span.file)]
+    name_counts = Counter(span.name for span in spans)
+    sizes = {span.name: span.nbytes for span in spans if name_counts[span.name] == 1}
+    samples = {name: known for name, known in loaded.items() if known.nbytes == sizes.get(name)}
+    unread = [span for span in spans if span.name not in samples]
+    unread.sort(key=attrgetter("file", "begin"))
+    by_file = [list(group) for _, group in groupby(unread, attrgetter("file"))]
     try:
         with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
-            for name, new in chain.from_iterable(pool.map(_read, by_file)):
+            for name, new in chain.from_iterable(pool.map(_sample_file, by_file)):
                 if name in samples:  # Several ranges have this name, as with ``WHOLE``.
                     samples[name] = sample(new.nbytes, (samples[name].digest, new.digest))
                 else:
@@ -133,23 +150,31 @@ def of_files(found: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Samp
 
 
 def digest(samples: Mapping[str, Sample], more: str = "") -> str:
-    """Return sixteen digits for these samples, as release 0.3.0 computes them; "" if there are
-    none, or one is unknown.
+    """Return the digest of release 0.3.0 for these samples, and for the settings ``more``.
+
+    It is "" if there are no samples, or if one is unknown.
     """
-    counted = sorted((name, samples[name]) for name in samples if not name.endswith(DERIVED_TENSOR))
+    counted = sorted(without_derived(samples).items())
     if not counted or not all(sampled.digest for _, sampled in counted):
         return ""
     return hashlib.sha256(msgspec.msgpack.encode([counted, more])).hexdigest()[:16]
 
 
-def _read(of_one_file: list[Range]) -> list[tuple[str, Sample]]:
+def without_derived(samples: Mapping[str, Sample]) -> dict[str, Sample]:
+    """Leave out the tensors that no engine loads."""
+    return {name: samples[name] for name in samples if not name.endswith(DERIVED_TENSOR)}
+
+
+def _sample_file(spans: list[Range]) -> list[tuple[str, Sample]]:
+    """Sample ranges that all lie in one file."""
     samples = []
-    with of_one_file[0].file.open("rb", buffering=0) as opened:
-        fd = opened.fileno()
-        for name, _, begin, end in of_one_file:
-            nbytes = end - begin
-            contents = [os.pread(fd, size, begin + offset) for offset, size in pieces(nbytes)]
-            samples.append((name, sample(nbytes, contents)))
+    with spans[0].file.open("rb", buffering=0) as file:
+        for span in spans:
+            contents = [
+                os.pread(file.fileno(), size, span.begin + offset)
+                for offset, size in pieces(span.nbytes)
+            ]
+            samples.append((span.name, sample(span.nbytes, contents)))
     return samples
 
 
@@ -168,24 +193,23 @@ def sample(nbytes: int, contents: Iterable[bytes]) -> Sample:
 def _by_name(file: Path) -> list[Range]:
     """Return the tensors of a safetensors file. Raises ValueError for another kind of file."""
     with file.open("rb") as opened:
-        size = int.from_bytes(opened.read(8), "little")
-        # The format limits its header to 100 MB.
-        header = json.loads(opened.read(min(size, file.stat().st_size, 100_000_000)))
+        header_bytes = int.from_bytes(opened.read(8), "little")
+        # In another kind of file, that number may be huge.
+        header = json.loads(opened.read(min(header_bytes, file.stat().st_size, HEADER_BYTES_MAX)))
+    data_start = 8 + header_bytes
+    tensors = []
     try:
-        places = [
-            (name, *about["data_offsets"])
-            for name, about in header.items()
-            if name != "__metadata__"
-        ]
-        return [
-            Range(name=name, file=file, begin=8 + size + begin, end=8 + size + end)
-            for name, begin, end in places
-        ]
+        for name, entry in header.items():
+            if name != "__metadata__":
+                begin, end = entry["data_offsets"]
+                tensors.append(Range(name, file, data_start + begin, data_start + end))
     except (AttributeError, KeyError, TypeError):
         raise ValueError(f"{file} is no safetensors file") from None
+    return tensors
 
 
 def _by_position(file: Path) -> list[Range]:
+    """Return ranges that begin evenly spread over a file. Each reaches to the file's end."""
     size = file.stat().st_size
     step = size // RANGES + 1
     return [Range(name=WHOLE, file=file, begin=begin, end=size) for begin in range(0, size, step)]

@@ -31,40 +31,50 @@ Corners = dict[str, digests.Sample | None]
 
 def of_model(model: torch.nn.Module) -> Corners:
     """Return the corners of the linear layers, embeddings and norms on this rank."""
-    found: Corners = {}
+    corners: Corners = {}
     for path, module in model.named_modules():
-        name = f"{path.replace('.base_layer', '')}.weight"
-        if OPTIONAL.search(path) or next(module.parameters(recurse=False), None) is None:
+        has_parameters = next(module.parameters(recurse=False), None) is not None
+        if OPTIONAL.search(path) or not has_parameters:
             continue
+        # With LoRA, a wrapper takes the layer's path, and holds the layer as ``base_layer``.
+        name = f"{path.replace('.base_layer', '')}.weight"
+        is_lora_wrapper = hasattr(module, "base_layer")
         if "expert" in path:
-            found[".experts.weight"] = None
-        elif not hasattr(module, "base_layer"):
-            found[name] = _corner(module, digests.part_of(name))
-    return found
+            # This marks the part as unknown. Without an entry, it would count as empty and equal.
+            corners[".experts.weight"] = None
+        elif not is_lora_wrapper:
+            corners[name] = _corner(module, digests.part_of(name))
+    return corners
+
+
+def _plain_weight(module: torch.nn.Module) -> torch.Tensor | None:
+    """Return a module's weight, if it has one that holds the checkpoint's floats in their order."""
+    method = getattr(module, "quant_method", None)
+    # Both engines have several classes of unquantized methods, with no common base.
+    is_quantized = method is not None and not type(method).__name__.startswith("Unquantized")
+    is_repacked = getattr(module, "use_intel_amx_backend", False)
+    weight: torch.Tensor | None = getattr(module, "weight", None)
+    if weight is None or is_quantized or is_repacked:
+        return None
+    if weight.is_meta or not weight.numel():
+        return None
+    is_wide_float = weight.is_floating_point() and weight.element_size() >= 2
+    return weight if is_wide_float else None
 
 
 def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
-    weight = getattr(module, "weight", None)
-    method = getattr(module, "quant_method", None)
-    is_plain = method is None or type(method).__name__.startswith("Unquantized")
-    if weight is None or not is_plain or getattr(module, "use_intel_amx_backend", False):
-        return None
-    if (
-        weight.is_meta
-        or not weight.numel()
-        or not weight.is_floating_point()
-        or weight.element_size() < 2
-    ):
+    weight = _plain_weight(module)
+    if weight is None or weight.ndim not in (1, 2):
         return None
     if weight.ndim == 1:
         values = weight.data[:COLUMNS]
-    elif weight.ndim == 2 and part in ("embeddings", "output head"):
+    elif part in ("embeddings", "output head"):
         values = weight.data[:VOCABULARY_ROWS, :COLUMNS]
-    elif weight.ndim == 2:  # A fused layer has one matrix after the other, such as q, k and v.
-        starts = accumulate(getattr(module, "output_partition_sizes", ())[:-1], initial=0)
-        values = weight.data[[row for row in starts if row < len(weight)], :COLUMNS]
     else:
-        return None
+        # A fused layer has one matrix after the other, such as q, k and v.
+        matrix_heights = getattr(module, "output_partition_sizes", ())
+        first_rows = accumulate(matrix_heights[:-1], initial=0)
+        values = weight.data[[row for row in first_rows if row < len(weight)], :COLUMNS]
     return digests.Sample(
         size=0,
         form=f"{tuple(values.shape)} {values.dtype}",
@@ -74,40 +84,44 @@ def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
 
 def merged(ranks: Iterable[Corners]) -> Corners:
     """Merge the corners of all ranks, given in rank order. Each stage's first TP rank wins."""
-    return {name: corner for own in reversed([*ranks]) for name, corner in own.items()}
+    corners: Corners = {}
+    for of_rank in reversed(list(ranks)):
+        corners |= of_rank
+    return corners
 
 
-def on_stage(found: Corners, is_last: bool) -> Corners:
-    """Leave out the head and the final norm on an earlier pipeline stage, which may have them
-    without loading them.
+def on_stage(corners: Corners, is_last: bool) -> Corners:
+    """Leave out the output head and the final norm, unless this is the last pipeline stage.
+
+    An earlier stage may have them without ever loading them.
     """
-    return {
-        name: corner
-        for name, corner in found.items()
-        if is_last
-        or digests.NUMBER.search(name)
-        or digests.part_of(name) not in ("output head", "norms")
-    }
+    if is_last:
+        return dict(corners)
+    return {name: corner for name, corner in corners.items() if not _follows_last_layer(name)}
 
 
-def digest(found: Mapping[str, digests.Sample | None]) -> bytes:
-    """Return one digest for each of ``digests.PARTS``; b"" if nothing was sampled.
+def _follows_last_layer(name: str) -> bool:
+    is_in_layer = digests.NUMBER.search(name) is not None
+    return not is_in_layer and digests.part_of(name) in ("output head", "norms")
 
-    A tied head does not count.
-    """
-    if not any(found.values()):
+
+def digest(corners: Mapping[str, digests.Sample | None]) -> bytes:
+    """Return one digest for each of ``digests.PARTS``, joined; b"" if nothing was sampled."""
+    if not any(corners.values()):
         return b""
-    by_part = {
-        part: {name: found[name] for name in found if digests.part_of(name) == part}
-        for part in digests.PARTS
-    }
-    tied = [*filter(None, by_part["embeddings"].values())]
+    by_part: dict[str, Corners] = {part: {} for part in digests.PARTS}
+    for name, corner in corners.items():
+        by_part[digests.part_of(name)][name] = corner
+    # Only some deployments have a module for a head that is tied to the embeddings.
+    embeddings = [corner for corner in by_part["embeddings"].values() if corner]
     by_part["output head"] = {
-        name: corner for name, corner in by_part["output head"].items() if corner not in tied
+        name: corner for name, corner in by_part["output head"].items() if corner not in embeddings
     }
-    parts = []
-    for own in by_part.values():
-        known = [(name, corner) for name, corner in own.items() if corner]
-        is_unsampled = bool(own) and not known
-        parts.append(digests.UNKNOWN if is_unsampled else digests.digest(known))
-    return b"".join(parts)
+    return b"".join(map(_digest_of_part, by_part.values()))
+
+
+def _digest_of_part(corners: Corners) -> bytes:
+    sampled = [(name, corner) for name, corner in corners.items() if corner]
+    if corners and not sampled:
+        return digests.UNKNOWN
+    return digests.digest(sampled)

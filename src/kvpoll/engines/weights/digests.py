@@ -1,6 +1,6 @@
 """Digests of a model's weights, from samples of its tensors.
 
-There is one digest for each part of the model. It has two halves: the *form* covers names, shapes
+There is one digest for each part of the model. It has two pieces: the *form* covers names, shapes
 and dtypes, and the rest covers the values. Two parts of one form can be compared. Of two forms, as
 with fused and separate experts, nothing is known.
 """
@@ -25,13 +25,17 @@ PARTS: Final = {
     "experts": re.compile(r"\.experts\."),
     "other layers": re.compile(""),
 }
-"""A tensor belongs to the first part whose pattern is in its name. Stamps list the parts in this
-order.
+"""The parts of a model, in the order in which stamps list them.
+
+A tensor belongs to the first part whose pattern is in its name.
 """
 
-FORM_BYTES = 3
-PART_BYTES = 7
+FORM_BYTES: Final = 3
+VALUE_BYTES: Final = 4
+PART_BYTES: Final = FORM_BYTES + VALUE_BYTES
+
 UNKNOWN: Final = bytes(PART_BYTES)
+"""The digest of a part in which some tensor could not be sampled."""
 
 NUMBER: Final = re.compile(r"(?<![^.])\d+(?![^.])")
 """Matches a component of a dotted name that is a number, such as that of a layer or an expert."""
@@ -49,7 +53,10 @@ class Sample(NamedTuple):
     size: int
     form: str
     values: bytes
-    stored: checkpoints.Sample = checkpoints.Sample(0, b"")
+    stored: checkpoints.Sample = checkpoints.UNKNOWN_SAMPLE
+
+
+UNKNOWN_SAMPLE: Final = Sample(size=0, form="", values=b"")
 
 
 class Record:
@@ -77,11 +84,34 @@ def digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
 
     Names count without their prefix, which depends on the tool that has saved them.
     """
-    found = sorted((_without_prefix(name), sample.form, sample.values) for name, sample in samples)
-    if not all(values for _, _, values in found):
+    tensors = [(_without_prefix(name), sample.form, sample.values) for name, sample in samples]
+    tensors.sort()
+    if not all(values for _, _, values in tensors):
         return UNKNOWN
-    forms = [(name, form) for name, form, _ in found]
-    return hashed(forms, FORM_BYTES) + hashed(found, PART_BYTES - FORM_BYTES)
+    forms = [(name, form) for name, form, _ in tensors]
+    return hashed(forms, FORM_BYTES) + hashed(tensors, VALUE_BYTES)
+
+
+def combined(parts: list[bytes]) -> bytes:
+    """Return one digest in the format of a part's for several parts, or b"" if any is unknown."""
+    if not parts or UNKNOWN in parts:
+        return b""
+    return hashed(forms_of(parts), FORM_BYTES) + hashed(parts, VALUE_BYTES)
+
+
+def split_parts(joined: bytes) -> list[bytes]:
+    """Split the digests of all parts, as a stamp holds them."""
+    return [joined[start : start + PART_BYTES] for start in range(0, len(joined), PART_BYTES)]
+
+
+def forms_of(parts: list[bytes]) -> list[bytes]:
+    """Return the form of each part's digest."""
+    return [part[:FORM_BYTES] for part in parts]
+
+
+def are_comparable(one: bytes, other: bytes) -> bool:
+    """Return whether two digests of a part are known, and have the same form."""
+    return bool(one) and UNKNOWN not in (one, other) and one[:FORM_BYTES] == other[:FORM_BYTES]
 
 
 def hashed(value: object, nbytes: int) -> bytes:
@@ -90,6 +120,7 @@ def hashed(value: object, nbytes: int) -> bytes:
 
 
 def _without_prefix(name: str) -> str:
+    """Return a name from its layer's number on, or else its last two components."""
     number = NUMBER.search(name)
     return name[number.start() :] if number else ".".join(name.split(".")[-2:])
 

@@ -1,5 +1,6 @@
-"""``identity.Weights`` of release 0.3.0: an engine's weights as its checkpoint files describe them,
-through updates.
+"""Describes an engine's weights by its checkpoint files, also across updates.
+
+This is ``identity.Weights``, as release 0.3.0 has published it:
 
     weights = Weights(options, path)
     with weights.update(model) as update:            # around each call that may change them
@@ -21,7 +22,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from kvpoll.engines.weights import checkpoints, digests, stamps
-from kvpoll.engines.weights.checkpoints import WHOLE, Sample
+from kvpoll.engines.weights.checkpoints import UNKNOWN_SAMPLE, WHOLE, Sample, without_derived
+from kvpoll.engines.weights.comparison import SKIP, Description
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
@@ -74,14 +76,12 @@ class Weights(stamps.Stamper):
             raise BadInput(
                 f"no weights found for {path} with the load format {load_format}, so kvpoll "
                 "cannot compare them with the other server's; "
-                f"set the option model to a label for them, {stamps.SKIP}"
+                f"set the option model to a label for them, {SKIP}"
             )
 
     @contextmanager
     def update(self, model: object) -> Iterator[Update]:
-        """Follow one call of the engine that may change the weights of ``model``, a torch
-        module.
-        """
+        """Follow one call of the engine that may change the weights of a torch module."""
         update = Update()
         with self._updating() as outcome:
             try:
@@ -92,36 +92,36 @@ class Weights(stamps.Stamper):
                 outcome.is_refused = update.is_refused
                 outcome.is_hidden = update.is_hidden and not files
                 is_checkpoint = bool(files) and not self._has_label
-                self._take(_counted(files or update.loaded), is_checkpoint)
+                self._record(without_derived(files or update.loaded), is_checkpoint)
 
-    def _take(self, new: dict[str, Sample], is_checkpoint: bool) -> None:
-        """Record new samples.
-
-        A checkpoint replaces everything, unless it lacks some of the known tensors.
-        """
+    def _record(self, new: dict[str, Sample], is_checkpoint: bool) -> None:
+        """Record the samples of an update."""
         record = self.loaded
-        old = _counted(self.loaded.stored)
-        if is_checkpoint and (WHOLE in new or new.keys() >= old.keys() - {WHOLE}):
+        old = without_derived(record.stored)
+        has_every_tensor = WHOLE in new or new.keys() >= old.keys() - {WHOLE}
+        if is_checkpoint and has_every_tensor:
             record.stored = new
             self._is_exact = True
-        else:  # under another name or dtype than the checkpoint's, equal weights have other samples
-            self._is_exact &= all(
-                name in old and old[name].nbytes == sample.nbytes for name, sample in new.items()
-            )
+        else:
             record.stored = old | new
+            # Under another name or dtype than the checkpoint's, equal weights have other samples.
+            for name, sample in new.items():
+                if name not in old or old[name].nbytes != sample.nbytes:
+                    self._is_exact = False
         if new:
             record.calls += 1
         has_unknown = not all(sample.digest for sample in new.values())
         if record.stored != old or has_unknown:
             record.changes += 1
 
-    def _without_comparing(self, parts: tuple[str, ...]) -> str | None:
+    def _on_uncompared(self, parts: tuple[str, ...]) -> str | None:
+        """Refuse the transfer, as release 0.3.0 did. Here only an adapter can be uncompared."""
         return (
             "layout_mismatch: the weights of the LoRA adapter were not found; "
-            f"load it from a folder, {stamps.SKIP}"
+            f"load it from a folder, {SKIP}"
         )
 
-    def _describe(self) -> stamps.Described:
+    def _describe(self) -> Description:
         stored = checkpoints.digest(self.loaded.stored)
         return msgspec.structs.replace(
             self._own, stored=stored, is_exact=self._is_exact and bool(stored)
@@ -165,20 +165,20 @@ def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
 
     def load_sampled(weights: Iterable[NamedTensor], *rest: object, **kwargs: object) -> object:
         try:
-            passing = map(sampled, weights)
-            return load(
-                list(passing) if isinstance(weights, list | tuple) else passing, *rest, **kwargs
-            )
+            passing: Iterable[NamedTensor] = map(sampled, weights)
+            if isinstance(weights, list | tuple):  # A loader may go through a list twice.
+                passing = list(passing)
+            return load(passing, *rest, **kwargs)
         except BaseException:
             loaded.update({name: sample._replace(digest=b"") for name, sample in loaded.items()})
             raise
 
-    had_own = "load_weights" in vars(model)
+    had_instance_attribute = "load_weights" in vars(model)
     model.load_weights = load_sampled
     try:
         yield
     finally:
-        if had_own:
+        if had_instance_attribute:
             model.load_weights = load
         else:
             del model.load_weights
@@ -191,14 +191,6 @@ def _of_files(
 
 
 def _of_tensor(tensor: torch.Tensor) -> Sample:
-    from kvpoll.engines.weights.tensors import sample
+    from kvpoll.engines.weights.tensors import sample  # It imports torch, which is optional.
 
-    return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else Sample(0, b"")
-
-
-def _counted(samples: Mapping[str, Sample]) -> dict[str, Sample]:
-    return {
-        name: sample
-        for name, sample in samples.items()
-        if not name.endswith(checkpoints.DERIVED_TENSOR)
-    }
+    return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else UNKNOWN_SAMPLE

@@ -1,9 +1,8 @@
 """Samples each tensor that passes a model's ``load_weights``, from the first call on.
 
 Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats
-leave no trace.
-A tensor counts only if the model has touched it, or its like in another layer or expert, which may
-be on another rank.
+leave no trace. A tensor counts only if the model has touched it, or its like in another layer or
+expert, which may be on another rank.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
@@ -22,9 +21,19 @@ from torch.utils._pytree import tree_leaves
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.weights import checkpoints, corners
-from kvpoll.engines.weights.digests import NUMBER, PARTS, Record, Sample, hashed, part_of
+from kvpoll.engines.weights.corners import Corners
+from kvpoll.engines.weights.digests import (
+    NUMBER,
+    PARTS,
+    UNKNOWN_SAMPLE,
+    Record,
+    Sample,
+    hashed,
+    part_of,
+)
 
 PIECE_VALUES: Final = 512
+"""How many values each piece of a tensor's sample has."""
 
 NamedTensor = tuple[str, torch.Tensor, *tuple[object, ...]]
 """What ``load_weights`` iterates over: a name, a tensor, and whatever a loader adds."""
@@ -39,48 +48,49 @@ def sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
     """
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, _Untouched) or tensor.is_meta:
         # Reading another class can be a collective, or be recorded as a load.
-        return Sample(size=0, form="", values=b"")
+        return UNKNOWN_SAMPLE
     try:
-        size = tensor.numel()
-        width = tensor.element_size()
-        places = [
-            (at * width, count * width) for at, count in checkpoints.pieces(size, PIECE_VALUES)
-        ]
-        # One read fetches both samples: first by values, then by bytes for release 0.3.0.
-        data = _read(tensor, places + checkpoints.pieces(size * width))
-        split = sum(count for _, count in places)
-        values = data[:split]
-        is_patch = False
-        is_float = tensor.is_floating_point() and width > 1 and size > 0
-        if is_float:
-            numbers = torch.frombuffer(values, dtype=tensor.dtype)
-            is_patch = math.isnan(numbers.max())  # In vLLM's sparse updates, NaN means "as before".
-            if dtype != tensor.dtype:
-                values = _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
-        form = f"{tuple(tensor.shape)} {dtype if is_float else tensor.dtype}"
-        digest = b"" if is_patch else hashlib.sha256(values).digest()[:16]
-        return Sample(
-            size=size,
-            form=form,
-            values=digest,
-            stored=checkpoints.sample(size * width, [bytes(data[split:])]),
-        )
-    except (RuntimeError, TypeError):
-        return Sample(size=0, form="", values=b"")
+        return _sample(tensor, dtype)
+    except (RuntimeError, TypeError):  # Its bytes cannot be viewed, as with a sparse tensor.
+        return UNKNOWN_SAMPLE
+
+
+def _sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
+    size = tensor.numel()
+    width = tensor.element_size()
+    # One read fetches two samples. The first is placed by values, and so is the same in any dtype.
+    # The second is placed by bytes, as release 0.3.0 does it.
+    value_pieces = [
+        (first * width, count * width) for first, count in checkpoints.pieces(size, PIECE_VALUES)
+    ]
+    data = _read(tensor, value_pieces + checkpoints.pieces(size * width))
+    value_bytes = sum(nbytes for _, nbytes in value_pieces)
+    values = data[:value_bytes]
+    stored = checkpoints.sample(size * width, [bytes(data[value_bytes:])])
+
+    is_float = tensor.is_floating_point() and width > 1 and size > 0
+    form = f"{tuple(tensor.shape)} {dtype if is_float else tensor.dtype}"
+    if is_float:
+        numbers = torch.frombuffer(values, dtype=tensor.dtype)
+        if math.isnan(numbers.max()):
+            # In vLLM's sparse updates NaN means "as before", so the resulting values are unknown.
+            return Sample(size=size, form=form, values=b"", stored=stored)
+        if dtype != tensor.dtype:
+            values = _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
+    return Sample(size=size, form=form, values=hashlib.sha256(values).digest()[:16], stored=stored)
 
 
 def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
-    """Return the bytes at these offsets.
+    """Return the bytes of these pieces of a tensor, each given by its offset and size.
 
     A large model has 100,000 tensors, so this makes few calls of torch.
     """
     flat = tensor.detach().ravel().view(torch.uint8)
     if flat.device.type != "cpu":
-        return bytearray(
-            torch.cat([flat[at : at + size] for at, size in pieces]).cpu().numpy().data
-        )
+        gathered = torch.cat([flat[offset : offset + size] for offset, size in pieces])
+        return bytearray(gathered.cpu().numpy().data)
     memory = flat.numpy().data
-    return bytearray().join([memory[at : at + size] for at, size in pieces])
+    return bytearray().join([memory[offset : offset + size] for offset, size in pieces])
 
 
 def _contents(sampled: Sample) -> tuple[int, str, bytes]:
@@ -93,6 +103,14 @@ class RankGroup(Protocol):
 
     world_size: int
     cpu_group: torch.distributed.ProcessGroup
+
+
+class _Outline(NamedTuple):
+    """What each rank always sends to the others of its group."""
+
+    used: set[str]
+    samples_digest: bytes
+    corners: Corners
 
 
 class Loaded(Record):
@@ -108,12 +126,12 @@ class Loaded(Record):
         super().__init__()
         self.samples: dict[str, Sample] = {}
         self.used: set[str] = set()
-        self.corners: corners.Corners | None = None
+        self.corners: Corners | None = None
         self._kind = functools.cache(self._kind_of)
         self._dtype = dtype
         self._layers = layers
         self._is_watching = True
-        self._sizes: Counter[str] = Counter()
+        self._first_sizes: Counter[str] = Counter()  # The elements of each part, at the start.
 
     @classmethod
     def of(cls, model: Any, dtype: torch.dtype, layers: int) -> Loaded:
@@ -121,15 +139,17 @@ class Loaded(Record):
 
         The first call makes it, and must come before the weights are loaded.
         """
-        found = getattr(model, "kvpoll_loaded", None)
-        if found is None:
-            found = cls(dtype, layers)
+        record = getattr(model, "kvpoll_loaded", None)
+        if record is None:
+            record = cls(dtype, layers)
             if hasattr(model, "load_weights"):
-                model.load_weights = found._watching(model.load_weights)
-                model.kvpoll_loaded = found
-        return found
+                model.load_weights = record._watching(model.load_weights)
+                model.kvpoll_loaded = record
+        return record
 
     def _watching(self, load: Callable[..., T]) -> Callable[..., T]:
+        """Wrap a model's ``load_weights``, whose tensors may be its first argument or a keyword."""
+
         @functools.wraps(load)
         def load_weights(*args: Any, **kwargs: Any) -> T:
             if not self._is_watching or not (args or "weights" in kwargs):
@@ -137,7 +157,7 @@ class Loaded(Record):
             weights = args[0] if args else kwargs.pop("weights")
             return self._load(lambda sampled: load(sampled, *args[1:], **kwargs), weights)
 
-        if hasattr(load, "__func__"):  # SGLang's flash_rl identifies the model's loader by it
+        if hasattr(load, "__func__"):  # SGLang's flash_rl identifies the model's loader by it.
             vars(load_weights)["__func__"] = load.__func__
         return load_weights
 
@@ -149,7 +169,7 @@ class Loaded(Record):
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
-        """In this block, what passes ``load_weights`` are not the model's whole tensors."""
+        """Sample nothing in this block, where ``load_weights`` gets no whole tensors."""
         was_watching = self._is_watching
         self._is_watching = False
         try:
@@ -160,58 +180,68 @@ class Loaded(Record):
     def _load(
         self, load: Callable[[Iterable[NamedTensor]], T], weights: Iterable[NamedTensor]
     ) -> T:
-        replaced: dict[str, Sample | None] = {}
-        untouched: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
-        used = set(self.used)
+        """Call the model's loader, and sample each tensor when the loader takes it."""
+        previous: dict[str, Sample | None] = {}  # The samples that this call has replaced.
+        views: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
+        used_before = set(self.used)
 
         def sampled() -> Iterator[NamedTensor]:
             for entry in weights:
                 name, tensor = entry[:2]
-                replaced.setdefault(name, self.samples.pop(name, None))
+                # Removing the old sample first puts the new one at the end.
+                previous.setdefault(name, self.samples.pop(name, None))
                 self.samples[name] = sample(tensor, self._dtype)
                 self.stored[name] = self.samples[name].stored
                 kind = self._kind(name)
+                # A subclass of Tensor cannot be watched, and is assumed to be used.
                 if kind in self.used or type(tensor) is not torch.Tensor:
                     self.used.add(kind)
                     yield entry
                 else:
                     view = _Untouched.view_of(tensor, functools.partial(self.used.add, kind))
-                    untouched[id(view)] = view
+                    views[id(view)] = view
                     yield name, view, *entry[2:]
 
         try:
+            # A loader may go through a list twice. An iterator must stay lazy, to save memory.
             return load(list(sampled()) if isinstance(weights, list | tuple) else sampled())
         except BaseException:
-            self._forget(replaced)
+            self._forget(previous)  # The loader may have copied any part of them.
             raise
         finally:
-            for tensor in list(untouched.values()):
-                _Untouched.restore(tensor)
+            for view in list(views.values()):
+                _Untouched.restore(view)
             self._drop_tied_head()
-            changed = (
-                name
-                for name, old in replaced.items()
-                if old is None or _contents(old) != _contents(self.samples[name])
-            )
-            if used != self.used or any(self._kind(name) in self.used for name in changed):
+            if self.used != used_before or self._has_changed(previous):
                 self.changes += 1
-            if replaced:
+            if previous:
                 self.calls += 1
 
-    def _kind_of(self, name: str) -> str:
-        """Return the name without its numbers.
+    def _has_changed(self, previous: dict[str, Sample | None]) -> bool:
+        """Return whether a tensor that the model uses differs from its previous sample."""
+        for name, old in previous.items():
+            is_different = old is None or _contents(old) != _contents(self.samples[name])
+            if is_different and self._kind(name) in self.used:
+                return True
+        return False
 
-        That of a layer behind the model's last one stays: it is an MTP layer.
+    def _kind_of(self, name: str) -> str:
+        """Return a tensor's name with "N" for its numbers, such as those of layer and expert.
+
+        A layer behind the model's last one keeps its number. It is an MTP layer, which the model
+        may not use although it uses the same tensors of other layers.
         """
-        first = NUMBER.search(name)
-        at = first.end() if first and int(first[0]) >= self._layers else 0
-        return name[:at] + NUMBER.sub("N", name[at:])
+        layer = NUMBER.search(name)
+        if layer is None or int(layer[0]) < self._layers:
+            return NUMBER.sub("N", name)
+        return name[: layer.end()] + NUMBER.sub("N", name[layer.end() :])
 
     def _drop_tied_head(self) -> None:
         """Stop counting a tied output head.
 
         Engines and pipeline stages differ in whether they load a head that repeats the embeddings.
         """
+        # These tensors have no number in their names, so each one's kind is its name.
         in_use = {name: self.samples[name] for name in self.used if name in self.samples}
         embeddings = {
             _contents(sampled)
@@ -223,6 +253,7 @@ class Loaded(Record):
                 self.used.discard(name)
 
     def _forget(self, names: Iterable[str]) -> None:
+        """Mark the values of these tensors as unknown."""
         for name in names:
             self.samples[name] = self.samples[name]._replace(values=b"")
             self.stored[name] = self.samples[name].stored._replace(digest=b"")
@@ -240,55 +271,58 @@ class Loaded(Record):
         """
 
         def of_all_ranks(own: T) -> list[T]:
-            found: list[Any] = [None] * group.world_size
-            torch.distributed.all_gather_object(found, own, group.cpu_group)
-            return found
+            gathered: list[Any] = [None] * group.world_size
+            torch.distributed.all_gather_object(gathered, own, group.cpu_group)
+            return gathered
 
         if group.world_size == 1:
             return
-        # The samples are many, so the ranks exchange them only if their digests differ.
         own_digest = hashed(sorted(self.samples.items()), 16)
-        outlines = of_all_ranks((self.used, own_digest, self.corners or {}))
-        self.corners = corners.merged(found for _, _, found in outlines)
-        self.used = self.used.union(*(used for used, _, _ in outlines))
-        if len({digest for _, digest, _ in outlines}) > 1:
-            tables = of_all_ranks(self.samples)
-            self.samples = {}
-            for name, sampled in (item for table in tables for item in table.items()):
-                known = self.samples.setdefault(name, sampled)
-                if known.values != sampled.values:
-                    self.samples[name] = known._replace(
-                        values=hashed([known.values, sampled.values], 16)
-                    )
+        outlines = of_all_ranks(_Outline(self.used, own_digest, self.corners or {}))
+        self.corners = corners.merged(outline.corners for outline in outlines)
+        self.used = self.used.union(*(outline.used for outline in outlines))
+        # The samples are many, so the ranks exchange them only if their digests differ.
+        if len({outline.samples_digest for outline in outlines}) > 1:
+            self.samples = _merged(of_all_ranks(self.samples))
         self._drop_tied_head()
 
     def started(self) -> None:
         """Record the size of each part, as the first load has shown it."""
-        self._sizes = Counter(
-            {
-                part: sum(sampled.size for _, sampled in found)
-                for part, found in self.parts().items()
-            }
-        )
+        sizes: Counter[str] = Counter()
+        for part, samples in self.parts().items():
+            sizes[part] = sum(sampled.size for _, sampled in samples)
+        self._first_sizes = sizes
 
     def parts(self) -> dict[str, list[tuple[str, Sample]]]:
-        """Return the samples that count, by part.
+        """Return the samples that count, by part, and delete those that an update has superseded.
 
-        An update may bring a part under other names than before. Its size stays, so the oldest
-        names are gone then.
+        An update may bring a part under other names than before. Its size stays, so once the newest
+        samples add up to that size, the older ones are gone from the model.
         """
-        found: dict[str, list[tuple[str, Sample]]] = {part: [] for part in PARTS}
+        by_part: dict[str, list[tuple[str, Sample]]] = {part: [] for part in PARTS}
         sizes: Counter[str] = Counter()
         for name, sampled in reversed(list(self.samples.items())):
             if self._kind(name) not in self.used:
                 continue
             part = part_of(name)
-            if sampled.size and 0 < self._sizes[part] <= sizes[part]:
+            is_part_full = 0 < self._first_sizes[part] <= sizes[part]
+            if is_part_full and sampled.size:
                 del self.samples[name]
             else:
-                found[part].append((name, sampled))
+                by_part[part].append((name, sampled))
                 sizes[part] += sampled.size
-        return found
+        return by_part
+
+
+def _merged(ranks: list[dict[str, Sample]]) -> dict[str, Sample]:
+    """Merge the samples of all ranks. A tensor on which they disagree gets a digest of its own."""
+    merged: dict[str, Sample] = {}
+    for samples in ranks:
+        for name, sampled in samples.items():
+            known = merged.setdefault(name, sampled)
+            if known.values != sampled.values:
+                merged[name] = known._replace(values=hashed([known.values, sampled.values], 16))
+    return merged
 
 
 class _Untouched(torch.Tensor):
@@ -301,14 +335,17 @@ class _Untouched(torch.Tensor):
 
     @classmethod
     def view_of(cls, tensor: torch.Tensor, on_touch: Callable[[], None]) -> torch.Tensor:
+        """Return a view of a tensor, with its attributes, that calls ``on_touch`` at most once."""
         view = tensor.as_subclass(cls)
         vars(view).update(vars(tensor), kvpoll_on_touch=on_touch)
         return view
 
     @staticmethod
     def restore(view: torch.Tensor) -> Callable[[], None]:
+        """Turn a view into a plain tensor. Returns its ``on_touch``, without calling it."""
         view.__class__ = torch.Tensor
-        return vars(view).pop("kvpoll_on_touch", lambda: None)  # type: ignore[no-any-return]
+        on_touch: Callable[[], None] = vars(view).pop("kvpoll_on_touch", lambda: None)
+        return on_touch
 
     @classmethod
     def __torch_function__(
@@ -322,4 +359,4 @@ class _Untouched(torch.Tensor):
             if type(argument) is cls:
                 on_touch = cls.restore(argument)
                 on_touch()
-        return func(*args, **kwargs or {})
+        return func(*args, **(kwargs or {}))

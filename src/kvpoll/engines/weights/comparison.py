@@ -1,0 +1,246 @@
+"""The contents of a stamp, and the rules by which decode compares prefill's with its own.
+
+Only evidence of a difference refuses a transfer. A part of the model that cannot be compared is
+left to the operator's weight versions. Without those it is reported, and the transfer is served.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvpoll.engines.weights import digests
+from kvpoll.engines.weights.digests import PARTS, UNKNOWN, are_comparable, split_parts
+from kvpoll.runtime.system.decoding import decodable
+
+DIFFERS: Final = "layout_mismatch: weights of the model differs"
+SKIP: Final = 'or set the option skip_checks to ["weights"]'
+NAME_THEM: Final = f"if they are equal, give both servers the same weight version, {SKIP}"
+
+SHORT_DIGEST_BYTES: Final = 4
+
+
+@decodable
+class Description(msgspec.Struct, frozen=True, array_like=True):
+    """What a stamp says of one server's weights. The order of the fields is the wire format.
+
+    Release 0.3.0 has the fields up to ``stored_adapter``, which describe the weights as their files
+    store them:
+
+    * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown.
+    * is_exact: equal weights would have the same ``stored``, so another one proves a difference.
+    * version: the operator's weight version, or "".
+    * is_steady: no update was under way.
+    * is_checked: the option ``skip_checks`` does not list the weights.
+    * stored_draft, stored_adapter: ``stored`` for the draft model and the LoRA adapter, if any.
+
+    Release 0.4.0 also has those up to ``prompt``, which describe them as the engine has loaded
+    them:
+
+    * parts: ``digests.digest`` of each part, joined; b"" while a label stands for the weights.
+    * replaced: the ``short_digest`` of the parts before they last became unknown, or changed their
+      form.
+    * draft: one digest of all parts of the draft model.
+    * adapter, prompt: see ``stamps.Adapter``.
+    * corners: ``corners.digest`` at the start.
+    * is_updated: the weights may have changed since the start.
+    """
+
+    stored: str
+    is_exact: bool
+    version: str
+    is_steady: bool
+    is_checked: bool
+    stored_draft: str
+    stored_adapter: str | None
+    parts: bytes = b""
+    replaced: bytes = b""
+    draft: bytes = b""
+    adapter: bytes = b""
+    prompt: bytes = b""
+    corners: bytes = b""
+    is_updated: bool = False
+
+
+class Comparison(NamedTuple):
+    """The result of comparing two servers' weights.
+
+    * problem: why the KV is refused, or None.
+    * uncompared: the parts of which nothing is known.
+    """
+
+    problem: str | None = None
+    uncompared: tuple[str, ...] = ()
+
+
+def read_stamp(stamp: bytes | None) -> Description | None:
+    """Decode a stamp. Returns None if it is missing or unreadable."""
+    try:
+        return msgspec.msgpack.decode(stamp or b"", type=Description)
+    except msgspec.MsgspecError:
+        return None
+
+
+def short_digest(parts: bytes) -> bytes:
+    """Return one digest for the digests of all parts."""
+    return digests.hashed(parts, SHORT_DIGEST_BYTES)
+
+
+@lru_cache(256)
+def compare(stamp: bytes | None, decode: Description) -> Comparison:
+    """Compare prefill's stamp with decode's weights. Both rarely change, hence the cache."""
+    prefill = read_stamp(stamp)
+    if prefill is None:
+        if not decode.is_checked:
+            return Comparison()
+        return Comparison(
+            f"{DIFFERS}: prefill's description of them is unreadable; "
+            "run the same kvpoll on both servers"
+        )
+    if not (prefill.is_checked and decode.is_checked):
+        # The option skips the model. Two adapters whose tensors are known must still agree.
+        has_adapters = bool(prefill.adapter and decode.adapter)
+        return Comparison(_adapter_problem(prefill, decode) if has_adapters else None)
+
+    problem, uncompared = _compare_models(prefill, decode)
+    if "" in _adapter_digests(prefill, decode):
+        uncompared += ("a LoRA adapter",)
+    problem = problem or _draft_problem(prefill, decode) or _adapter_problem(prefill, decode)
+    return Comparison(problem, uncompared)
+
+
+# -- the model
+
+
+def _compare_models(prefill: Description, decode: Description) -> Comparison:
+    for name, side in (("prefill", prefill), ("decode", decode)):
+        if not side.is_steady:
+            return Comparison(
+                f"{DIFFERS}: {name} updated them during this request; send it again, {SKIP}"
+            )
+
+    has_parts = bool(prefill.parts and decode.parts)
+    if _have_versions(prefill, decode) and prefill.version != decode.version:
+        result = Comparison("give both servers the same weights and weight version")
+    elif has_parts:
+        result = _compare_parts(prefill, decode)
+    else:
+        result = Comparison(_stored_problem(prefill, decode))
+    if result.problem is None:
+        return result
+    names = f"prefill has {_name(prefill, has_parts)}, decode has {_name(decode, has_parts)}"
+    return result._replace(problem=f"{DIFFERS}: {names}; {result.problem}")
+
+
+def _have_versions(prefill: Description, decode: Description) -> bool:
+    return bool(prefill.version and decode.version)
+
+
+def _name(side: Description, has_parts: bool) -> str:
+    """Name one server's weights in a message, by the digest that was compared."""
+    if not has_parts:
+        digest = side.stored
+    elif UNKNOWN not in split_parts(side.parts):
+        digest = short_digest(side.parts).hex()
+    elif side.corners and not side.is_updated:
+        digest = short_digest(side.corners).hex()
+    else:
+        digest = ""
+    version = f" (version {side.version})" if side.version else ""
+    return (digest or "unknown weights") + version
+
+
+def _compare_parts(prefill: Description, decode: Description) -> Comparison:
+    """Compare the weights part by part.
+
+    The loaded tensors decide. Where they cannot, the parameters of the start do, until an update.
+    """
+    by_tensors = _equality_by_part(prefill.parts, decode.parts)
+    by_corners = _equality_by_part(prefill.corners, decode.corners)
+    is_updated = prefill.is_updated or decode.is_updated
+    is_equal = by_tensors if is_updated else by_corners | by_tensors
+    different = [part for part in PARTS if is_equal.get(part) is False]
+    if different:
+        return Comparison(
+            f"they differ in: {', '.join(different)}; load the same weights on both servers"
+        )
+    uncompared = tuple(part for part in PARTS if part not in is_equal)
+    if not uncompared or _have_versions(prefill, decode):
+        return Comparison()
+
+    # The digests prove nothing, but the history of updates still may.
+    only_start_was_equal = not by_tensors and bool(by_corners) and all(by_corners.values())
+    for name, side, peer in (("prefill", prefill, decode), ("decode", decode, prefill)):
+        had_peers_weights = side.replaced == short_digest(peer.parts)
+        is_updated_alone = side.is_updated and not peer.is_updated
+        if had_peers_weights or (only_start_was_equal and is_updated_alone):
+            return Comparison(
+                f"{name} has replaced the weights that the other server still has; {NAME_THEM}"
+            )
+    has_unknown_part = UNKNOWN in split_parts(prefill.parts + decode.parts)
+    if has_unknown_part and prefill.version != decode.version:
+        return Comparison(f"only one has a weight version; {NAME_THEM}")
+    return Comparison(uncompared=uncompared)
+
+
+def _equality_by_part(prefill_parts: bytes, decode_parts: bytes) -> dict[str, bool]:
+    """Return whether each part is equal, for those that can be compared."""
+    is_equal = {}
+    rows = zip(PARTS, split_parts(prefill_parts), split_parts(decode_parts), strict=False)
+    for part, on_prefill, on_decode in rows:
+        if are_comparable(on_prefill, on_decode):
+            is_equal[part] = on_prefill == on_decode
+    return is_equal
+
+
+def _stored_problem(prefill: Description, decode: Description) -> str | None:
+    """Compare by ``stored``, for a label or for a peer of release 0.3.0, which does the same."""
+    if prefill.stored and prefill.stored == decode.stored:
+        return None
+    if prefill.is_exact and decode.is_exact:
+        return "load the same weights on both servers"
+    return None if _have_versions(prefill, decode) else NAME_THEM
+
+
+# -- the draft model and the LoRA adapter
+
+
+def _draft_problem(prefill: Description, decode: Description) -> str | None:
+    if not (prefill.parts and decode.parts):
+        on_prefill = prefill.stored_draft
+        on_decode = decode.stored_draft
+    elif are_comparable(prefill.draft, decode.draft):
+        on_prefill = prefill.draft.hex()
+        on_decode = decode.draft.hex()
+    else:
+        return None
+    if not _are_known_to_differ(on_prefill, on_decode):
+        return None
+    return (
+        "layout_mismatch: cache group 'draft': weights of the model differs: "
+        f"prefill has {on_prefill}, decode has {on_decode}; "
+        "load the same draft model on both servers"
+    )
+
+
+def _adapter_digests(prefill: Description, decode: Description) -> tuple[str | None, str | None]:
+    """Return the best digests that both sides have. None is no adapter, and "" an unknown one."""
+    if prefill.adapter and decode.adapter:
+        return prefill.adapter.hex(), decode.adapter.hex()
+    return prefill.stored_adapter, decode.stored_adapter
+
+
+def _adapter_problem(prefill: Description, decode: Description) -> str | None:
+    on_prefill, on_decode = _adapter_digests(prefill, decode)
+    if not _are_known_to_differ(on_prefill, on_decode):
+        return None
+    return (
+        f"layout_mismatch: the LoRA adapter differs: prefill has {on_prefill}, "
+        f"decode has {on_decode}; load the same one on both servers"
+    )
+
+
+def _are_known_to_differ(on_prefill: str | None, on_decode: str | None) -> bool:
+    return bool(on_prefill and on_decode) and on_prefill != on_decode
