@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 from support.part_models import MODELS
 from support.scripted import FAMILIES
-from support.scripted.cases import Case, D, P, problems
-from support.scripted.corners import on
-from support.scripted.engines import FIRST_ROOM
+from support.scripted.cases import Case, Sends, problems
+from support.scripted.disturbances import on_rank
+from support.scripted.legs import FIRST_ROOM, decode_leg, prefill_leg
 
 from kvpoll.runtime.api import rank_group
 
@@ -30,12 +30,12 @@ def test_each_part_keeps_its_promises_in_every_order(model):
 
 
 def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
-    case = Case("a request", [P(), D()])
+    case = Case("a request", [prefill_leg(), decode_leg()])
     assert problems(case) == []
     for change in (
-        {"legs": [P("aborted"), D()]},
-        {"legs": [P(), D(by=0.001)]},
-        {"most": {"Status": 0}},
+        {"legs": [prefill_leg(fails="aborted"), decode_leg()]},
+        {"legs": [prefill_leg(), decode_leg(by_s=0.001)]},
+        {"max_sent": {"Status": 0}},
     ):
         assert len(problems(replace(case, **change))) == 1
 
@@ -43,11 +43,11 @@ def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"sends": [("D0", "Metadata", 0, 1, 2)]}, "expected 2 from"),
+        ({"sends": [Sends("D0", "Metadata", from_s=0, until_s=1, count=2)]}, "expected 2 from"),
         (
             {
                 "calls": [
-                    on(
+                    on_rank(
                         "D0",
                         1,
                         lambda rank: rank.notify_prefill(*rank.rooms[FIRST_ROOM][:1], False),
@@ -57,14 +57,17 @@ def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
             "needless",
         ),
         (
-            {"calls": [on("P0", 1, lambda rank: rank.inbox.working.add(7))]},
+            {"calls": [on_rank("P0", 1, lambda rank: rank.inbox.working.add(7))]},
             "rooms that the engine works on",
         ),
-        ({"calls": [on("D0", 1, lambda rank: rank.finder._queried.update(P0=1))]}, "is not empty"),
+        (
+            {"calls": [on_rank("D0", 1, lambda rank: rank.finder._queried.update(P0=1))]},
+            "is not empty",
+        ),
     ],
 )
 def test_a_missing_or_needless_message_and_a_wrong_table_are_reported(change, problem):
-    assert problem in problems(Case("a request", [P(), D()], **change))[0]
+    assert problem in problems(Case("a request", [prefill_leg(), decode_leg()], **change))[0]
 
 
 def test_a_rank_group_that_frees_pages_with_its_first_rank_is_caught(monkeypatch):

@@ -4,76 +4,108 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from typing import NamedTuple
 from unittest import mock
 
 from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.simulator.injector import Injector
-from kvpoll.sim.simulator.world import World
+from kvpoll.sim.simulator.world import CALL_LENGTH, World
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
 from support.scripted import recounts
 from support.scripted.clients import Clients
-from support.scripted.engines import START_S, Leg, ScriptedCluster, ScriptedWorker
+from support.scripted.disturbances import Timed
+from support.scripted.engines import ScriptedCluster, ScriptedWorker, Stop
+from support.scripted.legs import NEVER, NO_RESULT, START_S, Leg
 
-P, D = partial(Leg, "P0"), partial(Leg, "D0")
-NEVER = float("inf")
 QUIET_S = 1000
 """Longer than all timeouts and tombstones after the last leg."""
 
-SHAPES = {
-    "pair": {},
-    "tp 1 to 2": {"decode": {"tp": 2}},
-    "tp 2 to 1": {"prefill": {"tp": 2}},
-    "mla": {"prefill": {"tp": 2}, "mla": True},
-    "pp": {"prefill": {"pp": 2}},
-    "dp by room": {"prefill": {"dp": 2}},
-    "dp by lookup": {
-        "prefill": {"dp": 2, "tp": 2},
-        "decode": {"tp": 2},
-        "load_balance": "total_requests",
-    },
-    "groups": {
-        "groups": {"window": {"tokens": 1024}, "draft": {"optional": True, "on": "prefill"}}
-    },
+FREEING_S = 0.2
+"""How long after the end of its use a leg's pages may still be held, unless it says otherwise."""
+
+EVENT_OF_FACT = {
+    "MetadataSent": "Addressed",
+    "WritesRefused": "Fenced",
+    "PagesReserved": "Reserved",
 }
-COUNTING = {"counted": {"counts_attempts": True}, "uncounted": {"counts_attempts": False}}
+"""The event that a rank must trace with each of these facts."""
+
+
+class Sends(NamedTuple):
+    """The expectation that a rank sends exactly ``count`` messages between two times.
+
+    prefix: how the name of the message, or its HTTP route, begins.
+    """
+
+    node: str
+    prefix: str
+    from_s: float
+    until_s: float
+    count: int
 
 
 @dataclass(frozen=True)
 class Case:
-    """A script and its expectations. Topology and faults are as in a scenario file."""
+    """A script and its expectations.
+
+    * topology, faults: as in a scenario file.
+    * values: decisions, timeouts and limits that differ from the reference.
+    * limits: smaller values for constants of ``statemachine/``, by their dotted path below it.
+    * host: replaces methods of the simulated host.
+    * calls: what is done to the cluster, and when.
+    * stop: stops an engine in the middle of some work.
+
+    Beside what the legs expect:
+
+    * facts: what must be true of the cluster, and when.
+    * max_sent: how a message's name or an HTTP route begins -> the most of them on any one link.
+    * sends: exact numbers of messages.
+    * silent_from_s: no message or HTTP request is sent later.
+    * breaks: the invariants that may be violated.
+    """
 
     name: str
     legs: Sequence[Leg]
     topology: Mapping = field(default_factory=dict)
     faults: Sequence[Mapping] = ()
-    values: Mapping = field(default_factory=dict)  # timeouts and limits
-    calls: Sequence[tuple[float, Callable]] = ()  # at a time, with the cluster
-    facts: Sequence[tuple[float, Callable]] = ()  # likewise, and must return a true value
-    host: Mapping = field(default_factory=dict)  # replaces methods of the simulated host
-    # start of a message's name or route -> its limit per link
-    most: Mapping[str, int] = field(default_factory=dict)
-    # a rank, such a start, two times, and exactly how many it sends between them
-    sends: Sequence[tuple] = ()
-    silent_from: float = NEVER  # no message or HTTP request is sent later
-    limits: Mapping[str, int] = field(default_factory=dict)  # smaller constants of statemachine/
-    # an engine, the function before whose call it stops, and whether its process exits too
-    stops: tuple = ()
-    breaks: Sequence[str] = ()  # the invariants that may be violated
+    values: Mapping = field(default_factory=dict)
+    limits: Mapping[str, int] = field(default_factory=dict)
+    host: Mapping = field(default_factory=dict)
+    calls: Sequence[Timed] = ()
+    stop: Stop | None = None
 
-
-def fault(kind, target, at, for_s, **parameters):
-    return {"kind": kind, "target": target, "at_s": START_S + at, "for_s": for_s, **parameters}
+    facts: Sequence[Timed] = ()
+    max_sent: Mapping[str, int] = field(default_factory=dict)
+    sends: Sequence[Sends] = ()
+    silent_from_s: float = NEVER
+    breaks: Sequence[str] = ()
 
 
 def problems(case: Case, events: list | None = None) -> list[str]:
-    """Simulate a case. Returns what was not as expected. events: receives the trace."""
+    """Simulate a case, and return what was not as expected. ``events`` receives the trace."""
+    if events is None:
+        events = []
+    stream = trace.Stream()
+    stream.subscribe_all(events.append)
+    traffic = _record_traffic(stream)
     with _limits_of(case):
-        return _check(case, [] if events is None else events)
+        cluster = _cluster(case, stream)
+        _play(case, cluster)
+        found = cluster.problems
+        for name, violation in cluster.world.watch.first.items():
+            if name not in case.breaks:
+                found.append(f"{name}: {violation.text}")
+        found += [*_leg_problems(case, cluster), *_traffic_problems(case, traffic)]
+        if "R1" not in case.breaks:
+            found += [*_idle_problems(cluster), *_trace_problems(cluster, events)]
+    unfired = list(cluster.injector.unfired)
+    if cluster.pending_stop is not None:
+        unfired.append(cluster.pending_stop.before)
+    return found + [f"fault {name} never fired" for name in unfired]
 
 
 def watch(case: Case, stream: trace.Stream) -> None:
@@ -93,8 +125,11 @@ def audit(case: Case) -> list[str]:
     with _limits_of(case):
         cluster = _cluster(case, stream)
         _play(replace(case, legs=legs, facts=()), cluster)
-        at_rest = [] if "R1" in case.breaks else list(_of_rest(cluster))
-    return cluster.found + at_rest
+        at_rest = [] if "R1" in case.breaks else list(_idle_problems(cluster))
+    return cluster.problems + at_rest
+
+
+# -- running a case
 
 
 @contextmanager
@@ -106,144 +141,149 @@ def _limits_of(case: Case) -> Iterator[None]:
 
 
 def _cluster(case: Case, stream: trace.Stream) -> ScriptedCluster:
-    topology = {**case.topology}
+    ample_memory = {"kv_pages": 16 * len(case.legs), "rows": len(case.legs) + 1}
+    topology = dict(case.topology)
     for side in ("prefill", "decode"):
-        topology[side] = {
-            "kv_pages": 16 * len(case.legs),
-            "rows": len(case.legs) + 1,
-        } | topology.get(side, {})
+        topology[side] = ample_memory | topology.get(side, {})
     document = {
         "format": 3,
         "title": case.name,
         "topology": topology,
         "timing": {"hostile_s": 3 * QUIET_S},
+        "workload": {"kind": "requests", "requests": []},
+        "fault": list(case.faults),
     }
-    scenario = read(
-        document | {"workload": {"kind": "requests", "requests": []}, "fault": [*case.faults]},
-        load(),
-    )
-    profile = scenario.tuned(load().changed(load().profile("reference"), (), case.values))
-    world = World(load(), profile, scenario.topology, 0, stream)
+    protocol = load()
+    scenario = read(document, protocol)
+    profile = scenario.tuned(protocol.changed(protocol.profile("reference"), (), case.values))
+    world = World(protocol, profile, scenario.topology, 0, stream)
+    # ``configured`` is no method of the real host. Through it, a case can change a rank's settings.
     vars(world).update({"configured": lambda config: config, **case.host})
-    cluster = ScriptedCluster(world, case.stops)
+    cluster = ScriptedCluster(world, case.stop)
     cluster.injector = Injector(cluster, list(scenario.faults))
     return cluster
 
 
 def _play(case: Case, cluster: ScriptedCluster) -> None:
     world = cluster.world
-    found = cluster.found
+
+    def check(fact: Timed) -> None:
+        if not fact.function(cluster):
+            cluster.problems.append(f"the fact at {fact.at_s} s is false")
+
     cluster.injector.schedule()
     cluster.start()
-    for at, call in case.calls:
-        world.after(START_S + at, call, cluster)
-    for at, fact in case.facts:
-        world.after(
-            START_S + at,
-            lambda at, fact: fact(cluster) or found.append(f"the fact at {at} s is false"),
-            at,
-            fact,
-        )
+    for call in case.calls:
+        world.after(START_S + call.at_s, call.function, cluster)
+    for fact in case.facts:
+        world.after(START_S + fact.at_s, check, fact)
     for leg in case.legs:
-        world.after(START_S + leg.at, cluster.begin, leg)
-    world.env.run(until=max(max(leg.at, leg.by) for leg in case.legs) + QUIET_S)
+        world.after(START_S + leg.at_s, cluster.begin, leg)
+    last_s = max(max(leg.at_s, leg.by_s) for leg in case.legs)
+    world.env.run(until=last_s + QUIET_S)
     cluster.survey()
     world.watch.finish(world.now)
 
 
-def _check(case: Case, events: list) -> list[str]:
-    stream = trace.Stream()
-    sent = []
-    stream.subscribe_all(events.append)
-    stream.subscribe(
-        trace.Sent, lambda each: sent.append((each.t, each.message, each.node, each.to))
-    )
-    stream.subscribe(
-        trace.Requested, lambda each: sent.append((each.t, each.route, each.node, each.server))
-    )
-    cluster = _cluster(case, stream)
-    _play(case, cluster)
-    found = cluster.found
-    found += [
-        f"{name}: {each.text}"
-        for name, each in cluster.world.watch.first.items()
-        if name not in case.breaks
-    ]
-    found += [*_of_legs(case, cluster), *_of_traffic(case, sent)]
-    if "R1" not in case.breaks:
-        found += [*_of_rest(cluster), *_of_trace(cluster, events)]
-    return found + [
-        f"fault {name} never fired" for name in (*cluster.injector.unfired, *cluster.stops[1:2])
-    ]
+# -- checking it
 
 
-def _of_legs(case: Case, cluster: ScriptedCluster) -> Iterator[str]:
+class _Transmission(NamedTuple):
+    """A message or an HTTP request, at a simulated time."""
+
+    t: float
+    name: str
+    sender: str
+    receiver: str
+
+
+def _record_traffic(stream: trace.Stream) -> list[_Transmission]:
+    """Return a list that receives all messages and HTTP requests."""
+    traffic = []
+
+    def on_sent(event):
+        traffic.append(_Transmission(event.t, event.message, event.node, event.to))
+
+    def on_requested(event):
+        traffic.append(_Transmission(event.t, event.route, event.node, event.server))
+
+    stream.subscribe(trace.Sent, on_sent)
+    stream.subscribe(trace.Requested, on_requested)
+    return traffic
+
+
+def _leg_problems(case: Case, cluster: ScriptedCluster) -> Iterator[str]:
     for leg in case.legs:
-        name, (result, t) = (
-            f"{leg.engine} room {leg.room}/{leg.attempt}",
-            cluster.ended.get(leg, ("", leg.by)),
-        )
-        free_t, free_by = cluster.freed.get(leg, NEVER), leg.free_by or t + leg.hold_s + 0.2
-        if not re.fullmatch(leg.ends, result) or not leg.after <= t <= leg.by:
-            yield f"{name}: {result!r} at {t:.2f} s, expected {leg.ends!r} from {leg.after:g} to {leg.by:g} s"
-        elif result and free_t > free_by:
-            yield f"{name}: pages free at {free_t:.2f} s, expected by {free_by:.2f} s"
+        name = f"{leg.engine} room {leg.room}/{leg.attempt}"
+        result, ended_s = cluster.ended.get(leg, (NO_RESULT, leg.by_s))
+        if not re.fullmatch(leg.ends, result) or not leg.after_s <= ended_s <= leg.by_s:
+            expected = f"{leg.ends!r} from {leg.after_s:g} to {leg.by_s:g} s"
+            yield f"{name}: {result!r} at {ended_s:.2f} s, expected {expected}"
+            continue
+        freed_s = cluster.freed_s.get(leg, NEVER)
+        free_by_s = leg.free_by_s or ended_s + leg.hold_s + FREEING_S
+        if result != NO_RESULT and freed_s > free_by_s:
+            yield f"{name}: pages free at {freed_s:.2f} s, expected by {free_by_s:.2f} s"
 
 
-def _of_traffic(case: Case, sent: list[tuple]) -> Iterator[str]:
-    for start, limit in case.most.items():
-        counts = Counter(
-            each[1:] for each in sent if each[1].startswith(start) and each[0] >= START_S
-        )
-        yield from (
-            f"{count} of {link}, expected at most {limit}"
-            for link, count in counts.items()
-            if count > limit
-        )
-    for node, start, first, last, count in case.sends:
-        times = [
-            round(t - START_S, 3)
-            for t, name, sender, _ in sent
-            if sender == node and name.startswith(start)
+def _traffic_problems(case: Case, traffic: list[_Transmission]) -> Iterator[str]:
+    during_script = [sent for sent in traffic if sent.t >= START_S]
+    counts = Counter((sent.name, sent.sender, sent.receiver) for sent in during_script)
+    for prefix, limit in case.max_sent.items():
+        for (name, sender, receiver), count in counts.items():
+            if name.startswith(prefix) and count > limit:
+                yield f"{count} of {(name, sender, receiver)}, expected at most {limit}"
+
+    for expected in case.sends:
+        times_s = [
+            round(sent.t - START_S, 3)
+            for sent in traffic
+            if sent.sender == expected.node and sent.name.startswith(expected.prefix)
         ]
-        if sum(first <= t < last for t in times) != count:
-            yield f"{node} sends {start} at {times[-12:]}, expected {count} from {first} to {last} s"
-    if sent[-1][0] > START_S + case.silent_from:
-        yield f"{sent[-1][1]} at {sent[-1][0] - START_S:.2f} s, expected nothing after {case.silent_from:g} s"
+        in_window = [t for t in times_s if expected.from_s <= t < expected.until_s]
+        if len(in_window) != expected.count:
+            yield (
+                f"{expected.node} sends {expected.prefix} at {times_s[-12:]}, "
+                f"expected {expected.count} from {expected.from_s} to {expected.until_s} s"
+            )
+
+    last = traffic[-1]
+    if last.t > START_S + case.silent_from_s:
+        yield (
+            f"{last.name} at {last.t - START_S:.2f} s, "
+            f"expected nothing after {case.silent_from_s:g} s"
+        )
 
 
-def _of_trace(cluster: ScriptedCluster, events: list) -> Iterator[str]:
-    """Each engine ends healthy, and the trace has each page, route and fence that a request has
-    used.
-    """
-    yield from (
-        f"{name} does not report healthy again"
-        for name, is_well in cluster.health.items()
-        if not is_well
-    )
-    seen = Counter(getattr(each, "fact", type(each).__name__) for each in events)
-    for event, step in (
-        ("Addressed", "MetadataSent"),
-        ("Fenced", "WritesRefused"),
-        ("Reserved", "PagesReserved"),
-    ):
-        if seen[event] < seen[step]:
-            yield f"the trace has {seen[event]} of {event} for {seen[step]} of {step}"
-    renewals = sum(getattr(each, "actions", ()).count("RenewDeadline") for each in events)
+def _trace_problems(cluster: ScriptedCluster, events: list) -> Iterator[str]:
+    """Each engine ends healthy, and the trace has each page, route and fence that was used."""
+    for engine, is_healthy in cluster.health.items():
+        if not is_healthy:
+            yield f"{engine} does not report healthy again"
+    counts = Counter(getattr(event, "fact", type(event).__name__) for event in events)
+    for fact, event in EVENT_OF_FACT.items():
+        if counts[event] < counts[fact]:
+            yield f"the trace has {counts[event]} of {event} for {counts[fact]} of {fact}"
+    renewals = sum(getattr(event, "actions", ()).count("RenewDeadline") for event in events)
     if renewals != cluster.world.marks.get("deadline_renewed", 0):
         yield f"not all of {renewals} renewals are counted"
 
 
-def _of_rest(cluster: ScriptedCluster) -> Iterator[str]:
+def _idle_problems(cluster: ScriptedCluster) -> Iterator[str]:
     """Long after the last request nothing runs, and all tables are empty."""
-    if cluster.world.env.soon or any(len(each) == 5 for each in cluster.world.env._queue):
+    clock = cluster.world.env
+    if clock.soon or any(len(entry) == CALL_LENGTH for entry in clock._queue):
         yield "a timer is still running on an idle cluster"
-    for worker in [worker for engine in cluster.engines() for worker in engine.workers.values()]:
-        worker.audit()
-        if not worker.health or not worker.rank.is_quiet:
-            yield f"{worker.node} has not recovered"
-        if any(each.state.misses for each in worker.rank.peers.instances() if not each.is_replaced):
-            yield f"{worker.node} still doubts a peer"
-        yield from (
-            f"{path} is not empty" for path in recounts.leftovers(worker.rank, worker.node, set())
-        )
+    for engine in cluster.engines():
+        for worker in engine.workers.values():
+            yield from _idle_worker_problems(worker)
+
+
+def _idle_worker_problems(worker: ScriptedWorker) -> Iterator[str]:
+    worker.audit()
+    if not worker.is_healthy or not worker.rank.is_quiet:
+        yield f"{worker.node} has not recovered"
+    if any(peer.state.misses and not peer.is_replaced for peer in worker.rank.peers.instances()):
+        yield f"{worker.node} still doubts a peer"
+    for path in recounts.leftovers(worker.rank, worker.node, visited=set()):
+        yield f"{path} is not empty"

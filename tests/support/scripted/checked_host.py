@@ -1,6 +1,4 @@
-"""The host of one scripted rank. It checks that each call of the rank has a reason, and passes it
-to the simulator.
-"""
+"""The host of one scripted rank. It requires a reason for each call, and passes it on."""
 
 from __future__ import annotations
 
@@ -9,9 +7,7 @@ from collections import Counter
 from kvpoll.spec import trace
 from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.timers import Timers
-
-LIVE = ("Bootstrapping", "WaitingForInput", "Transferring")
-
+from support.scripted.recounts import LIVE_POLLS
 
 WAKE_UPS = {
     "_replay": lambda rank, number: number in rank.inbox.backlog.early,
@@ -20,9 +16,7 @@ WAKE_UPS = {
     "_unpark": lambda rank, entry: entry.is_parked,
     "_confirm_retry": lambda rank, own: own.attempt and not rank.client.engine.counts_attempts,
     "_expire_numbers": lambda rank: rank.numbers._ended,
-    "_check_device": lambda rank: (
-        (rank.in_use if rank.role == "receiver" else not rank.is_quiet) and not rank.stopped
-    ),
+    "_check_device": lambda rank: _may_wait_for_device(rank) and not rank.stopped,
     "_renew": lambda rank: rank.entries and rank.renewal_s and (rank.parked or not rank.stopped),
     "_refresh": lambda rank: rank.registrar.accepted,
     "_next_slice": lambda rank: not rank.timers._left_in_slice,
@@ -31,27 +25,58 @@ WAKE_UPS = {
 }
 """A function that a rank schedules -> the work that must exist at that moment."""
 
+SCHEDULED_ONCE = ("_repeat", "_retry", "_ask_again")
+"""The functions that must not be pending twice with the same arguments."""
+
+
+def _may_wait_for_device(rank):
+    return rank.in_use if rank.role == "receiver" else not rank.is_quiet
+
+
+def _tp_of(node):
+    _, _, tp = node.partition("/tp")
+    return tp
+
 
 class CheckedHost:
-    """watched: the peers that get heartbeats. reasons: of failures, by request. counts: of log
-    lines and drops.
+    """Stands between one rank and the simulated world.
+
+    * fences: the profile lets decode refuse writes.
+    * watched, met: the peers that get heartbeats now, and those that ever did.
+    * reasons: the explanation of each failed request, by room and attempt.
+    * counts: how often each mark, message and dropped message has occurred.
     """
 
     def __init__(self, world, worker):
-        self.world, self.worker, self.node = world, worker, worker.node
-        self.profile, self.machines, self.topology = world.profile, world.machines, world.topology
-        self.stream, self.wants = world.stream, world.wants
+        self.world = world
+        self.worker = worker
+        self.node = worker.node
         self.fences = world.profile.values["refusal"] == "yes"
-        self.watched, self.reasons, self.counts = set(), {}, Counter()
-        self.met, self._pending = set(), set()
+        self.watched = set()
+        self.met = set()
+        self.reasons = {}
+        self.counts = Counter()
+        self._pending = set()
+        # ``__getattr__`` would find these too, but ranks read them all the time.
+        self.profile = world.profile
+        self.machines = world.machines
+        self.topology = world.topology
+        self.stream = world.stream
+        self.wants = world.wants
 
     def __getattr__(self, name):
         return getattr(self.world, name)
 
-    now = property(lambda self: self.world.now)
-    rank = property(lambda self: self.worker.rank)
+    @property
+    def now(self):
+        return self.world.now
+
+    @property
+    def rank(self):
+        return self.worker.rank
 
     def _needs(self, reason, call):
+        """Require that the rank still runs, and has a reason for a call."""
         self.worker.require(not self.rank.timers.stopped, f"{call} after its exit")
         self.worker.require(reason, f"needless {call}")
 
@@ -60,7 +85,8 @@ class CheckedHost:
         return room.local if room is not None and room.incarnation == own else None
 
     def _is_live(self, own):
-        return (local := self._local(own)) is not None and local.poll in LIVE
+        local = self._local(own)
+        return local is not None and local.poll in LIVE_POLLS
 
     # -- time
 
@@ -68,21 +94,28 @@ class CheckedHost:
         return Timers(self, durations_s, fire)
 
     def after(self, delay_s, function, *arguments):
-        name, given = function.__name__, arguments
-        key = (function, arguments) if name in ("_repeat", "_retry", "_ask_again") else None
-        if name == "_ring" and self.profile.values["deadline_clock"] != "wall":
-            key = arguments[0]
-        self.worker.require(key not in self._pending, f"a second timer for {name}")
-        if name == "_repeat":
-            name, given = arguments[1].__name__, ()
-        if name in WAKE_UPS:
-            self.worker.require(WAKE_UPS[name](self.rank, *given), f"needless timer for {name}")
+        key = self._key_of_timer(function, arguments)
+        self.worker.require(key not in self._pending, f"a second timer for {function.__name__}")
         if key is not None:
             self._pending.add(key)
-        self.cluster.scheduled(
-            self.worker.engine, arguments[1] if given is not arguments else function
-        )
+        # A periodic call is checked as the function that it repeats, which takes no arguments.
+        is_periodic = function.__name__ == "_repeat"
+        work = arguments[1] if is_periodic else function
+        work_arguments = () if is_periodic else arguments
+        if has_work := WAKE_UPS.get(work.__name__):
+            self.worker.require(
+                has_work(self.rank, *work_arguments), f"needless timer for {work.__name__}"
+            )
+        self.cluster.scheduled(self.worker.engine, work)
         self.world.after(delay_s, self._wake, key, function, arguments)
+
+    def _key_of_timer(self, function, arguments):
+        """Return what no two pending calls may share, or None if this call may be repeated."""
+        # A jump of the wall clock makes the timers schedule a second call for one timeout.
+        if function.__name__ == "_ring" and self.profile.values["deadline_clock"] != "wall":
+            timeout_name, _ = arguments
+            return timeout_name
+        return (function, arguments) if function.__name__ in SCHEDULED_ONCE else None
 
     later = after
 
@@ -123,7 +156,7 @@ class CheckedHost:
 
     def watch_peer(self, node, peer):
         self._needs(
-            all((each.name, each.epoch) != (peer.name, peer.epoch) for each in self.watched),
+            all((other.name, other.epoch) != (peer.name, peer.epoch) for other in self.watched),
             "watch",
         )
         self.watched.add(peer)
@@ -141,17 +174,18 @@ class CheckedHost:
     def send(self, node, to, message):
         self._needs(self._is_due(to, message), f"or wrong {message}")
         self.worker.require(
-            any(each.name == to for each in self.met), f"{to} gets a message, and never a heartbeat"
+            any(peer.name == to for peer in self.met), f"{to} gets a message, and never a heartbeat"
         )
         self.counts[type(message).__name__] += 1
         self.cluster.sent(to, message)
         self.world.send(node, to, message)
 
     def _is_due(self, to, message):
+        """Return whether the rank's state calls for this message."""
         rank = self.rank
         match message:
             case messages.Metadata(addressed, destination):
-                return self._is_published(to, addressed, destination)
+                return self._is_metadata_due(to, addressed, destination)
             case messages.Status():
                 return (message.cause is None) == (message.outcome == "Success")
             case messages.Abort():
@@ -166,9 +200,9 @@ class CheckedHost:
                 )
             case messages.WriteRequest():
                 asking = [
-                    each.node
-                    for each in rank.decodes.of(message.sender)
-                    if each.asks_first and each.pages
+                    destination.node
+                    for destination in rank.decodes.of(message.sender)
+                    if destination.asks_first and destination.pages
                 ]
                 return (
                     to in asking
@@ -181,30 +215,32 @@ class CheckedHost:
                 return rank.is_draining
         return isinstance(message, messages.AbortAck) or not rank.stopped
 
-    def _is_published(self, to, addressed, destination):
-        own, routes = destination.incarnation, self.rank.routes[destination.incarnation.pair]
-        is_dummy = (
-            self.topology.mla and to.partition("/tp")[2] != routes[0].node.partition("/tp")[2]
-        )
+    def _is_metadata_due(self, to, addressed, destination):
+        """Return whether this is the metadata that the prefill rank ``to`` should get."""
+        own = destination.incarnation
+        first_route = self.rank.routes[own.pair][0]
+        is_dummy = self.topology.mla and _tp_of(to) != _tp_of(first_route.node)
         if not self._is_live(own):
-            return (
-                is_dummy
-                and not destination.pages
-                and not self.rank.peers.confirm_quiet(to, addressed.epoch)
-            )
-        part = self.worker.by_pair[own.pair]
-        return (
-            list(destination.pages) == ([] if is_dummy else part.taken)
-            and (destination.row in self.worker.cleared_rows)
-            == (to == routes[0].node and self.rank.config.rows > 0)
-            and (not destination.asks_first or self.path_to(to, addressed.epoch).can_ask)
-            and (self.fences or not (destination.asks_first or destination.is_read))
-        )
+            # After the end, only a rank that writes nothing may still wait for its metadata.
+            if not is_dummy or destination.pages:
+                return False
+            return not self.rank.peers.confirm_quiet(to, addressed.epoch)
+
+        expected_pages = [] if is_dummy else self.worker.by_pair[own.pair].taken
+        needs_row = to == first_route.node and self.rank.config.rows > 0
+        has_cleared_row = destination.row in self.worker.cleared_rows
+        if list(destination.pages) != expected_pages or has_cleared_row != needs_row:
+            return False
+        if destination.asks_first and not self.path_to(to, addressed.epoch).can_ask:
+            return False
+        return self.fences or not (destination.asks_first or destination.is_read)
 
     def request(self, node, engine, route, detail, repeat, reply):
-        rank, is_due = self.rank, True
+        rank = self.rank
+        is_due = True
         if route == "POST /query_dp_ranks":
-            is_due = detail[0] and self.topology.prefill.sizes.dp > 1
+            rooms, _ = detail
+            is_due = rooms and self.topology.prefill.sizes.dp > 1
         elif route == "POST /register_dp_rank":
             is_due = self.topology.prefill.sizes.dp > 1 and not rank.unique_index
         self._needs(is_due and (not rank.stopped or route == "DELETE /route"), route)
@@ -214,10 +250,8 @@ class CheckedHost:
     # -- the data path
 
     def post(self, writer, own, destination, chunk, first, pages, last, aux=None):
-        part, needs_row = (
-            self.worker.by_pair[own.pair],
-            last and destination.row is not None and self.rank.rows.size,
-        )
+        part = self.worker.by_pair[own.pair]
+        needs_row = last and destination.row is not None and self.rank.rows.size
         self._needs(
             self._is_live(own) and set(pages) <= set(part.taken) and (pages or last), "write"
         )
@@ -242,19 +276,21 @@ class CheckedHost:
 
     def stop_reads(self, node, own, then):
         self._needs(
-            any(each.protection == "reads" for each in self.rank.routes[own.pair]), "stop of reads"
+            any(route.protection == "reads" for route in self.rank.routes[own.pair]),
+            "stop of reads",
         )
         self.world.stop_reads(node, own, then)
 
     def open_generation(self, node, generation, then):
         self._needs(generation == self.rank.generations.oldest + 1, "third generation")
-        self.world.open_generation(node, generation, self._alone(then))
+        self.world.open_generation(node, generation, self._as_only_change(then))
 
     def close_generation(self, node, epoch, generation, then):
         self._needs(generation == self.rank.generations.current - 1, "closing of a generation")
-        self.world.close_generation(node, epoch, generation, self._alone(then))
+        self.world.close_generation(node, epoch, generation, self._as_only_change(then))
 
-    def _alone(self, then):
+    def _as_only_change(self, then):
+        """Wrap the callback of a change of generations, and require that no other is under way."""
         self._needs("generation" not in self._pending, "change of generations during another")
         self.cluster.scheduled(self.worker.engine, then)
         self._pending.add("generation")

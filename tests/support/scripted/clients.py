@@ -7,6 +7,7 @@ reports the last leg's failure, so that S9 notices a leg which has only waited f
 from kvpoll.spec.trace import Admitted, GivenUp, Resulted
 from kvpoll.spec.vocabulary import DECLINED, DRAINING
 from kvpoll.statemachine.ranks.host import Request
+from support.scripted.legs import SUCCEEDS
 
 SHARE = 1e-4
 """A script's engines have the pages for all of its requests."""
@@ -23,7 +24,7 @@ class Clients:
         self.cluster = cluster
         self.world = cluster.world
         self.legs = {}
-        for leg in sorted(legs, key=lambda leg: leg.at):
+        for leg in sorted(legs, key=lambda leg: leg.at_s):
             self.legs.setdefault(leg.pair, []).append(leg)
         self.decode_legs = {}
         self.results = {}
@@ -37,7 +38,7 @@ class Clients:
                 pair = (leg.pair[0], attempt)
                 if pair in self.legs and pair not in self.decode_legs:
                     self._admit(pair, self._first(pair, "D"))
-        elif leg.engine[0] == "D" and self._was_turned_away(leg.pair):
+        elif leg.is_decode and self._was_turned_away(leg.pair):
             was_declined = self.results[self.decode_legs[leg.pair]] == DECLINED
             self._admit(leg.pair, leg)
             if was_declined:
@@ -59,9 +60,9 @@ class Clients:
         if pair in self.answered or not all(other in self.results for other in awaited):
             return
         self.answered.add(pair)
-        is_served = self.results.get(self.decode_legs[pair]) == "ok"
+        is_served = self.results.get(self.decode_legs[pair]) == SUCCEEDS
         failures = [
-            cause for other, cause in self.results.items() if other in current and cause != "ok"
+            cause for other, cause in self.results.items() if other in current and cause != SUCCEEDS
         ]
         if len(current) == 1:
             failures = ["leg_lost"]

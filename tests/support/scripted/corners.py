@@ -1,56 +1,58 @@
-"""Cases for the rarer branches: unusual caches and calls, peers' names, second uses, and features
-that are off.
-"""
+"""Cases for the rarer branches: unusual caches and calls, peers' names, and features that are off."""
 
 from itertools import product
 
 from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.ranks.host import Listing
-from support.scripted.cases import COUNTING, NEVER, SHAPES, Case, D, P, fault
-from support.scripted.engines import FIRST_ROOM, START_S, Leg
-from support.scripted.faults import cut, served
-from support.scripted.instances import MOVES, TCP, listing
+from support.scripted.cases import Case
+from support.scripted.disturbances import (
+    NEW_ADDRESS,
+    NO_HEARTBEATS,
+    Timed,
+    counted,
+    crash,
+    drain_of,
+    fault,
+    late_write,
+    listing,
+    on_rank,
+)
+from support.scripted.legs import (
+    ANY_RESULT,
+    FIRST_ROOM,
+    NEVER,
+    NO_RESULT,
+    START_S,
+    SUCCEEDS,
+    both_legs,
+    decode_leg,
+    prefill_leg,
+)
+from support.scripted.reuses import second_uses, uncounted_uses, uses_during_an_abort
+from support.scripted.topologies import LOOKUP, SHAPES, TCP, TWO_DECODES, UNCOUNTED
 
-UNCOUNTED = COUNTING["uncounted"]
-LOOKUP = {"prefill": {"dp": 2}, "load_balance": "total_requests"} | UNCOUNTED
-TWO = {"decode": {"count": 2}}
 
+def _caches(**groups_by_engine):
+    """Return a host whose engines have these cache groups. All pages are in the first group.
 
-def late(late_s):
-    return fault("write_late", "P0", 0, 0.5, share=1.0, late_s=float(late_s))
-
-
-def counted(node, name, expected, at=800):
-    """The fact that a rank has reported something so many times."""
-    return at, lambda cluster: cluster.rank(node).host.counts[name] == expected
-
-
-def on(node, at, call):
-    """A call or a fact that gets a rank."""
-    return at, lambda cluster: call(cluster.rank(node))
-
-
-def _caches(**groups):
-    """A host whose engines have these groups, as (name, optional, layers). All pages are in the
-    first.
+    A group is (name, optional, layers), or a prefix of that. The names of the cases show them.
     """
 
     def configured(config):
-        own = enumerate(groups[config.engine])
-        return config._replace(
-            groups=tuple(PageGroup(name, 1000 * at, 1000, *more) for at, (name, *more) in own)
-        )
+        groups = [
+            PageGroup(name, 1000 * index, 1000, *other_fields)
+            for index, (name, *other_fields) in enumerate(groups_by_engine[config.engine])
+        ]
+        return config._replace(groups=tuple(groups))
 
     return {"configured": configured}
 
 
 def caches():
-    main, unnamed, draft, state = (
-        ("main", False, (0,)),
-        ("",),
-        ("draft", True, (1,)),
-        ("state", False, (2,)),
-    )
+    main = ("main", False, (0,))
+    unnamed = ("",)
+    draft = ("draft", True, (1,))
+    state = ("state", False, (2,))
     for prefill, decode, shape, reason in (
         ([main, draft], [unnamed], "pair", ""),
         ([unnamed], [main, draft], "pair", ""),
@@ -67,13 +69,16 @@ def caches():
         ([unnamed], [unnamed, unnamed], "pp", "prefill has 1, decode has 2"),
         ([main, draft], [("main", False, (0, 1))], "pair", "'draft' in another group"),
     ):
-        ends = "layout_mismatch" if reason else "ok"
-        legs, host = [P(ends, reason=reason), D(ends)], _caches(P0=prefill, D0=decode)
-        yield Case(f"the groups {prefill} meet {decode}, {shape}", legs, SHAPES[shape], host=host)
-    first_layer = [(0, listing(lambda node, epoch: Listing(epoch, layers=(0,))))]
+        ends = "layout_mismatch" if reason else SUCCEEDS
+        legs = [prefill_leg(ends=ends, reason=reason), decode_leg(ends=ends)]
+        host = _caches(P0=prefill, D0=decode)
+        yield Case(
+            f"the groups {prefill} meet {decode}, {shape}", legs, topology=SHAPES[shape], host=host
+        )
+    first_layer = [Timed(0, listing(lambda node, epoch: Listing(epoch, layers=(0,))))]
     yield Case(
         "no stage has the draft",
-        served(0),
+        both_legs(at_s=0),
         calls=first_layer,
         host=_caches(P0=[main], D0=[main, draft]),
     )
@@ -82,19 +87,41 @@ def caches():
         (6, "has 4 pages, decode published 6"),
     ):
         yield Case(
-            f"prefill {reason}", [P("page_count.*", reason=reason), D("page_count.*", pages=pages)]
+            f"prefill {reason}",
+            [
+                prefill_leg(fails="page_count.*", reason=reason),
+                decode_leg(fails="page_count.*", pages=pages),
+            ],
         )
     rowless = {"configured": lambda config: config._replace(rows=0)}
     yield Case(
-        "the engines have no aux rows", [*served(0, 0), *served(0)], host=rowless, breaks=["S5"]
+        "the engines have no aux rows",
+        [*both_legs(at_s=0, room=0), *both_legs(at_s=0)],
+        host=rowless,
+        breaks=["S5"],
     )
 
 
+def _has_prefill_no_peers(cluster):
+    return not any(rank.peers.instances() for rank in cluster.prefill[0].ranks.values())
+
+
+def _begin_counting_attempts(cluster):
+    for engine in cluster.engines():
+        engine.counts_attempts = True
+
+
 def unusual_calls():
+    yield from _calls_without_effect()
+    yield from _goodbyes_and_devices()
+
+
+def _calls_without_effect():
     room = (FIRST_ROOM, 0)
     for call in ("release", "abort"):
         yield Case(
-            f"decode's first call after a success is {call}", [P(), D(on_success=call), *served(1)]
+            f"decode's first call after a success is {call}",
+            [prefill_leg(), decode_leg(on_success=call), *both_legs(at_s=1)],
         )
     for name, call in (
         ("goodbye without a drain", lambda rank: rank.say_goodbye()),
@@ -108,235 +135,257 @@ def unusual_calls():
         ),
         ("a message from another address", lambda rank: rank.peers.heard("D0", 5, "elsewhere")),
     ):
-        yield Case(f"{name} has no effect", served(0, 0, 2.2, gap_s=2), calls=[on("P0", 1, call)])
+        yield Case(
+            f"{name} has no effect",
+            both_legs(at_s=0, room=0, within_s=2.2, gap_s=2),
+            calls=[on_rank("P0", 1, call)],
+        )
+
+
+def _goodbyes_and_devices():
     hasty = [
-        on("P0", 0.1, lambda rank: (rank.drain(), rank.say_goodbye())),
-        counted("P0", "Goodbye", 0, 0.15),
+        on_rank("P0", 0.1, lambda rank: (rank.drain(), rank.say_goodbye())),
+        counted("P0", "Goodbye", count=0, at_s=0.15),
     ]
     for name, options, faults in (
-        ("a write", {}, [late(2)]),
+        ("a write", {}, [late_write(late_s=2)]),
         ("its device", {"device_s": 0.2}, []),
     ):
         yield Case(
             f"no goodbye during {name}",
-            [P(by=3, **options), D(by=3)],
-            {},
-            faults,
+            [prefill_leg(by_s=3, **options), decode_leg(by_s=3)],
+            faults=faults,
             facts=hasty,
             breaks=["R1"],
         )
     for shape in ("pair", "pp"):
-        ended = [
-            (
-                1.5,
-                lambda cluster: (
-                    not any(each.peers.instances() for each in cluster.prefill[0].ranks.values())
-                ),
-            )
-        ]
+        ended = [Timed(1.5, _has_prefill_no_peers)]
         yield Case(
             f"decode says goodbye, {shape}",
-            served(0),
-            SHAPES[shape] | TCP,
-            [fault("drain", "D0", 1, 9)],
+            both_legs(at_s=0),
+            topology=SHAPES[shape] | TCP,
+            faults=[drain_of("D0", at_s=1, for_s=9)],
             facts=ended,
         )
-    yield Case("the device is idle at once", [P(device_s=-1), D(device_s=-1)])
-    legs = [
-        leg
-        for at, room in ((0.2, 0), (0.1, 2))
-        for leg in (P(by=at + 0.05, room=room), D(by=at + 0.05, room=room, device_s=at))
-    ]
+    yield Case("the device is idle at once", [prefill_leg(device_s=-1), decode_leg(device_s=-1)])
+    legs = []
+    for device_s, room in ((0.2, 0), (0.1, 2)):
+        by_s = device_s + 0.05
+        legs += [
+            prefill_leg(by_s=by_s, room=room),
+            decode_leg(by_s=by_s, room=room, device_s=device_s),
+        ]
     yield Case("a busy device does not delay an idle one", legs)
 
 
 def explanations():
-    taken = {"at": 1, "by": 1.2, "room": 4, "ends": "page_in_use"}
-    legs = [*served(0, 0, hold_s=5), *served(0.5, 2, hold_s=5), P(**taken)]
+    taken = {"at_s": 1, "by_s": 1.2, "room": 4, "fails": "page_in_use"}
+    legs = [
+        *both_legs(at_s=0, room=0, hold_s=5),
+        *both_legs(at_s=0.5, room=2, hold_s=5),
+        prefill_leg(**taken),
+    ]
     yield Case(
         "the holder of a page is named",
-        [*legs, D(**taken, takes_held_pages=True, reason=f"room {FIRST_ROOM + 2} ")],
+        [*legs, decode_leg(**taken, takes_held_pages=True, reason=f"room {FIRST_ROOM + 2} ")],
     )
     for named, remedy in ((None, "route by room"), (0, "the rank that it names")):
         legs = [
-            P("dp_conflict", dp=1, named_dp=named, reason=remedy),
-            D("dp_conflict", 1.6, named_dp=named),
+            prefill_leg(fails="dp_conflict", dp=1, named_dp=named, reason=remedy),
+            decode_leg(fails="dp_conflict", by_s=1.6, named_dp=named),
         ]
-        yield Case(f"a DP conflict has its remedy, {named}", legs, SHAPES["dp by room"])
-    legs = [P("dp_conflict", dp=1, named_dp=0), D("dp_conflict", 1.6, named_dp=0)]
-    yield Case("a named DP rank is checked where others are looked up", legs, LOOKUP)
-    hangs = [on("P0", 0, lambda rank: rank.progressed())]
-    legs = [P("bootstrap_timeout", 251, 220, computes_s=NEVER, reason="paused or hung")]
-    yield Case("a hung scheduler is named", legs, calls=hangs)
-    counts = [
-        (20, lambda cluster: [setattr(each, "counts_attempts", True) for each in cluster.engines()])
+        yield Case(f"a DP conflict has its remedy, {named}", legs, topology=SHAPES["dp by room"])
+    legs = [
+        prefill_leg(fails="dp_conflict", dp=1, named_dp=0),
+        decode_leg(fails="dp_conflict", by_s=1.6, named_dp=0),
     ]
-    legs = [*served(0, 0), *served(21, 0, attempt=3)]
-    uncounted = [on(node, 22, lambda rank: not rank.numbers.size) for node in ("P0", "D0")]
+    yield Case("a named DP rank is checked where others are looked up", legs, topology=LOOKUP)
+    hangs = [on_rank("P0", 0, lambda rank: rank.progressed())]
+    legs = [
+        prefill_leg(
+            fails="bootstrap_timeout",
+            by_s=251,
+            after_s=220,
+            computes_s=NEVER,
+            reason="paused or hung",
+        )
+    ]
+    yield Case("a hung scheduler is named", legs, calls=hangs)
+    counts = [Timed(20, _begin_counting_attempts)]
+    legs = [*both_legs(at_s=0, room=0), *both_legs(at_s=21, room=0, attempt=3)]
+    uncounted = [on_rank(node, 22, lambda rank: not rank.numbers.size) for node in ("P0", "D0")]
     yield Case(
-        "the engines begin to count attempts", legs, UNCOUNTED, calls=counts, facts=uncounted
+        "the engines begin to count attempts",
+        legs,
+        topology=UNCOUNTED,
+        calls=counts,
+        facts=uncounted,
     )
 
 
 class Batch:
-    """A device event of several requests, which ends at 0.1 s. pending: the times at which it was
-    queried before.
-    """
+    """A device event of several requests, which ends at 0.1 s."""
 
     def start(self, cluster):
-        self.world, self.pending = cluster.world, []
+        self._world = cluster.world
+        self._query_times_s = []
 
     def __call__(self):
-        now = self.world.now - START_S
-        self.pending += [now] * (0.05 < now < 0.1)
-        return now >= 0.1
+        now_s = self._world.now - START_S
+        if 0.05 < now_s < 0.1:  # By then all of the requests wait for it.
+            self._query_times_s.append(now_s)
+        return now_s >= 0.1
 
     def is_shared(self, cluster):
-        return 0 < len(self.pending) == len(set(self.pending))
+        """Return whether the rank has queried the event, but never twice at one moment."""
+        return 0 < len(self._query_times_s) == len(set(self._query_times_s))
 
 
 def batches():
-    for waits, other in ((P, D), (D, P)):
-        batch, aborted = Batch(), {"ends": "aborted", "room": 3, "by": 0.08, "free_by": 0.09}
-        legs = [
-            leg
-            for room in range(3)
-            for leg in (waits(room=room, device_s=1, event=batch), other(room=room))
-        ]
-        legs += [waits(**aborted, device_s=1, event=batch, abort_at=0.04), other(**aborted)]
+    for waits, other in ((prefill_leg, decode_leg), (decode_leg, prefill_leg)):
+        batch = Batch()
+        aborted = {"fails": "aborted", "room": 3, "by_s": 0.08, "free_by_s": 0.09}
+        legs = []
+        for room in range(3):
+            legs += [waits(room=room, device_s=1, event=batch), other(room=room)]
+        legs += [waits(**aborted, device_s=1, event=batch, abort_at_s=0.04), other(**aborted)]
         yield Case(
             f"{legs[0].engine} queries the event of a batch once",
             legs,
-            calls=[(0, batch.start)],
-            facts=[(1, batch.is_shared)],
+            calls=[Timed(0, batch.start)],
+            facts=[Timed(1, batch.is_shared)],
         )
 
 
 def lost_for_good():
-    """A loss that no serial reveals. Each side waits for the other, so neither may renew its
-    timeout.
-    """
+    """A loss that no serial reveals. Both sides wait, so neither may renew its timeout."""
     for message in ("Metadata", "WriteGrant"):
-        loss, topology = (
-            fault("message_loss", "D0", 0, 1, message=message),
-            {"transport": "unfenced"},
+        loss = fault("message_loss", "D0", at_s=0, for_s=1, message=message)
+        topology = {"transport": "unfenced"}
+        legs = [*both_legs(at_s=0, room=0, within_s=125, fails=".*_timeout"), *both_legs(at_s=130)]
+        deaf = [
+            Timed(0, lambda cluster: setattr(cluster.world.network, "on_gap", lambda *link: None))
+        ]
+        yield Case(
+            f"{message} is lost unnoticed", legs, topology=topology, faults=[loss], calls=deaf
         )
-        legs = [*served(0, 0, 125, ends=".*_timeout"), *served(130)]
-        deaf = [(0, lambda cluster: setattr(cluster.world.network, "on_gap", lambda *link: None))]
-        yield Case(f"{message} is lost unnoticed", legs, topology, [loss], calls=deaf)
     legs = [
-        *served(0, 0, ends="transfer_.*", free_by=NEVER),
-        *served(25, 2, 1.2, ends="aborted", abort_at=26, gap_s=9),
+        *both_legs(at_s=0, room=0, fails="transfer_.*", free_by_s=NEVER),
+        *both_legs(at_s=25, room=2, within_s=1.2, fails="aborted", abort_at_s=26, gap_s=9),
     ]
-    legs += [P(at=27, by=27.2, room=4), Leg("D1", at=27, by=27.2, room=4)]
-    faults = [fault("write_unsettled", "P0", 0, 1, share=1.0), fault("drain", "P0", 30, 5)]
+    legs += [prefill_leg(at_s=27, by_s=27.2, room=4), decode_leg("D1", at_s=27, by_s=27.2, room=4)]
+    faults = [
+        fault("write_unsettled", "P0", at_s=0, for_s=1, share=1.0),
+        drain_of("P0", at_s=30, for_s=5),
+    ]
     knows = [
-        on(node, 32, lambda rank: rank.peers.confirm_quiet("P0", 0) == (rank.node == "D1"))
+        on_rank(node, 32, lambda rank: rank.peers.confirm_quiet("P0", 0) == (rank.node == "D1"))
         for node in ("D0", "D1")
     ]
     yield Case(
         "a dropped write concerns only its own room and decode",
         legs,
-        TWO | {"transport": "unfenced"},
-        faults,
+        topology=TWO_DECODES | {"transport": "unfenced"},
+        faults=faults,
         facts=knows,
-        most={"Leaving": 1},
+        max_sent={"Leaving": 1},
         breaks=["R1"],
     )
-    ended = [on("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))]
-    legs, crash = [P("", gap_s=9), D("prefill_.*", 1.3)], [fault("rank_crash", "P0", 1, 500)]
+    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))]
+    legs = [prefill_leg(ends=NO_RESULT, gap_s=9), decode_leg(fails="prefill_.*", by_s=1.3)]
+    crashes = [crash("P0", at_s=1, for_s=500)]
     yield Case(
         "the search for a successor ends",
         legs,
-        TCP,
-        crash,
+        topology=TCP,
+        faults=crashes,
         calls=ended,
-        most={"GET": 123},
-        host=MOVES,
+        max_sent={"GET": 123},
+        host=NEW_ADDRESS,
     )
 
 
 def peer_names():
-    alias = (0, listing(lambda node, epoch: Listing(epoch, own_name="P0")))
+    alias = Timed(0, listing(lambda node, epoch: Listing(epoch, own_name="P0")))
     both = {"prefill": {"count": 2}}
     for first, second in (("P0", "P1"), ("P1", "P0")):
-        legs = [
-            leg
-            for at, name in enumerate((first, second))
-            for leg in (
-                Leg(name, at=at, by=at + 0.2, room=at),
-                D(at=at, by=at + 0.2, room=at, prefill=name),
-            )
-        ]
+        legs = []
+        for number, name in enumerate((first, second)):
+            request = {"at_s": number, "by_s": number + 0.2, "room": number}
+            legs += [prefill_leg(name, **request), decode_leg(prefill=name, **request)]
         names = [
-            on("D0", at, lambda rank: sorted(rank.peers.names_of("P0")) == ["P0", "P1"])
-            for at in (2, 20)
+            on_rank("D0", at_s, lambda rank: sorted(rank.peers.names_of("P0")) == ["P0", "P1"])
+            for at_s in (2, 20)
         ]
         yield Case(
             f"two addresses of one name, {first} first",
             legs,
-            both,
-            [fault("rank_crash", "P1", 3, 0.1)],
+            topology=both,
+            faults=[crash("P1", at_s=3, for_s=0.1)],
             calls=[alias],
             facts=names,
         )
     renamed = [
-        (1, listing(lambda node, epoch: Listing(0, own_name="another"))),
-        on("D0", 1, lambda rank: rank.rerouted("P0")),
+        Timed(1, listing(lambda node, epoch: Listing(0, own_name="another"))),
+        on_rank("D0", 1, lambda rank: rank.rerouted("P0")),
     ]
     yield Case(
         "another process has the epoch and the address",
-        [*served(0, 0), D("epoch_conflict", 2.1, at=2, room=2)],
+        [*both_legs(at_s=0, room=0), decode_leg(fails="epoch_conflict", by_s=2.1, at_s=2, room=2)],
         calls=renamed,
     )
     for is_fresh in (False, True):
-        calls = [on("D0", 1, lambda rank: rank.peers.ended("P0", 0))]
+        calls = [on_rank("D0", 1, lambda rank: rank.peers.ended("P0", 0))]
         calls += [
-            on(
+            on_rank(
                 "D0",
                 2.5,
                 lambda rank, is_fresh=is_fresh: rank.peers.heard("P0", 0, is_fresh=is_fresh),
             )
         ]
         last = (
-            D("epoch_conflict", 3.1, 3, at=2, room=2)
+            decode_leg(fails="epoch_conflict", by_s=3.1, after_s=3, at_s=2, room=2)
             if is_fresh
-            else D("bootstrap_timeout", 123, 122, at=2, room=2)
+            else decode_leg(fails="bootstrap_timeout", by_s=123, after_s=122, at_s=2, room=2)
         )
         yield Case(
             f"an ended prefill is heard, fresh {is_fresh}",
-            [*served(0, 0), last],
+            [*both_legs(at_s=0, room=0), last],
             calls=calls,
-            facts=[counted("D0", "probes", 1, 2.4)],
+            facts=[counted("D0", "probes", count=1, at_s=2.4)],
         )
 
 
 def ended_peers():
     legs = [
-        *served(0, 0),
-        P("decode_lost", 2.3, at=2, room=2, reason="needs a new epoch"),
-        D("decode_lost", 2.3, at=2.1, room=2),
+        *both_legs(at_s=0, room=0),
+        prefill_leg(fails="decode_lost", by_s=2.3, at_s=2, room=2, reason="needs a new epoch"),
+        decode_leg(fails="decode_lost", by_s=2.3, at_s=2.1, room=2),
     ]
     yield Case(
         "an ended decode publishes",
         legs,
-        calls=[on("P0", 1, lambda rank: rank.peers.ended("D0", 0))],
+        calls=[on_rank("P0", 1, lambda rank: rank.peers.ended("D0", 0))],
     )
     for name, call in (
         ("is lost", lambda rank: rank.suspect("P0")),
         ("has ended", lambda rank: rank.peers.ended("P0", 0)),
     ):
         legs = [
-            P(".*", 9, wait_s=5),
-            D("prefill_.*", 1.1),
-            Leg("P1", by=2.2, room=2, gap_s=2),
-            D(by=2.2, room=2, prefill="P1"),
+            prefill_leg(ends=ANY_RESULT, by_s=9, wait_s=5),
+            decode_leg(fails="prefill_.*", by_s=1.1),
+            prefill_leg("P1", by_s=2.2, room=2, gap_s=2),
+            decode_leg(by_s=2.2, room=2, prefill="P1"),
         ]
-        topology, crash = (
-            {"prefill": {"count": 2, "pp": 2}} | TCP,
-            [fault("rank_crash", "P0", 0.9, 9)],
+        topology = {"prefill": {"count": 2, "pp": 2}} | TCP
+        crashes = [crash("P0", at_s=0.9, for_s=9)]
+        yield Case(
+            f"a whole engine {name}",
+            legs,
+            topology=topology,
+            faults=crashes,
+            calls=[on_rank("D0", 1, call)],
         )
-        yield Case(f"a whole engine {name}", legs, topology, crash, calls=[on("D0", 1, call)])
 
 
 def other_instances():
@@ -344,211 +393,87 @@ def other_instances():
         ("at another address", Listing(1, "elsewhere")),
         ("that is older", Listing(-1)),
     ):
-        met = [on("D0", 1, lambda rank, other=other: rank.peers.meet("P0", other))]
+        met = [on_rank("D0", 1, lambda rank, other=other: rank.peers.meet("P0", other))]
         yield Case(
             f"an instance {name} replaces nobody",
-            served(0, 0, 2.2, gap_s=2),
+            both_legs(at_s=0, room=0, within_s=2.2, gap_s=2),
             calls=met,
-            host={"watch_peer": lambda *peer: None},
+            host=NO_HEARTBEATS,
         )
     for route, detail in (
         ("PUT /route", ("P0", 0, 1)),
         ("DELETE /route", ("P0", 0)),
         ("DELETE /route", ("P9", 1)),
     ):
-        stale = [(3, lambda cluster, asked=(route, detail): cluster.servers[0].serve(*asked))]
+        stale = [Timed(3, lambda cluster, asked=(route, detail): cluster.servers[0].serve(*asked))]
         yield Case(
             f"a late {route} of {detail} leaves the successor listed",
-            served(4),
-            {},
-            [fault("rank_crash", "P0", 1, 1)],
+            both_legs(at_s=4),
+            faults=[crash("P0", at_s=1, for_s=1)],
             calls=stale,
         )
-    for odd, at in product(range(4), (0, 1)):
+    for odd, at_s in product(range(4), (0, 1)):
         host = {
             "configured": lambda config, odd=odd: config._replace(
                 epoch=int(config.node == f"D0/tp{odd}")
             )
         }
-        legs = [P("epoch_conflict", 3, at=at, reason="the same epoch"), D("epoch_conflict", 0.2)]
-        yield Case(
-            f"rank {odd} of four has another epoch, {at}",
-            legs,
-            {"decode": {"tp": 4}},
-            host=host | {"watch_peer": lambda *peer: None},
-        )
-
-
-def second_uses():
-    for (name, counting), tp in product(COUNTING.items(), (1, 2)):
-        topology, where = counting | {"decode": {"count": 2, "tp": tp}}, f"tp {tp}, {name}"
-        legs = [P(at=2, by=2.3), D(by=2.3), Leg("D1", "room_in_use", 1.2, at=1)]
-        yield Case(f"two decodes announce one attempt, {where}", legs, topology, breaks=["L2"])
-        holder = [P("aborted", 0.3, free_by=4.1), D("aborted", abort_at=0.1)]
         legs = [
-            *holder,
-            D("aborted", 1.6, at=1, attempt=1, abort_at=1.5),
-            *served(6, 0, 2, attempt=2),
+            prefill_leg(fails="epoch_conflict", by_s=3, at_s=at_s, reason="the same epoch"),
+            decode_leg(fails="epoch_conflict", by_s=0.2),
         ]
         yield Case(
-            f"a deferred retry is withdrawn, {where}",
+            f"rank {odd} of four has another epoch, {at_s}",
             legs,
-            topology | TCP,
-            [late(3)],
-            facts=[on("P0", 2, lambda rank, tp=tp: rank.kept()["early"] == tp)],
+            topology={"decode": {"tp": 4}},
+            host=host | NO_HEARTBEATS,
         )
-        legs = [
-            *holder,
-            Leg("D1", "aborted", 1.6, at=1, attempt=1, abort_at=1.5),
-            D(at=1.2, by=5, attempt=2),
-            P(at=4, by=5, attempt=2),
-        ]
-        yield Case(
-            f"another decode's retry stays deferred, {where}",
-            legs,
-            topology | TCP,
-            [late(3)],
-            breaks=["L2"],
-        )
-        legs = [*holder, *served(1, 0, 3, ends="aborted|room_in_use", attempt=1, abort_at=1.2)]
-        yield Case(
-            f"nothing may be deferred, {where}",
-            legs,
-            topology | TCP,
-            [late(3)],
-            limits={"prefill.backlog.EARLY_MAX": 0},
-            facts=[counted("P0", "attempt_ahead", 0)],
-        )
-
-
-def uses_during_an_abort():
-    for name, counting in COUNTING.items():
-        holder = [P("aborted", 1.1, free_by=2), D("aborted", 1.1, abort_at=1, free_by=2)]
-        legs = [
-            *holder,
-            *served(1.1, 0, 0.7, attempt=1),
-            *served(1.2, 0, 0.9, attempt=2),
-            *served(1.25, 2),
-        ]
-        yield Case(f"two retries wait in turn, {name}", legs, counting, [late(1.5)])
-        legs = [*holder, P(at=1.1, by=3.3, attempt=1), Leg("D1", at=3, by=3.3, attempt=1)]
-        yield Case(
-            f"a drain serves a retry that waits, {name}",
-            legs,
-            counting | TWO,
-            [late(1.5), fault("drain", "P0", 1.2, 1)],
-        )
-        legs = [*served(0, 0, 9.2, gap_s=9), D("never_opened", 2.7, at=0.5, room=2, wait_s=50)]
-        yield Case(
-            f"a drain refuses a request without memory, {name}",
-            legs,
-            counting,
-            [fault("drain", "P0", 1, 1)],
-        )
-        legs = [
-            D("prefill_.*|decode_.*", 45, free_by=70),
-            P(at=40, by=40.5, attempt=1),
-            Leg("D1", at=40.1, by=40.5, attempt=1),
-        ]
-        yield Case(
-            f"a silent decode's announcement gives way, {name}", legs, counting | TWO, [cut(1, 60)]
-        )
-
-
-def uncounted_uses():
-    legs = [leg for attempt in range(20) for leg in served(attempt, 0, attempt=attempt)]
-    bounded = [on("P0", 21, lambda rank: len(rank.attempts.uses[FIRST_ROOM]) <= 17)]
-    yield Case("twenty uses of one room", legs, UNCOUNTED, facts=bounded)
-    legs = [
-        *served(0, 0, ends="aborted", abort_at=0.1, gap_s=9),
-        D("aborted", 400.2, at=400, attempt=1, abort_at=400),
-        P("aborted", 402.2, at=401, attempt=1),
-    ]
-    yield Case("the abort of a retry comes after the tombstone", legs, UNCOUNTED)
-    legs = [
-        P(by=1.2, at=1, attempt=1),
-        D("prefill has computed.*", 1.2),
-        Leg("D1", "never_opened", 3.5, at=1.3, attempt=1),
-    ]
-    yield Case("the KV has gone to the use before", legs, UNCOUNTED | TWO, breaks=["L2"])
-    legs = [
-        P("aborted", abort_at=0.1),
-        P("declined", 4.2, 4, at=2, attempt=1),
-        D("", at=3, attempt=1, declines="declined"),
-    ]
-    yield Case("decode declines the retry of an orphan", legs, UNCOUNTED)
-    for at in (0, 0.5):
-        legs = [
-            P(at=1, by=6.5, gap_s=5),
-            D(by=6.5),
-            D("room_in_use", at + 0.1, at=at, attempt=1),
-            P("room_in_use", 4, at=2, attempt=1, dp=1),
-        ]
-        yield Case(f"a duplicate at {at} s waits for the holder's lookup", legs, LOOKUP)
-    legs = [
-        *served(0, 0, 2.4, gap_s=2),
-        D("room_in_use", 1.1, at=1, attempt=1),
-        *served(5, 0, attempt=2),
-    ]
-    yield Case("the lookup of a duplicate does not take a retry's DP rank", legs, LOOKUP)
-    legs = [*served(0, 0, 2.4, gap_s=2), D("room_in_use", 1.1, at=1, attempt=1, named_dp=7)]
-    yield Case(
-        "the lookup of a duplicate fails",
-        legs,
-        LOOKUP,
-        facts=[on("D0", 1.2, lambda rank: not rank.kept()["untold"])],
-    )
-    legs = [
-        P(by=2.3),
-        P(at=0.5, by=1.3, attempt=1, dp=1),
-        D(at=1, by=1.3, attempt=1),
-        Leg("D1", at=2, by=2.3),
-    ]
-    yield Case("two requests register one room before either is asked for", legs, LOOKUP | TWO)
 
 
 def server_load():
-    slow = [fault("bootstrap_slow", "B0", 0.2, 9, slow_s=2.0)]
+    slow = [fault("bootstrap_slow", "B0", at_s=0.2, for_s=9, slow_s=2.0)]
     yield Case(
         "one conflict query at a time",
-        [D(by=8.2), P(at=8, by=8.2)],
-        SHAPES["dp by room"],
-        slow,
-        most={"POST": 4},
+        [decode_leg(by_s=8.2), prefill_leg(at_s=8, by_s=8.2)],
+        topology=SHAPES["dp by room"],
+        faults=slow,
+        max_sent={"POST": 4},
     )
-    legs = [
-        leg
-        for room in range(12)
-        for leg in (D(at=room / 15, by=1.3, room=room), P(at=room / 15 + 0.015, by=1.3, room=room))
-    ]
-    quick = [on("D0", 0.9, lambda rank: len(rank.finder._quick_s) == 8)]
+    legs = []
+    for room in range(12):
+        at_s = room / 15
+        legs.append(decode_leg(at_s=at_s, by_s=1.3, room=room))
+        legs.append(prefill_leg(at_s=at_s + 0.015, by_s=1.3, room=room))
+    quick = [on_rank("D0", 0.9, lambda rank: len(rank.finder._quick_s) == 8)]
     yield Case(
-        "quick repeats are limited", legs, LOOKUP, values={"dp_query_quick_s": 0.02}, facts=quick
+        "quick repeats are limited",
+        legs,
+        topology=LOOKUP,
+        values={"dp_query_quick_s": 0.02},
+        facts=quick,
     )
-    legs = [
-        leg for room in range(4) for leg in (P(by=12.4, room=room), D(by=12.4, at=12, room=room))
-    ]
+    legs = []
+    for room in range(4):
+        legs += [prefill_leg(by_s=12.4, room=room), decode_leg(by_s=12.4, at_s=12, room=room)]
     yield Case(
         "DP ranks are registered one at a time in an outage",
         legs,
-        LOOKUP,
-        [fault("bootstrap_error", "B0", -1, 11, share=1.0)],
-        most={"POST /register": 18},
+        topology=LOOKUP,
+        faults=[fault("bootstrap_error", "B0", at_s=-1, for_s=11, share=1.0)],
+        max_sent={"POST /register": 18},
     )
     yield Case(
         "one lookup serves many requests",
-        [leg for room in range(6) for leg in served(room // 3, room)],
-        most={"GET": 2},
+        [leg for room in range(6) for leg in both_legs(at_s=room // 3, room=room)],
+        max_sent={"GET": 2},
     )
-    stop = [on("P0", at, lambda rank: rank.stop_loop("a bug")) for at in (1, 2)] + [
-        on("P0", 9, lambda rank: rank.drain())
-    ]
-    left = [on("P0", 10, lambda rank: rank.registrar.state == "Left")]
+    stop = [on_rank("P0", at_s, lambda rank: rank.stop_loop("a bug")) for at_s in (1, 2)]
+    stop.append(on_rank("P0", 9, lambda rank: rank.drain()))
+    left = [on_rank("P0", 10, lambda rank: rank.registrar.state == "Left")]
     yield Case(
         "a stopped rank only unregisters",
-        served(0),
-        {},
-        [fault("bootstrap_amnesia", "B0", 3, 1)],
+        both_legs(at_s=0),
+        faults=[fault("bootstrap_amnesia", "B0", at_s=3, for_s=1)],
         calls=stop,
         facts=left,
         breaks=["R1", "S10"],
@@ -558,57 +483,69 @@ def server_load():
 def features_off():
     """Each decision of a defect has the effect that its name says."""
     for transport in ("tcp", "nixl", "nvlink", "unfenced"):
-        legs = [P("aborted", 1.1, free_by=45), D("aborted", 1.1, abort_at=1, free_by=45)]
+        legs = [
+            prefill_leg(fails="aborted", by_s=1.1, free_by_s=45),
+            decode_leg(fails="aborted", by_s=1.1, abort_at_s=1, free_by_s=45),
+        ]
         yield Case(
             f"without a fence pages wait for the write, {transport}",
             legs,
-            {"transport": transport},
-            [late(20)],
-            {"refusal": "no"},
-            facts=[on("D0", 19, lambda rank: rank.held)],
+            topology={"transport": transport},
+            faults=[late_write(late_s=20)],
+            values={"refusal": "no"},
+            facts=[on_rank("D0", 19, lambda rank: rank.held)],
         )
     legs = [
-        P(".*_timeout", 61, 60),
-        D("admission_timeout", 61, 60, wait_s=99),
-        P("bootstrap_timeout", 121, 120, room=2, computes_s=50),
+        prefill_leg(fails=".*_timeout", by_s=61, after_s=60),
+        decode_leg(fails="admission_timeout", by_s=61, after_s=60, wait_s=99),
+        prefill_leg(fails="bootstrap_timeout", by_s=121, after_s=120, room=2, computes_s=50),
     ]
     yield Case(
-        "fixed timeouts are not renewed", legs, values={"deadlines": "fixed"}, most={"Keep": 0}
+        "fixed timeouts are not renewed", legs, values={"deadlines": "fixed"}, max_sent={"Keep": 0}
     )
-    loss = [fault("message_loss", "P0", 0, 1, message="WriteRequest")]
+    loss = [fault("message_loss", "P0", at_s=0, for_s=1, message="WriteRequest")]
     yield Case(
         "without resends a grant is asked for once",
-        served(0, 0, 125, ends=".*_timeout"),
-        {"transport": "unfenced"},
-        loss,
-        {"resend": "no"},
+        both_legs(at_s=0, room=0, within_s=125, fails=".*_timeout"),
+        topology={"transport": "unfenced"},
+        faults=loss,
+        values={"resend": "no"},
     )
-    for at in (-0.5, 0.5):
-        legs = [P(".*_timeout", 121, 120), D(".*_timeout", 126, at=5)]
+    for at_s in (-0.5, 0.5):
+        legs = [
+            prefill_leg(fails=".*_timeout", by_s=121, after_s=120),
+            decode_leg(fails=".*_timeout", by_s=126, at_s=5),
+        ]
         yield Case(
-            f"a DP rank is registered once, {at}",
+            f"a DP rank is registered once, {at_s}",
             legs,
-            LOOKUP,
-            [fault("bootstrap_amnesia", "B0", at, 1)],
-            {"dp_registration": "once"},
-            most={"POST /register": 1},
+            topology=LOOKUP,
+            faults=[fault("bootstrap_amnesia", "B0", at_s=at_s, for_s=1)],
+            values={"dp_registration": "once"},
+            max_sent={"POST /register": 1},
             breaks=["L2"],
         )
-    legs = [P("", gap_s=50), D("prefill_.*", 6, 1), *served(25)]
+    legs = [
+        prefill_leg(ends=NO_RESULT, gap_s=50),
+        decode_leg(fails="prefill_.*", by_s=6, after_s=1),
+        *both_legs(at_s=25),
+    ]
     yield Case(
         "decode probes only the server",
         legs,
-        TCP,
-        [fault("rank_crash", "P0", 1, 20)],
-        {"liveness_probe": "bootstrap_server"},
+        topology=TCP,
+        faults=[crash("P0", at_s=1, for_s=20)],
+        values={"liveness_probe": "bootstrap_server"},
     )
-    legs = [D("topology_refused", 43, 40, at=at, room=at) for at in (2, 20)]
+    legs = [
+        decode_leg(fails="topology_refused", by_s=43, after_s=40, at_s=at_s, room=at_s)
+        for at_s in (2, 20)
+    ]
     yield Case(
         "lookups share their attempts",
         legs,
-        {},
-        [fault("bootstrap_crash", "B0", 1, 100)],
-        {"topology_count": "shared"},
+        faults=[fault("bootstrap_crash", "B0", at_s=1, for_s=100)],
+        values={"topology_count": "shared"},
     )
 
 

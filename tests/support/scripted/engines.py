@@ -1,321 +1,118 @@
-"""Simulated engines that make the calls of a script."""
+"""Simulated engines that make the calls of a script, and audit what their ranks report."""
 
 from __future__ import annotations
 
 import contextlib
-import math
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from typing import NamedTuple
 
-from kvpoll.runtime import DecodeTransfer, KVPoll, RankGroup
-from kvpoll.sim.schedulers.worker import Job, Worker, rank_config
+from kvpoll.runtime import KVPoll, RankGroup
+from kvpoll.sim.schedulers.worker import Worker, rank_config
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
 from kvpoll.spec.trace import HealthReported
-from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Request
 from support.scripted import recounts
 from support.scripted.checked_host import CheckedHost
+from support.scripted.legs import NEVER, START_S, SUCCEEDS
+from support.scripted.parts import Part
 
-START_S = 5.0
-"""Time 0 of a script. All ranks have registered by then."""
-
-FIRST_ROOM = 7_000_000
 STEP_S = 0.005
-CHUNK_PAGES = 2
+"""How long after some news the ranks of a replica take their next step together."""
 
 
-@dataclass(frozen=True, eq=False)
-class Leg:
-    """One side of a request: what its engine does, and what it must observe. Times are seconds of
-    the script.
+class Stop(NamedTuple):
+    """Stops an engine just after one of its ranks has first scheduled the function ``before``.
+
+    exits: its process exits. Otherwise only its loop stops.
     """
 
     engine: str
-    # a pattern for "ok" or the failure cause; "" if the engine declines the request or dies
-    ends: str = "ok"
-    by: float = 0.2  # the latest time of that end
-    after: float = 0.0  # the earliest
-    free_by: float | None = None  # when the pages must be free; by default, soon after the end
-    at: float = 0.0  # the admission
-    room: int = 0
-    attempt: int = 0
-    prefill: str = "P0"  # where decode looks for it
-    dp: int = 0
-    named_dp: int | None = None
-    pages: int = 4
-    wait_s: float = 0.0  # from "ready" until it has pages
-    gap_s: float = 0.0  # between two chunks
-    # until the device is done with pages that the rank was given; negative if it is
-    device_s: float = 0.0
-    event: Callable[[], bool] | None = None  # reports that instead, for several requests
-    device_fails: bool = False
-    # prefill computes the prompt at once, before decode gets the request
-    computes_s: float | None = None
-    hold_s: float = 0.0  # decode generates for so long
-    on_success: str = "commit"  # decode's first call then; or "release", or "abort"
-    abort_at: float | None = None  # on the engine's last rank
-    releases: bool = False  # instead of that abort
-    declines: str = ""  # with this cause, instead of admitting it
-    reason: str = ""  # a pattern for the explanation of its failure
-    takes_held_pages: bool = False  # by mistake, decode publishes the pages of another request
-
-    @property
-    def pair(self):
-        return FIRST_ROOM + self.room, self.attempt
-
-    @property
-    def rid(self):
-        return f"{self.room}/{self.attempt}"
+    before: str
+    exits: bool
 
 
-class Part(Job):
-    """One rank's part of a leg, with the methods of ``Transfer`` that ``RankGroup`` uses."""
+class Condition(NamedTuple):
+    """All that a rank's health depends on. The defaults are those of a healthy one."""
 
-    given_up_as = None
-    is_released = False
-    setups = 0
-
-    def __init__(self, worker, leg, request):
-        self.worker, self.rank, self.leg, self.lent = worker, worker.rank, leg, []
-        self.taken = []
-        super().__init__(request, Incarnation(*worker.pair_of(request), worker.rank.epoch))
-        self.is_decode, self.seen = leg.engine[0] == "D", (KVPoll.Bootstrapping, None)
-
-    __class__ = property(lambda self: DecodeTransfer if self.is_decode else Part)
-    failure = property(lambda self: self.seen[1])
-    pages_free = property(lambda self: not self.lent)
-
-    def poll(self):
-        if not self.is_released and not self.entry.is_committed:
-            is_same = self.rank.report(self.entry) == self.seen
-            self.worker.require(is_same, "the rank's events and its report differ")
-        return self.seen[0]
-
-    def aux(self):
-        return self.entry.row
-
-    def abort(self, cause):
-        self.given_up_as = self.given_up_as or cause
-        self.rank.abort(self.pair, cause)
-
-    def commit(self):
-        if self.leg.on_success == "commit" or self.given_up_as:
-            self.rank.commit(self.pair)
-
-    def release(self):
-        self.is_released = True
-        self.rank.release(self.pair)
-
-    def admit(self):
-        leg = self.leg
-        self.worker.by_pair[self.pair] = self
-        if self.is_decode:
-            self.entry = self.rank.admit(self.pair, leg.prefill, leg.named_dp)
-            return
-        self.entry = self.rank.admit(self.pair, leg.computes_s is not None, leg.named_dp)
-        if leg.computes_s is not None:
-            self.worker.later(leg.computes_s, self.rank.computed, self.pair)
-
-    def start(self):
-        """Allocate the pages, and give them to the rank."""
-        if self.is_released:
-            return
-        kv = self.worker.kv
-        self.worker.require(
-            self.setups == self.is_decode, "the end of decode's lookup must be reported once"
-        )
-        self.pages = kv.reserve(self.own, self.leg.pages)
-        if self.is_decode:
-            pages = kv.spread(self.pages)
-            if self.leg.takes_held_pages:
-                pages = (pages[0], *[*kv.held.values()][-2])
-            self.lent += pages
-            self.rank.publish(self.pair, pages, self._device(lambda: None))
-        else:
-            if self.rank.config.cp or (self.worker.host.topology.mla and self.rank.config.tp):
-                assert self.rank.wanted_by_group(self.pair) == (0,)
-            elif self.leg.ends == "ok":
-                assert self.leg.pages <= self.rank.wanted(self.pair) <= len(kv.spread(self.pages))
-            self._send(0)
-
-    def _send(self, first):
-        if self.is_released:
-            return
-        end = first + CHUNK_PAGES
-        pages = self.worker.kv.spread(self.pages, first, end)
-        self.lent += pages
-        is_computed = self._device(lambda: self.worker.compute(self, first, self.pages[first:end]))
-        self.rank.send(self.pair, pages, end >= len(self.pages), None, is_computed)
-        if end < len(self.pages):
-            self.worker.later(self.leg.gap_s, self._send, end)
-
-    def _device(self, work):
-        """Have the device do some work. Returns the function that reports its end, or None if it
-        has ended.
-        """
-        if self.leg.device_s <= 0:
-            work()
-            return (lambda: True) if self.leg.device_s else None
-        if self.leg.event:
-            work()
-            return self.leg.event
-        done = []
-        self.worker.later(self.leg.device_s, lambda: done.append(work()))
-
-        def is_done():
-            self.worker.require(not self.rank.stopped, "a stopped rank queries the device")
-            if done and self.leg.device_fails:
-                raise RuntimeError("the device has failed")
-            return bool(done)
-
-        return is_done
-
-    def use(self):
-        """Decode from the pages, or give them up at the last moment."""
-        if self.leg.on_success == "commit":
-            self.commit()
-            self.abort("too_late")
-            self.commit()
-            assert self.lent and self.chunks == 1, (
-                "a committed request must keep its pages, and commit once"
-            )
-            self.worker.later(self.leg.hold_s, self.release)
-            return
-        if self.leg.on_success == "abort":
-            self.abort("aborted")
-            self.commit()
-        self.release()
-        assert self.chunks == (self.leg.on_success == "release"), (
-            "a success counts as committed unless it is aborted"
-        )
-
-    def free(self):
-        """Reuse the pages, and repeat the calls that must have no effect on a released request."""
-        rank, spare = self.rank, (-1,)
-        self.abort("too_late")
-        self.release()
-        self.lent += spare
-        if self.is_decode:
-            self.commit()
-            rank.publish(self.pair, spare)
-        else:
-            rank.computed(self.pair)
-            rank.send(self.pair, spare, True)
-        assert not self.lent, "the rank keeps pages of a released request"
-        del self.worker.by_pair[self.pair], self.worker.jobs[self.request.rid]
-        if self.pages:
-            self.worker.kv.release(self.own)
+    is_stopped: bool = False
+    is_starved: bool = False
+    is_draining: bool = False
+    registration: str = "Registered"
+    is_server_down: bool = False
 
 
 class ScriptedWorker(Worker):
-    """One rank of a scripted engine. reported_health: what ``can_serve`` was when the rank last
-    announced a change.
+    """One rank of a scripted engine.
+
+    * reported_health: what ``is_healthy`` was when the rank last announced a change.
+    * cleared_rows: the aux rows that the rank has had cleared.
+    * announced_attempts: by room, the next attempt that the rank has announced.
+    * unreported_polls: the changes of a poll that the rank has traced, but not yet reported.
+    * contribution, gathered: what it hands to the group's collective, and what that returns.
     """
 
     def __init__(self, engine, group, node):
         super().__init__(engine, node)
-        place = dict.fromkeys(("pp", "tp", "cp"), 0) | {
-            each[:2]: int(each[2:]) for each in node.split("/")[1:]
-        }
-        config = self.host.configured(rank_config(engine, node, **place | {"dp": group.dp}))
-        self.rank = (Receiver if node[0] == "D" else Sender)(
-            CheckedHost(self.host, self), self, config
-        )
-        self.rank.numbers.on_change = lambda room: self.upcoming.update(
-            {room: self.rank.upcoming(room)}
-        )
-        self.cleared_rows, self.upcoming, self.untold_polls = set(), {}, []
-        self._is_audit_due, self._condition = False, self.condition
+        place = {"pp": 0, "tp": 0, "cp": 0}
+        for component in node.split("/")[1:]:  # Such as "tp1".
+            place[component[:2]] = int(component[2:])
+        place["dp"] = group.dp
+        config = self.host.configured(rank_config(engine, node, **place))
+        rank_class = Receiver if node.startswith("D") else Sender
+        self.rank = rank_class(CheckedHost(self.host, self), self, config)
+        self.rank.numbers.on_change = self._note_next_attempt
         self.group = RankGroup(self.host, self._all_gather)
-        self.message = self.everyone = None
-        self.reported_health = self.health
 
-    health = property(lambda self: self.rank.can_serve() and not self.rank.is_draining)
+        self.reported_health = self.is_healthy
+        self.cleared_rows = set()
+        self.announced_attempts = {}
+        self.unreported_polls = []
+        self.contribution = None
+        self.gathered = None
+        self._reported_condition = self.condition
+        self._is_audit_due = False
+
+    @property
+    def is_healthy(self):
+        return self.rank.can_serve() and not self.rank.is_draining
 
     @property
     def condition(self):
-        """All that the rank's health depends on."""
         rank = self.rank
-        listing = (
-            (rank.registrar.state, rank.is_server_down)
-            if rank.role == "sender"
-            else ("Registered", False)
+        condition = Condition(rank.stopped, rank.is_starved, rank.is_draining)
+        if rank.role != "sender":
+            return condition
+        return condition._replace(
+            registration=rank.registrar.state, is_server_down=rank.is_server_down
         )
-        return rank.stopped, rank.is_starved, rank.is_draining, *listing
 
     def require(self, holds, problem):
+        """Record a problem unless a condition holds. The run goes on."""
         if not holds:
-            self.host.cluster.found.append(
-                f"{self.node} at {self.host.now - START_S:.3f} s: {problem}"
-            )
+            now_s = self.host.now - START_S
+            self.host.cluster.problems.append(f"{self.node} at {now_s:.3f} s: {problem}")
 
-    def stepped(self, event):
-        """The rank has traced a step. The client must get the same news."""
-        if event.poll_after != event.poll_before:
-            self.untold_polls.append((event.incarnation.room, event.poll_after, event.cause))
-            if (event.role, event.poll_after) == ("sender", "Failed"):
-                self.rank.host.counts["failed"] += 1
-        if event.fact == "DeadlineReached":
-            self.require(
-                self.rank.host.counts[f"deadline_{event.detail}"], "a timeout is not counted"
-            )
-        self._audit_soon()
+    # -- the script's calls
 
-    def receive(self, message):
-        before = dict(self.rank.rooms)
-        super().receive(message)
-        self.require(
-            not self.rank.stopped or before == self.rank.rooms, "a stopped rank handles a message"
-        )
-        self._audit_soon()
-
-    def _audit_soon(self):
-        if not self._is_audit_due:
-            self._is_audit_due = True
-            self.host.after(STEP_S / 2, self.audit)
-
-    def audit(self):
-        """Compare what the rank reports to its engine, and its own tables, with its rooms."""
-        rank, self._is_audit_due = self.rank, False
-        if rank.timers.stopped:
-            return
-        is_well = self.condition == (False, False, False, "Registered", False)
-        self.require(
-            self.health == self.reported_health == is_well,
-            "the health is wrong, or was not announced",
-        )
-        self.require(not self.untold_polls, "the client has missed a change of a poll")
-        self.require(
-            rank.host.counts["failed"] == rank.host.counts["abandoned"],
-            "failed writes are not cancelled",
-        )
-        is_busy = any(each.lent or not each.is_released for each in self.jobs.values())
-        self.require(
-            not rank.is_drained or (rank.is_draining and not is_busy),
-            "the rank is drained too early",
-        )
-        for room in () if self.engine.counts_attempts else {*self.upcoming, *rank.rooms}:
-            # a loss is not announced
-            if not any(each.is_replaced or each.state.misses for each in rank.host.met):
-                self.require(
-                    self.upcoming.get(room, 0) == rank.upcoming(room),
-                    "the next attempt was not announced",
-                )
-        for problem in recounts.problems(rank):
-            self.require(False, problem)
-
-    def _all_gather(self, message):
-        """A simulated collective cannot block, so a first step only hands in the message, and
-        raises.
-        """
-        self.message, everyone, self.everyone = message, self.everyone, None
-        if everyone is None:
-            raise BlockingIOError
-        return everyone
+    def begin(self, leg):
+        """Admit or decline a leg. Returns its part, if there is one."""
+        request = Request(leg.rid, leg.pair, 0.0, 0, 0, 0, 0, 0, 0)
+        if not leg.declines:
+            part = Part(self, leg, request)
+            self.jobs[request.rid] = part
+            self.group.add(request.rid, part).admit()
+            return part
+        if leg.is_decode:
+            self.rank.decline(self.pair_of(request), "P0", leg.named_dp)
+        else:
+            # A first attempt is declined by its bare room, so that both forms of the call are used.
+            room, _ = leg.pair
+            key = self.pair_of(request) if leg.attempt else room
+            self.rank.decline(key, leg.declines, "a reason", leg.named_dp)
+        return None
 
     def later(self, delay_s, function, *arguments):
         """Make a call after a delay, if the rank still runs."""
@@ -325,7 +122,7 @@ class ScriptedWorker(Worker):
                 function(*arguments)
                 self.host.cluster.wake(self)
 
-        if delay_s < math.inf:
+        if delay_s < NEVER:
             self.host.after(delay_s, call)
 
     def accept(self, command):
@@ -333,31 +130,86 @@ class ScriptedWorker(Worker):
         for worker in self.host.cluster.replica(self.engine.name, self.rank.config.dp):
             worker.rank.drain()
 
-    def begin(self, leg):
-        room, _ = leg.pair
-        request = Request(leg.rid, leg.pair, 0.0, 0, 0, 0, 0, 0, 0)
-        if leg.declines and self.node[0] == "P":
-            self.rank.decline(
-                self.pair_of(request) if leg.attempt else room,
-                leg.declines,
-                "a reason",
-                leg.named_dp,
-            )
-        elif leg.declines:
-            self.rank.decline(self.pair_of(request), "P0", leg.named_dp)
-        else:
-            part = self.jobs[request.rid] = Part(self, leg, request)
-            self.group.add(request.rid, part).admit()
-            return part
-        return None
+    def _all_gather(self, contribution):
+        """A simulated collective cannot block. So a first step only hands in its part, and raises."""
+        self.contribution = contribution
+        gathered = self.gathered
+        self.gathered = None
+        if gathered is None:
+            raise BlockingIOError
+        return gathered
+
+    # -- audits
+
+    def stepped(self, event):
+        """Take a step that the rank has traced. Its client must get the same news."""
+        counts = self.rank.host.counts
+        if event.poll_after != event.poll_before:
+            self.unreported_polls.append((event.incarnation.room, event.poll_after, event.cause))
+            if event.role == "sender" and event.poll_after == "Failed":
+                counts["failed"] += 1
+        if event.fact == "DeadlineReached":
+            self.require(counts[f"deadline_{event.detail}"], "a timeout is not counted")
+        self._audit_soon()
+
+    def receive(self, message):
+        rooms_before = dict(self.rank.rooms)
+        super().receive(message)
+        if self.rank.stopped:
+            self.require(self.rank.rooms == rooms_before, "a stopped rank handles a message")
+        self._audit_soon()
+
+    def _audit_soon(self):
+        if not self._is_audit_due:
+            self._is_audit_due = True
+            self.host.after(STEP_S / 2, self.audit)
+
+    def audit(self):
+        """Compare what the rank reports to its engine, and its own tables, with its rooms."""
+        self._is_audit_due = False
+        rank = self.rank
+        if rank.timers.stopped:
+            return
+        should_be_healthy = self.condition == Condition()
+        self.require(
+            self.is_healthy == self.reported_health == should_be_healthy,
+            "the health is wrong, or was not announced",
+        )
+        self.require(not self.unreported_polls, "the client has missed a change of a poll")
+        counts = rank.host.counts
+        self.require(counts["failed"] == counts["abandoned"], "failed writes are not cancelled")
+        if rank.is_drained:
+            is_busy = any(part.lent or not part.is_released for part in self.jobs.values())
+            self.require(rank.is_draining and not is_busy, "the rank is drained too early")
+        self._audit_attempts()
+        for problem in recounts.problems(rank):
+            self.require(False, problem)
+
+    def _audit_attempts(self):
+        rank = self.rank
+        # A rank does not announce what the loss of a peer changes.
+        has_lost_peer = any(peer.is_replaced or peer.state.misses for peer in rank.host.met)
+        if self.engine.counts_attempts or has_lost_peer:
+            return
+        for room in {*self.announced_attempts, *rank.rooms}:
+            announced = self.announced_attempts.get(room, 0)
+            self.require(announced == rank.upcoming(room), "the next attempt was not announced")
+
+    # -- what the rank reports to its client
+
+    def _note_next_attempt(self, room):
+        self.announced_attempts[room] = self.rank.upcoming(room)
 
     def polled(self, pair, poll, cause):
-        if (pair[0], poll, cause) in self.untold_polls:
-            self.untold_polls.remove((pair[0], poll, cause))
+        room, _ = pair
+        if (room, poll, cause) in self.unreported_polls:
+            self.unreported_polls.remove((room, poll, cause))
         else:
             self.require(self.rank.entries[pair].rejected, f"{poll} is reported without a step")
-        if pair in self.by_pair and poll in KVPoll.__members__:
-            self.by_pair[pair].seen = KVPoll[poll], cause
+        part = self.by_pair.get(pair)
+        if part is not None and poll in KVPoll.__members__:
+            part.polled = KVPoll[poll]
+            part.failure = cause
         self.host.cluster.wake(self)
 
     def setup_finished(self, entry):
@@ -378,26 +230,24 @@ class ScriptedWorker(Worker):
                 host.counts["refused", own.pair], "pages are free before their writes are refused"
             )
         for page in pages:
-            self.require(
-                (page in self.by_pair[own.pair].taken) == were_taken,
-                "pages_freed contradicts pages_taken",
-            )
-            self.by_pair[own.pair].lent.remove(page)
+            part = self.by_pair[own.pair]
+            self.require((page in part.taken) == were_taken, "pages_freed contradicts pages_taken")
+            part.lent.remove(page)
         self.host.cluster.wake(self)
 
     def committed(self, entry):
-        self.by_pair[entry.incarnation.pair].chunks += 1
+        self.by_pair[entry.incarnation.pair].commits += 1
         self.read_pages(self.rank, entry)
 
     def health_changed(self):
-        self.require(
-            self._condition != self.condition or self.rank.is_draining, "needless health event"
-        )
-        self.reported_health, self._condition = self.health, self.condition
+        has_changed = self._reported_condition != self.condition
+        self.require(has_changed or self.rank.is_draining, "needless health event")
+        self.reported_health = self.is_healthy
+        self._reported_condition = self.condition
         super().health_changed()
-        is_well = all(each.health for each in self.engine.workers.values())
+        are_all_healthy = all(worker.is_healthy for worker in self.engine.workers.values())
         self.require(
-            self.host.cluster.health[self.engine.name] == is_well,
+            self.host.cluster.health[self.engine.name] == are_all_healthy,
             "the engine misreports its health",
         )
 
@@ -416,18 +266,31 @@ class _Decode(_Scripted, DecodeEngine):
 
 
 class ScriptedCluster(Cluster):
-    """ended: leg -> its result and time. freed: leg -> when its pages were free. found: the
-    problems so far. clients: traces the requests, if set.
+    """The engines of one case. Times are seconds of the script.
+
+    * problems: what has gone wrong so far.
+    * ended: leg -> its result, and the time of that.
+    * freed_s: leg -> when its pages were free.
+    * messages: the time, receiver and content of each message between ranks.
+    * health: what each engine has last reported.
+    * pending_stop: the case's ``Stop``, until it has happened.
+    * clients: traces the requests, if set.
     """
 
-    def __init__(self, world, stops):
+    def __init__(self, world, stop):
         super().__init__(world)
-        self.stops, self.messages, self.health = stops, [], {}
-        world.stream.subscribe(
-            HealthReported, lambda event: self.health.update({event.node: event.healthy})
-        )
+        self.problems = []
+        self.ended = {}
+        self.freed_s = {}
+        self.messages = []
+        self.health = {}
+        self.pending_stop = stop
         self.clients = None
-        self.ended, self.freed, self._awake, self.found = {}, {}, set(), []
+        self._awake_replicas = set()
+        world.stream.subscribe(HealthReported, self._note_health)
+
+    def _note_health(self, event):
+        self.health[event.node] = event.healthy
 
     def make_prefill(self, number):
         return _Prefill(self.world, number)
@@ -436,10 +299,16 @@ class ScriptedCluster(Cluster):
         return _Decode(self.world, number)
 
     def replica(self, name, dp):
+        """Return the workers of one DP rank of an engine, or none while it is down."""
         engine = self.engine(name)
-        return [each for each in engine.workers.values() if engine.up and each.rank.config.dp == dp]
+        if not engine.up:
+            return []
+        return [worker for worker in engine.workers.values() if worker.rank.config.dp == dp]
+
+    # -- legs
 
     def begin(self, leg):
+        """Give a leg to its engine."""
         workers = self.replica(leg.engine, leg.dp)
         if self.clients:
             self.clients.dispatched(leg)
@@ -449,9 +318,9 @@ class ScriptedCluster(Cluster):
         if leg.declines and self.clients:
             self.clients.given_up(leg, leg.declines)
             self._answer(leg, leg.declines)
-        *_, last = [worker.begin(leg) for worker in workers]
-        if leg.abort_at is not None:
-            last.worker.later(leg.abort_at - leg.at, self._give_up, last)
+        parts = [worker.begin(leg) for worker in workers]
+        if leg.abort_at_s is not None:
+            workers[-1].later(leg.abort_at_s - leg.at_s, self._give_up, parts[-1])
 
     def _give_up(self, part):
         if self.clients:
@@ -471,14 +340,18 @@ class ScriptedCluster(Cluster):
             for part in worker.jobs.values():
                 self._answer(part.leg, "engine_crashed")
 
+    # -- what the hosts of the ranks report
+
     def sent(self, to, message):
         self.messages.append((self.world.now - START_S, to, message))
 
     def scheduled(self, engine, function):
         """A rank waits for the call of a function. Stop its engine first, if the case says so."""
-        if self.stops[:2] == (engine.name, getattr(function, "func", function).__name__):
-            self.world.after(0.0, self._stop, engine, self.stops[2])
-            self.stops = ()
+        stop = self.pending_stop
+        name = getattr(function, "func", function).__name__
+        if stop is not None and stop.engine == engine.name and stop.before == name:
+            self.world.after(0.0, self._stop, engine, stop.exits)
+            self.pending_stop = None
 
     def _stop(self, engine, exits):
         if exits:
@@ -486,44 +359,53 @@ class ScriptedCluster(Cluster):
         for rank in engine.ranks.values():
             rank.stop_loop("a bug")
 
-    def wake(self, worker):
-        key = worker.engine.name, worker.rank.config.dp
-        if key not in self._awake:
-            self._awake.add(key)
-            self.world.after(STEP_S, self._step, key)
+    # -- the steps of a replica
 
-    def _step(self, key):
-        self._awake.remove(key)
-        workers, agreed = self.replica(*key), set()
+    def wake(self, worker):
+        """Have the replica of a worker take a step soon."""
+        replica = (worker.engine.name, worker.rank.config.dp)
+        if replica not in self._awake_replicas:
+            self._awake_replicas.add(replica)
+            self.world.after(STEP_S, self._step, replica)
+
+    def _step(self, replica):
+        self._awake_replicas.remove(replica)
+        workers = self.replica(*replica)
+        # Each rank steps twice: to hand in its part of the collective, and with the result.
         for worker in workers:
             with contextlib.suppress(BlockingIOError):
                 worker.group.step()
-        messages = [worker.message for worker in workers]
+        contributions = [worker.contribution for worker in workers]
+        decisions = set()
         for worker in workers:
-            worker.everyone = messages
+            worker.gathered = contributions
             events = worker.group.step()
-            agreed.add(tuple((each.rid, each.kind, each.cause) for each in events))
+            decisions.add(tuple((event.rid, event.kind, event.cause) for event in events))
             for event in events:
-                self._act(worker, event.transfer, event)
-        assert len(agreed) <= 1, "the ranks of a group disagree"
+                self._act_on(worker, event)
+        assert len(decisions) <= 1, "the ranks of a group disagree"
 
-    def _act(self, worker, part, event):
-        leg, now = part.leg, self.world.now - START_S
+    def _act_on(self, worker, event):
+        """Do what an engine does on an event of its ``RankGroup``."""
+        part = event.transfer
         self.wake(worker)
         if event.kind == "ready":
-            worker.later(leg.wait_s, part.start)
+            worker.later(part.leg.wait_s, part.start)
         elif event.kind == "free":
-            self.freed[leg] = now
+            self.freed_s[part.leg] = self.world.now - START_S
             part.free()
         else:
-            self.ended[leg] = (
-                "ok" if event.kind == "succeeded" else event.cause.partition(":")[0],
-                now,
-            )
-            self._answer(leg, self.ended[leg][0])
-            reason = worker.rank.host.reasons.get(part.pair, event.cause or "")
-            worker.require(
-                re.search(leg.reason, reason), f"the reason is {reason!r}, expected {leg.reason!r}"
-            )
-            if event.kind == "succeeded" and part.is_decode:
-                part.use()
+            self._end(worker, part, event)
+
+    def _end(self, worker, part, event):
+        leg = part.leg
+        has_succeeded = event.kind == "succeeded"
+        result = SUCCEEDS if has_succeeded else event.cause.partition(":")[0]
+        self.ended[leg] = (result, self.world.now - START_S)
+        self._answer(leg, result)
+        reason = worker.rank.host.reasons.get(part.pair, event.cause or "")
+        worker.require(
+            re.search(leg.reason, reason), f"the reason is {reason!r}, expected {leg.reason!r}"
+        )
+        if has_succeeded and leg.is_decode:
+            part.use()

@@ -1,296 +1,305 @@
-"""Recomputes each index, counter and flag of a rank from its rooms, and checks that an idle rank
-has kept nothing.
-"""
+"""Recomputes each index, counter and flag of a rank from its rooms, and finds what it has leaked."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterator
 
+from kvpoll.spec.trace import engine_of
 from kvpoll.statemachine.prefill import backlog, decode_ranks
 from kvpoll.statemachine.ranks import attempt_numbers
 
-Comparisons = Iterator[tuple[str, object, object]]
-"""A subject, what the rank holds, and what it should hold."""
+Problems = Iterator[str]
 
-NONE = frozenset()
-TIMED_POLLS = {
+LIVE_POLLS = ("Bootstrapping", "WaitingForInput", "Transferring")
+
+POLLS_OF_TIMEOUT = {
     "bootstrap": ("Bootstrapping",),
     "admission": ("WaitingForInput",),
     "waiting": ("WaitingForInput",),
     "transfer": ("WaitingForInput", "Transferring"),
 }
+"""The polls in which each timeout may run."""
 
 LASTING = {
-    *(
-        "host",
-        "client",
-        "config",
-        "machine",
-        "durations_s",
-        "free",
-        "_returned",
-        "registration",
-        "_quick_s",
-    ),
-    *("peers", "_mappings", "_endpoints", "_topology", "_attempts", "_found"),  # by peer
-    *("_forgotten", "deleted", "dropped"),  # by room, each with a size limit
-}
+    # What a rank is made with, and its free lists.
+    "host", "client", "config", "machine", "durations_s", "free", "_returned", "registration",
+    "_quick_s",
+    # Tables by peer.
+    "peers", "_mappings", "_endpoints", "_topology", "_attempts", "_found",
+    # Tables by room, each with a size limit.
+    "_forgotten", "deleted", "dropped",
+}  # fmt: skip
 """The attributes that need not be empty on an idle rank."""
 
 
-def problems(rank) -> Iterator[str]:
-    """What disagrees with the rank's rooms, between two of its steps."""
-    of_role = (_of_sender, _of_backlog, _of_rows) if rank.role == "sender" else (_of_receiver,)
-    for comparisons in (_of_rooms, _of_quarantine, _of_peers, *of_role):
-        for subject, held, expected in comparisons(rank):
-            if held != expected:
-                yield f"{subject}: {held}, expected {expected}"
+def problems(rank) -> Problems:
+    """Yield what disagrees with the rank's rooms. Call it between two of the rank's steps."""
+    checks = [_room_indexes, _timeouts, _attempt_numbers, _quarantine, _peers]
+    if rank.role == "sender":
+        checks += [_sender_tables, _sender_rooms, _backlog, _aux_rows]
+    else:
+        checks += [_receiver_tables, _endings, _generations]
+    for check in checks:
+        yield from check(rank)
 
 
-def _of_rooms(rank) -> Comparisons:
-    indexes = {"open": {}, "owed": {}}
-    for number, room in rank.rooms.items():
-        others = list(rank.others(room))
-        is_owed = rank.role == "receiver" and (
-            room.local.cause or any(each.dummy for each in others)
-        )
-        kind = "open" if room.local.poll != "Retired" else "owed" if is_owed else ""
-        for each in others if kind else ():
-            indexes[kind].setdefault(each.node, {}).setdefault(each.epoch, {})[number] = None
-        former = [
-            each.incarnation.attempt
-            for each in rank.former.get(number, ())
-            if each.local.poll != "Absent"
-        ]
-        earlier = {each for each in former if each < room.incarnation.attempt}
-        yield "earlier attempts", len(rank.former.get(number, ())), len(earlier)
-    yield "rooms by peer", (rank.open_rooms, rank.owed_rooms), tuple(indexes.values())
-    for pair, entry in rank.entries.items():
-        if (poll := rank.poll(entry)) in ("Bootstrapping", "WaitingForInput", "Transferring"):
-            running = [name for name in TIMED_POLLS if rank.timers.due_s(pair, name) is not None]
-            yield (
-                f"timeouts {running} in {poll}",
-                [poll in TIMED_POLLS[name] for name in running],
-                [True],
-            )
-    parked = {each for entries in rank.parked.values() for each in entries}
-    yield "waiting retries", parked, {each for each in rank.entries.values() if each.is_parked}
-    numbers = rank.numbers
-    yield "expiring numbers that are not counted", numbers._ended.keys() - numbers._last, NONE
-    yield (
-        "prefill keeps numbers without rooms",
-        rank.role == "sender" and bool(numbers._ended),
-        False,
-    )
-    yield (
-        "too many deleted rooms are remembered",
-        len(numbers._forgotten) > attempt_numbers.FORGOTTEN_MAX,
-        False,
-    )
-    yield "overdue timers", rank.timers.overdue(), 0
-
-
-def _of_quarantine(rank) -> Comparisons:
-    pages, overdue, by_peer = {}, set(), Counter()
-    for number, room in rank.rooms.items():
-        if room.local.lease in ("Draining", "Quarantined") and (
-            held := rank.held.get(room.incarnation.pair)
-        ):
-            pages[number] = len(held)
-            overdue |= {number} if room.local.lease == "Quarantined" else NONE
-            by_peer.update(
-                {(each.node.partition("/")[0], each.epoch): len(held) for each in rank.others(room)}
-            )
-    kept = rank.quarantine
-    counted = kept and (kept.rooms, kept.pages, set(kept.overdue), kept.by_peer)
-    yield (
-        "quarantine",
-        counted,
-        (pages, sum(pages.values()), overdue, dict(by_peer)) if pages else None,
-    )
-    yield "starved without a quarantine", rank.is_starved and not pages, False
-
-
-def _of_peers(rank) -> Comparisons:
-    peers = rank.peers
-    watched = {each for instances in peers.watched.values() for each in instances.values()}
-    yield (
-        "peers that get heartbeats",
-        (rank.host.watched, set(peers.instances())),
-        (watched, watched),
-    )
-    yield "watched peers that have ended", [each.name for each in watched if each.has_ended], []
-    yield (
-        "former peers that may come back",
-        [each.name for each in peers._former.values() if not each.is_replaced],
-        [],
-    )
-    for name, instances in peers.watched.items():
-        yield f"instances of {name}", peers.instances(name), tuple(instances.values()) or None
-        for each in instances.values():
-            yield f"names of {each.own_name}", peers.names_of(each.own_name).count(name), 1
-    yield "needless aliases", [own for own, names in peers._aliases.items() if names == (own,)], []
-
-
-def _of_sender(rank) -> Comparisons:
-    decodes, rooms = (
-        rank.decodes,
-        {room.incarnation.pair: room.local for room in rank.rooms.values()},
-    )
-    yield (
-        "decode ranks without a room",
-        {*decodes.destinations, *decodes.askers, *decodes.waiters} - rooms.keys(),
-        NONE,
-    )
-    attempts = rank.attempts
-    yield (
-        "attempts without a room",
-        {*attempts.uses, *attempts.noted_s, *attempts.rejected} - set(rank.rooms),
-        NONE,
-    )
-    if attempt_numbers.FORGOTTEN_MAX > 1:
-        yield (
-            "uses of rooms that are not remembered",
-            attempts.deleted.keys() - rank.numbers._forgotten,
-            NONE,
-        )
-    computing = {pair for pair, entry in rank.entries.items() if entry.is_computing}
-    working = {pair[0] for pair in computing & rooms.keys() if rooms[pair].poll == "Bootstrapping"}
-    working |= {pair[0] for pair, local in rooms.items() if local.poll in TIMED_POLLS["transfer"]}
-    yield "rooms that the engine works on", rank.inbox.working, working
-    for pair, local in rooms.items():
-        is_over = local.poll == "Retired" or (local.poll == "Announced" and local.cause)
-        longest = max(
-            (len(each.pages) for each in decodes.destinations.get(pair, {}).values()), default=0
-        )
-        yield (
-            "an ended room keeps a long page list",
-            bool(is_over) and longest > decode_ranks.SHED_PAGES,
-            False,
-        )
-    sought = {pair for pair, local in rooms.items() if local.poll == "Bootstrapping" or local.cause}
-    yield (
-        "DP ranks that nobody can ask for",
-        {own.pair for own in rank.registrar.accepted} - sought,
-        NONE,
-    )
-    listed = {own.pair for own in rank.endings.states}
-    yield (
-        "listed failures that decode knows of",
-        listed & {*decodes.destinations, *decodes.askers},
-        NONE,
-    )
-    is_writing = any(local.outstanding for local in rooms.values()) or any(
-        e.unsent for e in rank.entries.values()
-    )
-    yield "quiet during a write", rank.is_quiet and is_writing, False
-
-
-def _of_backlog(rank) -> Comparisons:
-    kept, rooms = rank.inbox.backlog, {number: room.local for number, room in rank.rooms.items()}
-    yield (
-        "deferred messages",
-        kept.early_count,
-        min(backlog.EARLY_MAX, sum(map(len, kept.early.values()))),
-    )
-    yield (
-        "announced rooms",
-        set(kept.announced),
-        {number for number, local in rooms.items() if not local.owned},
-    )
-    yield "quota in use", kept._used, dict(sum(map(Counter, kept.announced.values()), Counter()))
-    over = {number for numbers in kept._over.values() for number in numbers}
-    ended = {number for number in kept.announced if rooms[number].cause}
-    yield "ended announcements that cannot be evicted", ended - over, NONE
-    for number in over - ended:
-        peers = [rank.peers.find(each.node, each.epoch) for each in rank.others(rank.rooms[number])]
-        is_lost = number in kept.announced and any(
-            each is None or each.is_replaced for each in peers
-        )
-        yield "a room that is wanted can be evicted", not is_lost, False
-
-
-def _of_rows(rank) -> Comparisons:
-    rows, writes = rank.rows, rank.rows.in_use.values()
-    yield "aux rows that do not exist", rows.in_use.keys() - range(rows.size), NONE
-    yield (
-        "aux rows that are lost",
-        sorted([*rows.in_use, *rows._returned]),
-        list(range(len(rows.in_use) + len(rows._returned))),
-    )
-    yield "aux rows by decode", rows._held_by, dict(Counter(each.user for each in writes))
-    waiting = [
-        each for queue in rows.waiting.values() for writes in queue.values() for each in writes
-    ]
-    yield "writes that wait for a row", rows.waiting_count, len(waiting)
-    yield (
-        "waiting writes of failed requests",
-        [each.own for each in waiting if rank.cause_of(each.own)],
-        [],
-    )
-    yield "starved", rank.is_starved, 0 < rows.size == sum(each.has_failed for each in writes)
-
-
-def _of_receiver(rank) -> Comparisons:
-    endings, rooms = rank.endings, {room.incarnation: room.local for room in rank.rooms.values()}
-    yield "routes without a room", rank.routes.keys() - {own.pair for own in rooms}, NONE
-    for endpoints in rank.finder._endpoints.values():
-        peers = filter(None, map(rank.peers.find, endpoints, endpoints.values()))
-        yield (
-            "cached routes to lost peers",
-            [e.name for e in peers if e.is_replaced or e.state.state == "Lost"],
-            [],
-        )
-    yield "pages in use", rank._taken, {page for pages in rank.held.values() for page in pages}
-    unknown = {own for own, each in endings.states.items() if each.state == "Unknown"}
-    yield "scheduled keep-alives", set(endings.backoff.due), unknown
-    yield (
-        "early keep-alives of published requests",
-        {own.pair for own in unknown} & rank.held.keys(),
-        NONE,
-    )
-    yield "ended requests", set(endings.ends), endings.states.keys() - unknown
-    rejected = {own for own, each in endings.states.items() if each.state in ("Rejected", "Held")}
-    yield "rooms with rejected requests", set(endings.rejected), {own.room for own in rejected}
-    for own, local in rooms.items():
-        is_unconfirmed = local.poll in ("Success", "Retired") and any(
-            e.dummy for e in rank.routes.get(own.pair, ())
-        )
-        yield (
-            "a success owes something",
-            own in endings.ends and not local.cause and not is_unconfirmed,
-            False,
-        )
-    yield "requests wait for an aux row that is free", bool(rank.rowless and rank.aux.free), False
-    yield (
-        "generations",
-        rank.generations is not None,
-        rank.host.write_guard == "generations" and rank.host.fences,
-    )
-    if fence := rank.generations:
-        exposed = {
-            own
-            for own, local in rooms.items()
-            if local.lease in ("Exposed", "Draining", "Quarantined")
-        }
-        yield "rooms in a generation that nobody writes", fence.exposed.keys() - exposed, NONE
-        overdue = {own for own in fence.exposed if rooms[own].lease == "Quarantined"}
-        yield "rooms that need a fence", fence.quarantined, overdue
-        old = {own for own, generation in fence.exposed.items() if generation < fence.current}
-        yield (
-            "rooms that keep a generation open",
-            fence._live,
-            {own for own in old if not rooms[own].cause},
-        )
-
-
-def leftovers(value, path: str, seen: set[int]) -> Iterator[str]:
-    """The tables of an idle rank that are not empty, whether or not ``kept`` counts them."""
+def leftovers(value, path: str, visited: set[int]) -> Iterator[str]:
+    """Yield the path of each table of an idle rank that is not empty, even if ``kept`` omits it."""
     if isinstance(value, dict | list | set | deque):
-        if any(value.values()) if path.endswith("timers._due") else value:
+        # The timers keep a table for each name of a timeout.
+        has_entries = any(value.values()) if path.endswith("timers._due") else bool(value)
+        if has_entries:
             yield path
-    elif type(value).__module__.startswith("kvpoll.statemachine") and id(value) not in seen:
-        seen.add(id(value))
-        for name, each in getattr(value, "__dict__", {}).items():
-            yield from () if name in LASTING else leftovers(each, f"{path}.{name}", seen)
+    elif type(value).__module__.startswith("kvpoll.statemachine") and id(value) not in visited:
+        visited.add(id(value))
+        for name, attribute in getattr(value, "__dict__", {}).items():
+            if name not in LASTING:
+                yield from leftovers(attribute, f"{path}.{name}", visited)
+
+
+def _equal(subject, held, expected) -> Problems:
+    if held != expected:
+        yield f"{subject}: {held}, expected {expected}"
+
+
+def _never(problem, evidence) -> Problems:
+    """Report a problem if its evidence is true, or is a collection that is not empty."""
+    if evidence:
+        yield f"{problem}: {evidence}"
+
+
+# -- both roles
+
+
+def _room_indexes(rank) -> Problems:
+    open_rooms = {}
+    owed_rooms = {}
+    for number, room in rank.rooms.items():
+        peers = list(rank.others(room))
+        if room.local.poll != "Retired":
+            _index_by_peer(open_rooms, peers, number)
+        elif rank.role == "receiver" and (room.local.cause or any(peer.dummy for peer in peers)):
+            _index_by_peer(owed_rooms, peers, number)
+        former = rank.former.get(number, ())
+        earlier_attempts = {
+            other.incarnation.attempt
+            for other in former
+            if other.local.poll != "Absent" and other.incarnation.attempt < room.incarnation.attempt
+        }
+        yield from _equal("earlier attempts", len(former), len(earlier_attempts))
+    yield from _equal("open rooms by peer", rank.open_rooms, open_rooms)
+    yield from _equal("owed rooms by peer", rank.owed_rooms, owed_rooms)
+
+
+def _index_by_peer(index, peers, number):
+    for peer in peers:
+        index.setdefault(peer.node, {}).setdefault(peer.epoch, {})[number] = None
+
+
+def _timeouts(rank) -> Problems:
+    """A live request has exactly one timeout, which suits its poll."""
+    for pair, entry in rank.entries.items():
+        poll = rank.poll(entry)
+        if poll not in LIVE_POLLS:
+            continue
+        running = [name for name in POLLS_OF_TIMEOUT if rank.timers.due_s(pair, name) is not None]
+        if len(running) != 1 or poll not in POLLS_OF_TIMEOUT[running[0]]:
+            yield f"timeouts {running} in {poll}, expected one that suits it"
+    yield from _never("overdue timers", rank.timers.overdue())
+
+
+def _attempt_numbers(rank) -> Problems:
+    listed = {entry for entries in rank.parked.values() for entry in entries}
+    parked = {entry for entry in rank.entries.values() if entry.is_parked}
+    yield from _equal("waiting retries", listed, parked)
+    numbers = rank.numbers
+    yield from _never(
+        "expiring numbers that are not counted", numbers._ended.keys() - numbers._last
+    )
+    if rank.role == "sender":
+        yield from _never("prefill keeps numbers without rooms", numbers._ended)
+    is_over_limit = len(numbers._forgotten) > attempt_numbers.FORGOTTEN_MAX
+    yield from _never("too many deleted rooms are remembered", is_over_limit)
+
+
+def _quarantine(rank) -> Problems:
+    pages_by_room = {}
+    pages_by_peer = Counter()
+    overdue = set()
+    for number, room in rank.rooms.items():
+        held = rank.held.get(room.incarnation.pair)
+        if not held or room.local.lease not in ("Draining", "Quarantined"):
+            continue
+        pages_by_room[number] = len(held)
+        if room.local.lease == "Quarantined":
+            overdue.add(number)
+        for engine_instance in {(engine_of(peer.node), peer.epoch) for peer in rank.others(room)}:
+            pages_by_peer[engine_instance] += len(held)
+
+    kept = rank.quarantine
+    if not pages_by_room:
+        yield from _equal("quarantine", kept, None)
+        yield from _never("starved without a quarantine", rank.is_starved)
+        return
+    counted = kept and (kept.rooms, kept.pages, set(kept.overdue), kept.by_peer)
+    expected = (pages_by_room, sum(pages_by_room.values()), overdue, dict(pages_by_peer))
+    yield from _equal("quarantine", counted, expected)
+
+
+def _peers(rank) -> Problems:
+    peers = rank.peers
+    watched = {peer for instances in peers.watched.values() for peer in instances.values()}
+    yield from _equal("peers that get heartbeats", rank.host.watched, watched)
+    yield from _equal("instances of all peers", set(peers.instances()), watched)
+    yield from _never("watched peers that have ended", [p.name for p in watched if p.has_ended])
+    unreplaced = [peer.name for peer in peers._former.values() if not peer.is_replaced]
+    yield from _never("former peers that may come back", unreplaced)
+    for name, instances in peers.watched.items():
+        yield from _never(f"{name} is listed without an instance", not instances)
+        yield from _equal(f"instances of {name}", peers.instances(name), tuple(instances.values()))
+        for peer in instances.values():
+            listed_times = peers.names_of(peer.own_name).count(name)
+            yield from _equal(f"names of {peer.own_name}", listed_times, 1)
+    own_aliases = [own for own, names in peers._aliases.items() if names == (own,)]
+    yield from _never("needless aliases", own_aliases)
+
+
+# -- prefill
+
+
+def _states_by_pair(rank):
+    return {room.incarnation.pair: room.local for room in rank.rooms.values()}
+
+
+def _sender_tables(rank) -> Problems:
+    """No table has an entry that no room needs."""
+    states = _states_by_pair(rank)
+    decodes = rank.decodes
+    with_decode = {*decodes.destinations, *decodes.askers}
+    yield from _never("decode ranks without a room", {*with_decode, *decodes.waiters} - set(states))
+    attempts = rank.attempts
+    with_attempts = {*attempts.uses, *attempts.noted_s, *attempts.rejected}
+    yield from _never("attempts without a room", with_attempts - set(rank.rooms))
+    if attempt_numbers.FORGOTTEN_MAX > 1:
+        unremembered = attempts.deleted.keys() - rank.numbers._forgotten
+        yield from _never("uses of rooms that are not remembered", unremembered)
+    sought = {
+        pair for pair, state in states.items() if state.poll == "Bootstrapping" or state.cause
+    }
+    registered = {own.pair for own in rank.registrar.accepted}
+    yield from _never("DP ranks that nobody can ask for", registered - sought)
+    listed_failures = {own.pair for own in rank.endings.states}
+    yield from _never("listed failures that decode knows of", listed_failures & with_decode)
+
+
+def _sender_rooms(rank) -> Problems:
+    states = _states_by_pair(rank)
+    working = set()
+    for pair, state in states.items():
+        room, _ = pair
+        is_computing = pair in rank.entries and rank.entries[pair].is_computing
+        is_transferring = state.poll in POLLS_OF_TIMEOUT["transfer"]
+        if is_transferring or (is_computing and state.poll == "Bootstrapping"):
+            working.add(room)
+        if state.poll == "Retired" or (state.poll == "Announced" and state.cause):
+            for destination in rank.decodes.destinations.get(pair, {}).values():
+                is_long = len(destination.pages) > decode_ranks.SHED_PAGES
+                yield from _never("an ended room keeps a long page list", is_long)
+    yield from _equal("rooms that the engine works on", rank.inbox.working, working)
+    has_posted = any(state.outstanding for state in states.values())
+    has_unsent = any(entry.unsent for entry in rank.entries.values())
+    yield from _never("quiet during a write", rank.is_quiet and (has_posted or has_unsent))
+
+
+def _backlog(rank) -> Problems:
+    kept = rank.inbox.backlog
+    deferred = sum(map(len, kept.early.values()))
+    yield from _equal("deferred messages", kept.early_count, min(backlog.EARLY_MAX, deferred))
+    unowned = {number for number, room in rank.rooms.items() if not room.local.owned}
+    yield from _equal("announced rooms", set(kept.announced), unowned)
+    quota = sum(map(Counter, kept.announced.values()), Counter())
+    yield from _equal("quota in use", kept._used, dict(quota))
+
+    evictable = {number for numbers in kept._over.values() for number in numbers}
+    ended = {number for number in kept.announced if rank.rooms[number].local.cause}
+    yield from _never("ended announcements that cannot be evicted", ended - evictable)
+    for number in evictable - ended:
+        announcers = rank.others(rank.rooms[number])
+        peers = [rank.peers.find(announcer.node, announcer.epoch) for announcer in announcers]
+        has_lost_announcer = any(peer is None or peer.is_replaced for peer in peers)
+        is_wanted = number not in kept.announced or not has_lost_announcer
+        yield from _never("a room that is wanted can be evicted", is_wanted)
+
+
+def _aux_rows(rank) -> Problems:
+    rows = rank.rows
+    writes = rows.in_use.values()
+    yield from _never("aux rows that do not exist", rows.in_use.keys() - range(rows.size))
+    handed_out = sorted([*rows.in_use, *rows._returned])
+    yield from _equal("aux rows that are lost", handed_out, list(range(len(handed_out))))
+    by_decode = Counter(write.user for write in writes)
+    yield from _equal("aux rows by decode", rows._held_by, dict(by_decode))
+    waiting = []
+    for queue in rows.waiting.values():
+        for writes_of_room in queue.values():
+            waiting += writes_of_room
+    yield from _equal("writes that wait for a row", rows.waiting_count, len(waiting))
+    of_failed = [write.own for write in waiting if rank.cause_of(write.own)]
+    yield from _never("waiting writes of failed requests", of_failed)
+    failed = [write for write in writes if write.has_failed]
+    yield from _equal("starved", rank.is_starved, rows.size > 0 and len(failed) == rows.size)
+
+
+# -- decode
+
+
+def _states_by_incarnation(rank):
+    return {room.incarnation: room.local for room in rank.rooms.values()}
+
+
+def _receiver_tables(rank) -> Problems:
+    yield from _never("routes without a room", rank.routes.keys() - _states_by_pair(rank).keys())
+    for epochs in rank.finder._endpoints.values():
+        peers = filter(None, (rank.peers.find(node, epoch) for node, epoch in epochs.items()))
+        lost = [peer.name for peer in peers if peer.is_replaced or peer.state.state == "Lost"]
+        yield from _never("cached routes to lost peers", lost)
+    held = {page for pages in rank.held.values() for page in pages}
+    yield from _equal("pages in use", rank._taken, held)
+    yield from _never("requests wait for an aux row that is free", rank.aux.free and rank.rowless)
+
+
+def _endings(rank) -> Problems:
+    endings = rank.endings
+    unknown = {own for own, ending in endings.states.items() if ending.state == "Unknown"}
+    yield from _equal("scheduled keep-alives", set(endings.backoff.due), unknown)
+    published = {own.pair for own in unknown} & rank.held.keys()
+    yield from _never("early keep-alives of published requests", published)
+    yield from _equal("ended requests", set(endings.ends), endings.states.keys() - unknown)
+    rejected = {
+        own.room for own, ending in endings.states.items() if ending.state in ("Rejected", "Held")
+    }
+    yield from _equal("rooms with rejected requests", set(endings.rejected), rejected)
+    for own, state in _states_by_incarnation(rank).items():
+        if own in endings.ends and not state.cause:
+            # Only a prefill rank that writes nothing may still need to learn of a success.
+            has_dummy = any(route.dummy for route in rank.routes.get(own.pair, ()))
+            may_owe = has_dummy and state.poll in ("Success", "Retired")
+            yield from _never("a success owes something", not may_owe)
+
+
+def _generations(rank) -> Problems:
+    fence = rank.generations
+    needs_generations = rank.host.write_guard == "generations" and rank.host.fences
+    yield from _equal("generations", fence is not None, needs_generations)
+    if not fence:
+        return
+    states = _states_by_incarnation(rank)
+    writable = ("Exposed", "Draining", "Quarantined")
+    exposed = {own for own, state in states.items() if state.lease in writable}
+    yield from _never("rooms in a generation that nobody writes", fence.exposed.keys() - exposed)
+    overdue = {own for own in fence.exposed if states[own].lease == "Quarantined"}
+    yield from _equal("rooms that need a fence", fence.quarantined, overdue)
+    in_old = {own for own, generation in fence.exposed.items() if generation < fence.current}
+    live_in_old = {own for own in in_old if not states[own].cause}
+    yield from _equal("rooms that keep a generation open", fence._live, live_in_old)

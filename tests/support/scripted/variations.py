@@ -1,49 +1,54 @@
-"""Cases that are derived from the others: by a change that must not matter, by a sudden stop, or at
-random.
-"""
+"""Cases that are derived from others: by a change that must not matter, a stop, or at random."""
 
 from dataclasses import replace
+from itertools import product
 from random import Random
 
 from support.scripted import calls, faults, instances, rooms
-from support.scripted.cases import NEVER, SHAPES, Case, D, P, fault
-from support.scripted.engines import Leg
-from support.scripted.faults import served
+from support.scripted.cases import Case
+from support.scripted.disturbances import Timed, crash, drain_of, fault, late_write, on_rank
+from support.scripted.engines import Stop
+from support.scripted.legs import ANY_RESULT, NEVER, both_legs, decode_leg, leg_on, prefill_leg
+from support.scripted.topologies import SHAPES, TCP, UNCOUNTED
 
-ANYHOW = {"ends": ".*", "after": 0, "by": 900, "free_by": NEVER, "reason": ""}
+ANYHOW = {"ends": ANY_RESULT, "after_s": 0, "by_s": 900, "free_by_s": NEVER, "reason": ""}
+"""The expectations of a leg that may end in any way."""
+
 SMALL = {"ranks.timers.SLICE": 1, "machine.MEMO_LIMIT": 2, "prefill.decode_ranks.SHED_PAGES": 1}
-ALL = (*calls.FAMILIES, *faults.FAMILIES, *instances.FAMILIES, *rooms.FAMILIES)
+"""Size limits that every case exceeds."""
+
+ORIGINALS = (*calls.FAMILIES, *faults.FAMILIES, *instances.FAMILIES, *rooms.FAMILIES)
 
 
-def _some(families, count, seed):
-    """So many cases of each family."""
+def _sample(families, count, seed):
+    """Yield ``count`` cases of each family, without those that have very many legs."""
     for family in families:
-        cases = [each for each in family() if len(each.legs) < 20]
+        cases = [case for case in family() if len(case.legs) < 20]
         yield from Random(seed).sample(cases, min(count, len(cases)))
 
 
 def _memos_are_small(cluster):
-    machines = [each for each in vars(cluster.world.machines).values() if hasattr(each, "_taken")]
-    sizes = [
-        len(getattr(each, name, ()))
-        for each in machines
+    machines = [
+        machine for machine in vars(cluster.world.machines).values() if hasattr(machine, "_taken")
+    ]
+    memos = [
+        getattr(machine, name, ())
+        for machine in machines
         for name in ("_taken", "_memo", "_interned")
     ]
-    return max(sizes) <= 2 * SMALL["machine.MEMO_LIMIT"]
+    return max(map(len, memos)) <= 2 * SMALL["machine.MEMO_LIMIT"]
 
 
 def small_limits():
-    for case in _some(ALL, 2, "limits"):
-        facts = [*case.facts, (900, _memos_are_small)]
+    for case in _sample(ORIGINALS, 2, "limits"):
+        facts = [*case.facts, Timed(900, _memos_are_small)]
         yield replace(
             case, name=f"{case.name}, small limits", limits=case.limits | SMALL, facts=facts
         )
 
 
 def second_prefills():
-    """Another prefill serves the same decode throughout. It needs one message each way, whatever
-    happens to P0.
-    """
+    """Another prefill serves the same decode throughout, whatever happens to P0."""
     families = (
         faults.partitions,
         faults.crashes,
@@ -51,43 +56,47 @@ def second_prefills():
         faults.bootstrap_outages,
         instances.successors,
     )
-    for case in _some(families, 12, "prefills"):
+    for case in _sample(families, 12, "prefills"):
         if (
-            all(each["target"] in ("P0", "B0") for each in case.faults)
+            all(table["target"] in ("P0", "B0") for table in case.faults)
             and case.topology.get("transport") != "nixl"
         ):
             topology = {**case.topology, "prefill": case.topology.get("prefill", {}) | {"count": 2}}
             legs = [
                 *case.legs,
-                Leg("P1", room=98, by=6.5, gap_s=6),
-                D(room=98, by=6.5, prefill="P1"),
+                prefill_leg("P1", room=98, by_s=6.5, gap_s=6),
+                decode_leg(room=98, by_s=6.5, prefill="P1"),
             ]
-            legs += [Leg("P1", room=96, at=6, by=6.5), D(room=96, at=6, by=6.5, prefill="P1")]
+            legs += [
+                prefill_leg("P1", room=96, at_s=6, by_s=6.5),
+                decode_leg(room=96, at_s=6, by_s=6.5, prefill="P1"),
+            ]
             yield replace(
                 case,
                 name=f"{case.name}, beside P1",
                 legs=legs,
                 topology=topology,
-                silent_from=NEVER,
+                silent_from_s=NEVER,
             )
 
 
 def echoes():
-    """Each message of a first attempt comes again at each stage of the retry, and is addressed to
-    another epoch too.
-    """
+    """Each message of a first attempt comes again during the retry, also for another epoch."""
     for transport in ("tcp", "unfenced"):
         for history, first in rooms.FIRST_ATTEMPTS.items():
             for counts in (False, True):
                 legs = [
                     *first,
-                    P(at=5, by=11.3, attempt=1, wait_s=2, gap_s=2),
-                    D(at=5, by=11.3, attempt=1, wait_s=2),
+                    prefill_leg(at_s=5, by_s=11.3, attempt=1, wait_s=2, gap_s=2),
+                    decode_leg(at_s=5, by_s=11.3, attempt=1, wait_s=2),
                 ]
                 topology = {"transport": transport, "counts_attempts": counts}
-                again = [(at, _repeat_first_attempt) for at in (3, 6, 8, 10, 12)]
+                again = [Timed(at_s, _repeat_first_attempt) for at_s in (3, 6, 8, 10, 12)]
                 yield Case(
-                    f"echoes of {history}, {transport}, {counts}", legs, topology, calls=again
+                    f"echoes of {history}, {transport}, {counts}",
+                    legs,
+                    topology=topology,
+                    calls=again,
                 )
 
 
@@ -100,85 +109,99 @@ def _repeat_first_attempt(cluster):
 
 
 def interruptions():
-    """An engine exits just after one of its ranks has first scheduled a function. That must then do
-    nothing.
-    """
-    late = [fault("write_late", "P0", 0, 0.5, share=1.0, late_s=9.0)]
-    aborted = [P(), D(abort_at=1), *served(1.1, 0, attempt=1), *served(0.6, 2, device_s=0.01)]
-    scarce = Case(
-        "", aborted, {"transport": "nixl", "prefill": {"rows": 1}, "counts_attempts": False}, late
-    )
-    orphans = [P(abort_at=0), D(at=3, attempt=1), D(room=2, abort_at=0.1), P(room=2, at=1)]
-    lost = Case("", served(0, 0, gap_s=9), {"transport": "tcp"}, [fault("rank_crash", "P0", 1, 9)])
-    ended = replace(lost, calls=[(1.2, lambda cluster: cluster.rank("D0").peers.ended("P0", 0))])
-    lookups = Case("", [P(), D(room=2), D(room=4), P(room=4)], SHAPES["dp by lookup"])
-    for case, engine, names in (
-        (scarce, "P0", "_unpark _start_waiting _check_device"),
-        (scarce, "D0", "_unpark _check_device _fence _opened _closed"),
-        (Case("", [P(), D(wait_s=99)]), "D0", "_check _renew _ring"),
-        (
-            Case("", orphans, {"counts_attempts": False}),
-            "P0",
-            "_use_overdue _request_overdue _replay",
-        ),
-        (
-            Case("", [P(), D(), D(at=1, attempt=1, wait_s=9)], {"counts_attempts": False}),
-            "D0",
-            "_confirm_retry",
-        ),
-        (lost, "D0", "_checked"),
-        (ended, "D0", "_answered _ask"),
-        (Case("", [P(dp=1), D()], SHAPES["dp by room"]), "P0", "check _answered _dp_rank_answered"),
-        (lookups, "P0", "_refresh"),
-        (lookups, "D0", "_first_answered _ask_again _dp_ranks_answered"),
-    ):
-        for name in names.split():
-            for exits in (False, True):
-                yield replace(
-                    case,
-                    name=f"{engine} {'exits' if exits else 'stops its loop'} before {name}",
-                    legs=[replace(leg, **ANYHOW) for leg in case.legs],
-                    stops=(engine, name, exits),
-                    breaks=("R1", "L1", "L2", "L5", "S4", "S10"),
-                )
+    """An engine stops just after a rank has first scheduled a function, which must then do nothing."""
+    for case, engine, functions in _scheduled_functions():
+        legs = [replace(leg, **ANYHOW) for leg in case.legs]
+        for function, exits in product(functions, (False, True)):
+            yield replace(
+                case,
+                name=f"{engine} {'exits' if exits else 'stops its loop'} before {function}",
+                legs=legs,
+                stop=Stop(engine, before=function, exits=exits),
+                breaks=("R1", "L1", "L2", "L5", "S4", "S10"),
+            )
 
 
-def _random_leg(rng, engine, at, **given):
-    at += rng.choice((0, 0, 0.003, 0.2, 0.7))
-    leg = Leg(
+def _scheduled_functions():
+    """Yield a case, one of its engines, and functions that the engine's ranks schedule in it."""
+    legs = [
+        prefill_leg(),
+        decode_leg(abort_at_s=1),
+        *both_legs(at_s=1.1, room=0, attempt=1),
+        *both_legs(at_s=0.6, room=2, device_s=0.01),
+    ]
+    one_row = {"transport": "nixl", "prefill": {"rows": 1}} | UNCOUNTED
+    scarce = Case("", legs, topology=one_row, faults=[late_write(late_s=9.0)])
+    yield scarce, "P0", ["_unpark", "_start_waiting", "_check_device"]
+    yield scarce, "D0", ["_unpark", "_check_device", "_fence", "_opened", "_closed"]
+
+    yield Case("", [prefill_leg(), decode_leg(wait_s=99)]), "D0", ["_check", "_renew", "_ring"]
+
+    legs = [
+        prefill_leg(abort_at_s=0),
+        decode_leg(at_s=3, attempt=1),
+        decode_leg(room=2, abort_at_s=0.1),
+        prefill_leg(room=2, at_s=1),
+    ]
+    yield Case("", legs, topology=UNCOUNTED), "P0", ["_use_overdue", "_request_overdue", "_replay"]
+
+    legs = [prefill_leg(), decode_leg(), decode_leg(at_s=1, attempt=1, wait_s=9)]
+    yield Case("", legs, topology=UNCOUNTED), "D0", ["_confirm_retry"]
+
+    legs = both_legs(at_s=0, room=0, gap_s=9)
+    lost = Case("", legs, topology=TCP, faults=[crash("P0", at_s=1, for_s=9)])
+    yield lost, "D0", ["_checked"]
+    sees_exit = on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))
+    yield replace(lost, calls=[sees_exit]), "D0", ["_answered", "_ask"]
+
+    conflict = Case("", [prefill_leg(dp=1), decode_leg()], topology=SHAPES["dp by room"])
+    yield conflict, "P0", ["check", "_answered", "_dp_rank_answered"]
+
+    legs = [prefill_leg(), decode_leg(room=2), decode_leg(room=4), prefill_leg(room=4)]
+    lookups = Case("", legs, topology=SHAPES["dp by lookup"])
+    yield lookups, "P0", ["_refresh"]
+    yield lookups, "D0", ["_first_answered", "_ask_again", "_dp_ranks_answered"]
+
+
+def _random_leg(rng, engine, at_s, **given):
+    at_s += rng.choice((0, 0, 0.003, 0.2, 0.7))
+    leg = leg_on(
         engine,
         **ANYHOW,
-        at=at,
+        at_s=at_s,
         wait_s=rng.choice((0, 0, 0.3, 3)),
         gap_s=rng.choice((0, 0.4, 4)),
         **given,
     )
     if rng.random() < 0.3:
         return replace(
-            leg, abort_at=at + rng.choice((0, 0.004, 0.02, 0.3, 1, 2)), releases=rng.random() < 0.3
+            leg,
+            abort_at_s=at_s + rng.choice((0, 0.004, 0.02, 0.3, 1, 2)),
+            releases=rng.random() < 0.3,
         )
     return leg
 
 
 def _random_fault(rng):
-    at, for_s, engine = rng.uniform(0, 4), rng.choice((0.2, 3, 40)), rng.choice(("P0", "D0"))
+    at_s = rng.uniform(0, 4)
+    for_s = rng.choice((0.2, 3, 40))
+    engine = rng.choice(("P0", "D0"))
     return rng.choice(
         (
-            fault("rank_crash", engine, at, for_s),
-            fault("drain", engine, at, for_s),
-            fault("partition", "P0", at, for_s, peer="D0"),
-            fault("bootstrap_amnesia", "B0", at, for_s),
-            fault("pause", engine, at, for_s),
+            crash(engine, at_s=at_s, for_s=for_s),
+            drain_of(engine, at_s=at_s, for_s=for_s),
+            fault("partition", "P0", at_s=at_s, for_s=for_s, peer="D0"),
+            fault("bootstrap_amnesia", "B0", at_s=at_s, for_s=for_s),
+            fault("pause", engine, at_s=at_s, for_s=for_s),
         )
     )
 
 
 def crowded_rooms():
-    """Attempts crowd into two rooms, during a fault. However they end, a later request in each room
-    succeeds.
-    """
+    """Attempts crowd into two rooms. However they end, a later request in each succeeds."""
     for seed in range(90):
-        rng, legs = Random(seed), []
+        rng = Random(seed)
+        legs = []
         shape = SHAPES[rng.choice(("pair", "pair", "tp 1 to 2", "mla", "dp by lookup"))]
         topology = shape | {
             "transport": rng.choice(faults.TRANSPORTS),
@@ -186,19 +209,23 @@ def crowded_rooms():
         }
         topology["decode"] = shape.get("decode", {}) | {"count": 2}
         for room in (0, 2):
-            at = 0
+            at_s = 0
             for attempt in range(4):
                 engines = [
-                    each for each in ("P0", rng.choice(("D0", "D0", "D1"))) if rng.random() < 0.85
+                    engine
+                    for engine in ("P0", rng.choice(("D0", "D0", "D1")))
+                    if rng.random() < 0.85
                 ]
-                legs += [_random_leg(rng, each, at, room=room, attempt=attempt) for each in engines]
-                at += rng.choice((0.8, 0.8, 1.5, 4))
-            legs += served(900, room, 2.5, attempt=4)
+                legs += [
+                    _random_leg(rng, engine, at_s, room=room, attempt=attempt) for engine in engines
+                ]
+                at_s += rng.choice((0.8, 0.8, 1.5, 4))
+            legs += both_legs(at_s=900, room=room, within_s=2.5, attempt=4)
         yield Case(
             f"crowded rooms, seed {seed}",
             legs,
-            topology,
-            [_random_fault(rng)] * (seed % 2),
+            topology=topology,
+            faults=[_random_fault(rng)] if seed % 2 else [],
             breaks=["L2"],
         )
 

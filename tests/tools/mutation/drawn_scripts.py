@@ -7,8 +7,9 @@ left behind. Witnesses name the scripts by number, so a change here needs a new 
 from dataclasses import replace
 from random import Random
 
-from support.scripted.cases import Case, fault
-from support.scripted.engines import Leg
+from support.scripted.cases import Case
+from support.scripted.disturbances import drain_of, fault
+from support.scripted.legs import decode_leg, leg_on, prefill_leg
 
 DRAINING = ("D2", "D3")
 LAGS_S = (0, 0, 0.1, 0.4, 0.8, 1.5, 3)
@@ -45,21 +46,27 @@ class _Drawing:
         faults = []
         if self._chance(0.5):  # Prefill learns from its first request how its engine works.
             computes_s = 0 if self.is_prefill_first else None
-            legs += [Leg("P0", at=-2, room=2, computes_s=computes_s), Leg("D0", at=-1.9, room=2)]
+            legs += [
+                prefill_leg("P0", at_s=-2, room=2, computes_s=computes_s),
+                decode_leg("D0", at_s=-1.9, room=2),
+            ]
         for room, engine in enumerate(DRAINING if self.drains else (), start=3):
             # This request keeps the engine from exiting.
-            legs += [Leg("P0", at=-3, room=room), Leg(engine, at=-3, room=room, hold_s=60)]
-            faults.append(fault("drain", engine, -2, 90))
-        at = 0
+            legs += [
+                prefill_leg("P0", at_s=-3, room=room),
+                leg_on(engine, at_s=-3, room=room, hold_s=60),
+            ]
+            faults.append(drain_of(engine, at_s=-2, for_s=90))
+        at_s = 0
         attempts = self.draw.choice([1, 2, 2, 2, 3, 3, 4])
         for attempt in range(attempts):
-            legs += self._troubled(attempt, at)
-            at += self.draw.choice([0.1, 0.5, 0.5, 1.2, 2.5, 4, 7])
-        at += self.draw.choice([0, 2, 4, 4, 8, 16, 300])
-        legs += [self._prefill(attempts, at), self._decode(attempts, at, self.replicas)]
+            legs += self._troubled(attempt, at_s)
+            at_s += self.draw.choice([0.1, 0.5, 0.5, 1.2, 2.5, 4, 7])
+        at_s += self.draw.choice([0, 2, 4, 4, 8, 16, 300])
+        legs += [self._prefill(attempts, at_s), self._decode(attempts, at_s, self.replicas)]
         if self.tp > 1 and self._chance(0.5):
-            faults.append(fault("message_delay", "D0/tp1", 0, 1, delay_s=1.0))
-        return Case(self.name, legs, self._topology(), faults)
+            faults.append(fault("message_delay", "D0/tp1", at_s=0, for_s=1, delay_s=1.0))
+        return Case(self.name, legs, topology=self._topology(), faults=faults)
 
     def _topology(self):
         return {
@@ -71,42 +78,42 @@ class _Drawing:
             "decode": {"count": 4 if self.drains else 2, "tp": self.tp},
         }
 
-    def _troubled(self, attempt, at):
+    def _troubled(self, attempt, at_s):
         is_rejected = self.drains and self._chance(0.6)
-        decode = self._decode(attempt, at, DRAINING if is_rejected else self.replicas)
-        legs = [self._cut_short(self._prefill(attempt, at), 0.3), self._cut_short(decode, 0.4)]
+        decode = self._decode(attempt, at_s, DRAINING if is_rejected else self.replicas)
+        legs = [self._cut_short(self._prefill(attempt, at_s), 0.3), self._cut_short(decode, 0.4)]
         if self.loses_legs and self._chance(0.5):
             legs = [self._cut_short(self.draw.choice(legs), 0.8)]
         others = [engine for engine in ("D0", "D1", "D3") if engine != decode.engine]
         if self.repeats_legs and self._chance(0.6):
-            second = self._decode(attempt, decode.at + 0.05, others[: None if self.drains else 1])
+            second = self._decode(attempt, decode.at_s + 0.05, others[: None if self.drains else 1])
             legs.append(self._cut_short(second, 0.3))
         return legs
 
-    def _prefill(self, attempt, at):
+    def _prefill(self, attempt, at_s):
         lag_s = self.draw.choice(LAGS_S)
-        return Leg(
+        return prefill_leg(
             "P0",
             attempt=attempt,
-            at=at - lag_s - 0.01 if self.is_prefill_first else at + lag_s,
+            at_s=at_s - lag_s - 0.01 if self.is_prefill_first else at_s + lag_s,
             computes_s=lag_s if self.is_prefill_first else None,
             dp=self.draw.choice([0, 1]) if self.looks_up else 0,
             gap_s=self.draw.choice([0, 1, 5]) if self.has_long_writes else 0,
         )
 
-    def _decode(self, attempt, at, engines):
+    def _decode(self, attempt, at_s, engines):
         waits = self.lacks_memory and self._chance(0.6)
-        return Leg(
+        return leg_on(
             self.draw.choice(engines),
             attempt=attempt,
-            at=at + self.draw.choice(LAGS_S),
+            at_s=at_s + self.draw.choice(LAGS_S),
             wait_s=self.draw.choice(NO_MEMORY_S) if waits else 0,
         )
 
     def _cut_short(self, leg, probability):
-        if leg.declines or leg.abort_at is not None or not self._chance(probability):
+        if leg.declines or leg.abort_at_s is not None or not self._chance(probability):
             return leg
         can_decline = leg.engine != "P0" or not self.has_numbers
         if can_decline and self._chance(0.2):
             return replace(leg, declines="not_served" if leg.engine == "P0" else "declined")
-        return replace(leg, abort_at=leg.at + self.draw.choice([0, 0.05, 0.3, 0.8, 2, 4]))
+        return replace(leg, abort_at_s=leg.at_s + self.draw.choice([0, 0.05, 0.3, 0.8, 2, 4]))
