@@ -7,6 +7,15 @@ for a KV-transfer backend of SGLang. ``fuzz`` searches such a backend or a vLLM 
 violations, and ``replay`` runs a finding again (docs/fuzz.md).
 
 Names are imported on first use, because each needs other optional packages.
+
+To read the source, take each group in this order:
+
+* Scenarios as tests: ``assertions``, ``plugin``, ``strategies``.
+* A transport: ``conformance`` (the checks), ``party`` (the writer or the owner in a check),
+  ``serving`` (an endpoint on the transport).
+* A backend: ``backend`` (the checks), ``backend_cluster`` (its processes), ``sglang_rank`` (one of
+  them), ``sglang_backends`` (the built-in backends).
+* ``sglang_recorder`` writes a trace of SGLang's own managers.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -36,20 +45,23 @@ __all__ = [
 ]
 
 _HOMES = {
+    "BackendClasses": "testing.backend",
+    "BackendConformance": "testing.backend",
+    "InvariantViolated": "testing.assertions",
     "PartialDefectWarning": "sim.outcomes.doubts",
-    "UncheckedWarning": "sim.outcomes.doubts",
-    "invariant": "sim.inputs.own_invariants",
-    **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",
-    **dict.fromkeys(("BackendClasses", "BackendConformance"), "testing.backend"),
-    **dict.fromkeys(("fuzz", "replay"), "fuzzing.api"),
+    "UncheckedWarning": "sim.outcomes.doubts",
+    "assert_holds": "testing.assertions",
+    "fuzz": "fuzzing.api",
+    "invariant": "sim.inputs.own_invariants",
+    "replay": "fuzzing.api",
 }
 
 NotConforming = AssertionError
 """What a failed conformance check raises. The first release had a class of its own for it."""
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+if not TYPE_CHECKING:  # A type checker would accept every misspelled name.
 
     def __getattr__(name: str) -> Any:
         if name not in _HOMES:

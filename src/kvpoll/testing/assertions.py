@@ -1,6 +1,4 @@
-"""``assert_holds``, and the message with which a test fails: the invariant, the shortest steps, and
-a command.
-"""
+"""``assert_holds``, and its failure message: the invariant, the shortest steps, and a command."""
 
 from __future__ import annotations
 
@@ -19,8 +17,9 @@ STEPS_SHOWN: Final = 40
 
 
 class InvariantViolated(AssertionError):
-    """A run or an exploration violated an invariant. The message names it, the shortest steps, and
-    a command to repeat them.
+    """A run or an exploration violated an invariant.
+
+    The message names it, the shortest steps, and a command to repeat them.
     """
 
 
@@ -30,8 +29,7 @@ def assert_holds(
     shrink_s: float = SHRINK_S,
     require_checked: bool = False,
 ) -> None:
-    """Raise InvariantViolated unless every invariant held in ``result``, from ``kvpoll.sim.run`` or
-    ``explore``.
+    """Raise InvariantViolated unless every invariant held in a result of ``run`` or ``explore``.
 
     A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a
     limit proves nothing, and raises AssertionError. An interrupted run raises KeyboardInterrupt.
@@ -43,15 +41,14 @@ def assert_holds(
     if isinstance(result, sim.RunResult) and result.interrupted:
         raise KeyboardInterrupt
     if not result.holds:
-        raise InvariantViolated(
-            str(result.violations[0])
-            if is_hypothesis_searching()
-            else explain(result, shrink_s=shrink_s)
-        )
+        # Hypothesis tries many failing examples, and shrinking each would take far too long.
+        if is_hypothesis_searching():
+            raise InvariantViolated(str(result.violations[0]))
+        raise InvariantViolated(explain(result, shrink_s=shrink_s))
     if isinstance(result, sim.ExploreResult) and not result.complete:
-        told = f"the search stopped after {result.states:,} states without a verdict"
+        problem = f"the search stopped after {result.states:,} states without a verdict"
         raise AssertionError(
-            f"{told}; raise `states` or `memory_gib`, "
+            f"{problem}; raise `states` or `memory_gib`, "
             f"or explore a smaller scenario\n  {result.repeat}"
         )
     if result.untested and require_checked:
@@ -65,15 +62,16 @@ def explain(
     invariant: str | None = None,
     shrink_s: float = SHRINK_S,
 ) -> str:
-    """Describe the violation of ``invariant`` in a failed ``result``; by default, its first
-    violation.
+    """Describe how a result has violated ``invariant``, or by default its first violation.
 
     A run is shrunk for up to ``shrink_s`` seconds. The shortest scenario is written to
     ``.kvpoll/``.
     """
     name = invariant or result.violations[0].invariant
     if isinstance(result, sim.ExploreResult):
-        [found] = (each for each in result.counterexamples if each.violation.invariant == name)
+        [found] = (
+            example for example in result.counterexamples if example.violation.invariant == name
+        )
         violation = found.violation.describe(pulls=result.prepared.pulls)
         steps = found.steps
         title = "shortest steps"
@@ -88,13 +86,15 @@ def explain(
         path = SAVED / f"{result.prepared.scenario.name}-{name}-{digest}.toml"
         shrunk.save(path)
         command = shrunk.command(path)
-    lines = [violation, f"{title}:", *(f"  {step}" for step in _last(steps))]
-    others = [each.invariant for each in result.violations if each.invariant != name]
-    lines += [f"also violated: {with_names(', '.join(others))}"] if others else []
-    lines += ["to repeat these steps:", f"  {command}"] if command else []
+    lines = [violation, f"{title}:", *(f"  {step}" for step in _last_steps(steps))]
+    others = [other.invariant for other in result.violations if other.invariant != name]
+    if others:
+        lines.append(f"also violated: {with_names(', '.join(others))}")
+    if command:
+        lines += ["to repeat these steps:", f"  {command}"]
     return "\n".join([*lines, "to repeat all of it:", f"  {result.repeat}"])
 
 
-def _last(steps: Sequence[str]) -> list[str]:
+def _last_steps(steps: Sequence[str]) -> list[str]:
     hidden = len(steps) - STEPS_SHOWN
     return [f"({hidden:,} earlier steps)", *steps[hidden:]] if hidden > 0 else list(steps)

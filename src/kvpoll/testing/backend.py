@@ -1,5 +1,4 @@
-"""The protocol checks for a KV-transfer backend with SGLang's interface, as one class of pytest
-tests.
+"""The protocol checks for a KV-transfer backend of SGLang, as one class of pytest tests.
 
 Each check starts a bootstrap server, a prefill rank and a decode rank as processes on loopback, and
 calls the backend as SGLang's schedulers do. There is no router, so a failure must reach the other
@@ -9,6 +8,7 @@ side through the backend itself.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -27,9 +27,7 @@ ROOM = 4711
 
 
 class BackendClasses(NamedTuple):
-    """The four classes of a backend, derived from those
-    in ``sglang.srt.disaggregation.base.conn``.
-    """
+    """A backend's four subclasses of those in ``sglang.srt.disaggregation.base.conn``."""
 
     manager: Any
     sender: Any
@@ -38,16 +36,20 @@ class BackendClasses(NamedTuple):
 
 
 class BackendConformance:
-    """The test suite for an SGLang KV-transfer backend. Derive a class whose name starts with
-    ``Test``, define ``classes``, and run pytest.
+    """The test suite for an SGLang KV-transfer backend.
 
-    limit_s: seconds after which a step counts as hanging. prompt_s: seconds within which an abort
-    must reach the other side. recover_s: seconds within which a killed peer must be noticed, and
-    service must resume after a restart.
-    known_failures: test name -> reason, for checks that the backend is known to fail; they must
-    then fail. mixed_tp: the backend can copy between different TP sizes in host memory; only the
-    fuzzer tries that.
-    libraries: for the fuzzer, stand-ins by module name: a module, or a dictionary of its members.
+    Derive a class whose name starts with ``Test``, define ``classes``, and run pytest. These
+    attributes may be overridden:
+
+    * limit_s: seconds after which a step counts as hanging.
+    * prompt_s: seconds within which an abort must reach the other side.
+    * recover_s: seconds within which a killed peer must be noticed, and service must resume after a
+      restart.
+    * known_failures: test name -> reason, for checks that the backend is known to fail. They must
+      then fail.
+    * mixed_tp: the backend can copy between different TP sizes in host memory. Only the fuzzer
+      tries that.
+    * libraries: for the fuzzer, stand-ins by module name: a module, or a dictionary of its members.
     """
 
     limit_s: ClassVar[float] = 30.0
@@ -64,30 +66,35 @@ class BackendConformance:
         )
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        """Create the manager, in the rank's process. Override it to set up what the backend needs
-        first.
+        """Create the manager, in the rank's process.
+
+        Override it to set up what the backend needs first.
         """
         return self.classes().manager(kv_args, mode, server_args, False)
 
     def opened(self, transfer: Any, prompt: bytes) -> None:
-        """A sender or receiver has been created. Override it if the backend's hooks would hand it
-        the prompt.
+        """A sender or receiver has been created.
+
+        Override it if the backend's hooks would hand it the prompt.
         """
 
     def begin_step(self, manager: Any) -> None:
-        """A scheduler step of the fuzzer begins. Override it if the backend has a hook in the
-        scheduler's loop.
+        """A scheduler step of the fuzzer begins.
+
+        Override it if the backend has a hook in the scheduler's loop.
         """
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        """Whether the backend supports a deployment under SGLang's schedulers. The fuzzer leaves
-        the others out.
+        """Whether the backend supports a deployment under SGLang's schedulers.
+
+        The fuzzer leaves the others out.
         """
         return True
 
     @pytest.fixture
     def stopped(self, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
         """Fixture: a cluster whose processes have not been started."""
+        # Both are imported here once, and not again in every forked process.
         import_module("kvpoll.testing.sglang_rank")
         self.classes()
         if reason := self.known_failures.get(request.node.name):
@@ -105,12 +112,10 @@ class BackendConformance:
         return stopped
 
     def _recovers(self, cluster: Cluster) -> None:
-        """Requests may fail for a while, but one that starts within ``recover_s`` must succeed
-        (L4).
-        """
-        end_s, room = time.monotonic() + self.recover_s, ROOM + 100
-        while True:
-            request = Request(cluster, room := room + 1)
+        """Assert that a request succeeds within ``recover_s`` (L4). Earlier ones may fail."""
+        end_s = time.monotonic() + self.recover_s
+        for room in itertools.count(ROOM + 101):
+            request = Request(cluster, room)
             try:
                 request.open().wait("decode", "WaitingForInput", within_s=self.recover_s)
                 request.publish().wait("prefill", "WaitingForInput", within_s=self.prompt_s)
@@ -135,7 +140,9 @@ class BackendConformance:
     def test_interleaved_requests(self, cluster: Cluster) -> None:
         """Eight interleaved requests arrive whole (S5)."""
         requests = [Request(cluster, ROOM + number).open().publish() for number in range(8)]
-        for request in [each.send_first() for each in requests][::-1]:
+        for request in requests:
+            request.send_first()
+        for request in reversed(requests):
             request.send_last().clear()
 
     def test_decode_is_first(self, cluster: Cluster) -> None:
@@ -195,13 +202,12 @@ class BackendConformance:
     @pytest.mark.parametrize("side", OTHER)
     def test_abort(self, cluster: Cluster, side: str, state: str) -> None:
         """An abort on {side} in {state} fails both sides, and no other request (L2, S10)."""
-        bystander, request = (
-            Request(cluster, ROOM + 1).open().publish().send_first(),
-            Request(cluster, ROOM),
-        )
-        request.open("prefill").call(
-            "decode", "open", ROOM, side == "decode" and state == "Bootstrapping"
-        )
+        bystander = Request(cluster, ROOM + 1).open().publish().send_first()
+        request = Request(cluster, ROOM)
+        request.open("prefill")
+        # Decode would leave Bootstrapping by itself, unless its setup is held back.
+        is_held = side == "decode" and state == "Bootstrapping"
+        request.call("decode", "open", ROOM, is_held)
         if state != "Bootstrapping":
             request.publish().wait("prefill", "WaitingForInput")
         if state == "Transferring":
@@ -210,7 +216,7 @@ class BackendConformance:
         request.wait(side, "Failed", within_s=self.prompt_s)
         request.clear(side)
         bystander.send_last()
-        # prefill learns of decode only from its pages
+        # Prefill learns of decode only from its pages, so it cannot notify decode before they come.
         if side == "prefill" and state == "Bootstrapping":
             until(lambda: request.poll("decode") != "Bootstrapping", self.limit_s)
             if request.poll("decode") == "WaitingForInput":

@@ -22,22 +22,24 @@ STEP_S: Final = 0.02
 
 
 class Process:
-    """A forked process with one rank or bootstrap server. It is forked so that SGLang is imported
-    only once.
+    """A forked process with one rank or bootstrap server.
+
+    It is forked so that SGLang is imported only once.
     """
 
     def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
         module = import_module("kvpoll.testing.sglang_rank")
-        kind = module.Server if side == "bootstrap" else module.Rank
+        served_class = module.Server if side == "bootstrap" else module.Rank
         self._worker = Worker(side, None, suite.limit_s, STEP_S, os.fork)
-        self._worker.start(lambda _: kind(suite, side, port, folder), explains=True)
+        self._worker.start(lambda _: served_class(suite, side, port, folder), explains=True)
 
     def call(self, method: str, *arguments: Any) -> Any:
-        """Call a method of the rank. It is an AssertionError if that raises, hangs or ends the
-        process.
+        """Call a method of the rank.
+
+        It is an AssertionError if that raises, hangs or ends the process.
         """
         result = self._worker.expect(method, *arguments)
-        self._worker.post("step")  # as a scheduler's loop does between any two calls
+        self._worker.post("step")  # As a scheduler's loop does between any two calls.
         return result
 
     def kill(self) -> None:
@@ -46,12 +48,11 @@ class Process:
 
 
 class Cluster:
-    """One bootstrap server, one prefill rank and one decode rank, each started and killed
-    separately.
-    """
+    """A bootstrap server, a prefill rank and a decode rank, each started and killed separately."""
 
     def __init__(self, suite: Any, folder: Path) -> None:
-        self.suite, self._folder = suite, folder
+        self.suite = suite
+        self._folder = folder
         self.processes: dict[str, Process] = {}
         self.numbers = itertools.count()
         self._port = free_port()
@@ -88,12 +89,15 @@ def until(holds: Callable[[], bool], limit_s: float) -> bool:
 
 
 class Request:
-    """One request of four pages, which are sent in two chunks. Each request has pages of
-    its own.
+    """One request of four pages, which are sent in two chunks.
+
+    Each request has pages of its own.
     """
 
     def __init__(self, cluster: Cluster, room: int) -> None:
-        self.cluster, self.room, self.number = cluster, room, next(cluster.numbers)
+        self.cluster = cluster
+        self.room = room
+        self.number = next(cluster.numbers)
         self.source = [(4 * self.number + page) % 64 for page in range(4)]
         self.target = [63 - page for page in self.source]
 
@@ -108,22 +112,25 @@ class Request:
         return self
 
     def poll(self, side: str) -> str:
-        """The state on one side. It must never have moved backwards, or out of a final
-        state (S3).
+        """The state on one side.
+
+        It must never have moved backwards, or out of a final state (S3).
         """
         polls = [NAMES[number] for number in self.call(side, "polls")]
-        is_ordered = polls == sorted(polls, key=ORDER.index) and not set(polls[:-1]) & set(ENDED)
-        assert is_ordered, f"{side} went from {polls[-2]} to {polls[-1]}"
+        is_ordered = polls == sorted(polls, key=ORDER.index)
+        has_left_final_state = any(poll in ENDED for poll in polls[:-1])
+        if has_left_final_state or not is_ordered:
+            raise AssertionError(f"{side} went from {polls[-2]} to {polls[-1]}")
         return polls[-1]
 
     def wait(self, side: str, *wanted: str, within_s: float | None = None) -> None:
         """Wait until one side is in one of these states."""
         limit_s = within_s or self.cluster.suite.limit_s
         until(lambda: self.poll(side) in (*wanted, *ENDED), limit_s)
-        found = self.poll(side)
-        after = "" if found in ENDED else f" after {limit_s:g} s"
-        assert found in wanted, (
-            f"{side} is {found}{after}, not {' or '.join(wanted)}\n{self.call(side, 'cause')}"
+        state = self.poll(side)
+        after = "" if state in ENDED else f" after {limit_s:g} s"
+        assert state in wanted, (
+            f"{side} is {state}{after}, not {' or '.join(wanted)}\n{self.call(side, 'cause')}"
         )
 
     def publish(self) -> Request:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import numpy as np
 import pytest
@@ -28,46 +28,60 @@ from kvpoll.testing.party import Numbers, Party, SpawnedParty
 
 PRELOAD.append(__name__)
 
-WRITER, OWNER = "prefill0", "decode0"
+WRITER: Final = "prefill0"
+OWNER: Final = "decode0"
+
+PATTERN_SEED: Final = 7
+"""The seed of the pattern in the writer's memory."""
+
+DONE: Final = Progress("done", drained=True, reason=None)
 Ranges = tuple[Numbers, Numbers, Numbers]
 
 
 class Stage:
-    """A connected writer and owner, each with regions of ``sizes`` bytes: the writer's hold a
-    pattern, the owner's are blank.
+    """A connected writer and owner. The writer's memory holds a pattern, and the owner's is blank.
 
-    slow: use ``make_slow``. The methods raise AssertionError when the transport does not conform.
+    The methods raise AssertionError when the transport does not conform.
+
+    * sizes: the bytes of each region, on both sides.
+    * slow: use the suite's ``make_slow``.
     """
 
     def __init__(self, suite: TransportConformance, sizes: list[int], slow: bool) -> None:
-        self.suite, self.sizes, self.nbytes = suite, sizes, sum(sizes)
+        self.suite = suite
+        self.sizes = sizes
+        self.nbytes = sum(sizes)
         self.limit_s = suite.limit_s
-        self.writer, self.owner = suite.spawn(), suite.spawn()
+        self.writer = suite.spawn()
+        self.owner = suite.spawn()
         self.slow = slow
         self.owner_epoch = 1
         self.attempt = 0
         self._writes = 0
-        self.writer.begin(WRITER, 1, sizes, 7, slow)
+        self.writer.begin(WRITER, 1, sizes, PATTERN_SEED, slow)
         self.connect_new_owner()
 
     def connect_new_owner(self) -> None:
         """Start the owner's transport at ``owner_epoch``, and connect the writer to it."""
-        born = self.owner.begin(OWNER, self.owner_epoch, self.sizes, None, self.slow)
-        self.descriptor, self.caps = born
+        self.descriptor, self.caps = self.owner.begin(
+            OWNER, self.owner_epoch, self.sizes, None, self.slow
+        )
         self._accepted: set[Incarnation] = set()
         self.peer = self.writer.connect(self.descriptor, OWNER, self.owner_epoch)
 
     def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
-        """Have the owner publish its memory for an incarnation; only once, so that a revoked one
-        stays revoked.
+        """Have the owner publish its memory for an incarnation, up to the offset ``below``.
+
+        It does so only once, so that a revoked incarnation stays revoked.
         """
         if not self.caps.one_sided and incarnation not in self._accepted:
             self._accepted.add(incarnation)
             self.owner.accept(incarnation, below)
 
     def post(self, copies: Ranges, *, attempt: int = 0, peer: int | None = None) -> int:
-        """Post a write for this attempt of room 1, and return its handle. peer: by default the
-        latest owner.
+        """Post a write for this attempt of room 1, and return its handle.
+
+        peer: by default the latest owner.
         """
         self._writes += 1
         incarnation = Incarnation(1, attempt, self.owner_epoch)
@@ -95,27 +109,25 @@ class Stage:
         """Write into blank memory, and assert that exactly these bytes arrive."""
         self.owner.blank()
         progress = self.ended(self.post(copies, attempt=attempt))
-        assert progress == ("done", True, None), (
-            f"a valid write must complete and settle: it is {progress}"
-        )
+        assert progress == DONE, f"a valid write must complete and settle: it is {progress}"
         self.expect_exactly(copies, "done")
 
-    def expect_exactly(self, copies: Ranges, said: str) -> None:
-        """Assert that the owner holds the bytes of these copies and no others. said: the write's
-        state, for the message.
+    def expect_exactly(self, copies: Ranges, state: str) -> None:
+        """Assert that the owner holds the bytes of these copies, and no others.
+
+        state: the write's state, for the message.
         """
-        wrong, strayed = self.owner.damage(7, self.nbytes, copies)
+        wrong, strayed = self.owner.damage(PATTERN_SEED, self.nbytes, copies)
         assert not strayed, f"only the posted ranges may change: {strayed} bytes outside them did"
         assert not wrong, (
-            f"every byte must be in place when a write is {said}: "
+            f"every byte must be in place when a write is {state}: "
             f"{wrong} bytes are wrong or missing"
         )
 
     def expect_quiet(self, because: str) -> None:
-        """Blank the owner's pages as if they were reused, and assert that they stay blank. because:
-        for the message.
+        """Blank the owner's pages as if they were reused, and assert that they stay blank.
 
-        An owner that can fence does so first.
+        An owner that can fence does so first. ``because`` completes the failure message.
         """
         if not self.caps.one_sided:
             self.owner.revoke(self.caught)
@@ -126,10 +138,9 @@ class Stage:
 
     def post_and_catch(self) -> int:
         """Post a write of the whole memory, and return its handle once part of it has arrived.
-        Skips if it is too fast.
 
-        The write continues, and may finish before the caller acts: a check that needs it to fail
-        must try again.
+        The test is skipped if writes are too fast for that. The write continues, and may finish
+        before the caller acts, so a check that needs it to fail must try again.
         """
         for attempt in range(self.suite.catch_attempts):
             self.owner.blank()
@@ -154,16 +165,17 @@ class Stage:
 
 
 class TransportConformance:
-    """The test suite for a transport. Derive a class whose name starts with ``Test``, define
-    ``make``, and run pytest.
+    """The test suite for a transport.
+
+    Derive a class whose name starts with ``Test``, define ``make``, and run pytest.
 
     These attributes may be overridden:
 
     * transport_name: the name of an installed transport, in place of a method ``make``.
     * in_process: the transport only works within one process, and ``drive`` advances it.
     * page_bytes, pages: the memory of the small checks.
-    * big_bytes: the memory of the checks that interrupt a write. catch_attempts: how often they try
-      to.
+    * big_bytes: the memory of the checks that interrupt a write.
+    * catch_attempts: how often they try to.
     * limit_s: seconds after which anything counts as hanging.
     * quiet_s: seconds for which memory is watched after a write has settled.
     * poll_limit_s, close_limit_s: seconds that ``poll`` and ``close`` may take. They detect
@@ -184,11 +196,13 @@ class TransportConformance:
     # --- what to override -------------------------------------------------------------------------
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """Create the transport, in the process that will use it.
+        """Create the transport, in the process that will use it, and pass the arguments on to it.
 
         Raises TypeError unless this method is overridden, or ``transport_name`` is set.
-        Pass the arguments on to it. node, epoch: this process instance. wake: called when a write
-        ends. on_death: called with the node and epoch of a writer that is proven to have ended.
+
+        * node, epoch: this process instance.
+        * wake: to be called when a write ends.
+        * on_death: to be called with the node and epoch of a writer that is proven to have ended.
         """
         if self.transport_name:
             return transports.make(self.transport_name, node, epoch, wake, on_death)
@@ -197,14 +211,13 @@ class TransportConformance:
         )
 
     def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """Like ``make``, but so slow that ``big_bytes`` take a second or longer, if the transport
-        can be slowed down.
-        """
+        """Like ``make``, but if possible so slow that ``big_bytes`` take a second or longer."""
         return self.make(node, epoch, wake, on_death)
 
     def allocate(self, nbytes: int) -> Region:
-        """Allocate ``nbytes`` of memory that a writer or an owner can register. Default: shareable
-        host memory.
+        """Allocate ``nbytes`` of memory that a writer or an owner can register.
+
+        Default: shareable host memory.
         """
         return allocate(nbytes)
 
@@ -227,31 +240,35 @@ class TransportConformance:
 
     @contextmanager
     def stage(self, *, sizes: list[int] | None = None, slow: bool = False) -> Iterator[Stage]:
-        """A connected writer and owner, until the block ends. sizes: bytes of each region. slow:
-        use ``make_slow``.
+        """A connected writer and owner, until the block ends.
+
+        * sizes: bytes of each region.
+        * slow: use ``make_slow``.
         """
-        stage = Stage(
-            self, sizes or [self.big_bytes if slow else self.page_bytes * self.pages], slow
-        )
+        default_bytes = self.big_bytes if slow else self.page_bytes * self.pages
+        stage = Stage(self, sizes or [default_bytes], slow)
         try:
             yield stage
         finally:
             for party in (stage.writer, stage.owner):
-                party.end() if self.in_process else party.kill()
+                if self.in_process:
+                    party.end()
+                else:
+                    party.kill()
 
     def scattered(
         self, nbytes: int, share: float, *, page_bytes: int | None = None, seed: int = 0
     ) -> Ranges:
-        """Copies of a ``share`` (0 to 1) of the pages in ``nbytes``, shuffled: source offsets,
-        target offsets and lengths.
+        """Return shuffled copies of a ``share`` (0 to 1) of the pages in ``nbytes``.
+
+        The three arrays are the source offsets, the target offsets and the lengths.
         """
         page = page_bytes or self.page_bytes
         draw = np.random.default_rng(seed)
         count = nbytes // page
         chosen = max(1, int(count * share))
-        source, target = (
-            draw.permutation(count)[:chosen].astype(np.int64) * page for _ in range(2)
-        )
+        source = draw.permutation(count)[:chosen].astype(np.int64) * page
+        target = draw.permutation(count)[:chosen].astype(np.int64) * page
         return source, target, np.full(chosen, page, np.int64)
 
     # --- bytes ------------------------------------------------------------------------------------
@@ -270,11 +287,8 @@ class TransportConformance:
     def test_a_post_of_more_ranges_than_an_engine_queues_arrives(self) -> None:
         """Mooncake fails beyond 2048 queued ranges with part of them still being written."""
         with self.stage() as stage:
-            stage.expect_delivery(
-                self.scattered(9216 * 128, 1.0, page_bytes=64)
-                if stage.nbytes >= 9216 * 128
-                else self.scattered(stage.nbytes, 1.0, page_bytes=64)
-            )
+            nbytes = min(stage.nbytes, 9216 * 128)
+            stage.expect_delivery(self.scattered(nbytes, 1.0, page_bytes=64))
 
     def test_several_regions_are_one_space(self) -> None:
         page = self.page_bytes
@@ -288,9 +302,7 @@ class TransportConformance:
         nothing = np.empty(0, np.int64)
         with self.stage() as stage:
             progress = stage.writer.poll(stage.post((nothing, nothing, nothing)))
-            assert progress == ("done", True, None), (
-                f"an empty write must complete at once: it is {progress}"
-            )
+            assert progress == DONE, f"an empty write must complete at once: it is {progress}"
             assert not stage.owner.changed(), "an empty write must change nothing"
 
     def test_a_range_outside_the_regions_is_refused(self) -> None:
@@ -304,9 +316,14 @@ class TransportConformance:
                 (8 * page, 0, page, "a source past the end"),
                 (0, 0, 1 << 62, "a length beyond all memory"),
             ):
-                rows = np.array([[page, page, page], [source, target, nbytes]], np.int64).T
-                progress = stage.drained(stage.post((rows[0], rows[1], rows[2])))
-                assert progress.state == "failed" and progress.reason, (
+                # The first range is valid.
+                copies = (
+                    np.array([page, source], np.int64),
+                    np.array([page, target], np.int64),
+                    np.array([page, nbytes], np.int64),
+                )
+                progress = stage.drained(stage.post(copies))
+                assert _has_failed_with_reason(progress), (
                     f"{what} must be rejected with a reason: {progress}"
                 )
                 assert progress.drained, (
@@ -332,13 +349,11 @@ class TransportConformance:
             handle = stage.post(copies)
             stage.ended(handle)
             aborted = stage.writer.abort(handle)
-            assert aborted == ("done", True, None), (
-                f"abort must not affect a completed write: {aborted}"
-            )
+            assert aborted == DONE, f"abort must not affect a completed write: {aborted}"
             stage.expect_exactly(copies, "done")
             stage.expect_quiet("a write is done")
             again = stage.writer.poll(handle)
-            assert again == ("done", True, None), f"a completed write must stay done: it is {again}"
+            assert again == DONE, f"a completed write must stay done: it is {again}"
             stage.writer.forget(handle)
             stage.expect_delivery(copies, attempt=1)
 
@@ -386,8 +401,8 @@ class TransportConformance:
     def test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so(self) -> None:
         with self.stage(slow=True) as stage:
             handle = stage.post_and_catch()
-            fenced = stage.owner.revoke(stage.caught)
-            assert not (fenced and stage.caps.one_sided), (
+            is_fenced = stage.owner.revoke(stage.caught)
+            assert not (is_fenced and stage.caps.one_sided), (
                 "a one-sided transport cannot fence by itself"
             )
             progress = stage.drained(handle)
@@ -395,7 +410,7 @@ class TransportConformance:
                 f"a revoked write must settle while both sides are running: it is {progress}"
             )
             self.let_time_pass()
-            changed = stage.owner.changed() if fenced else 0
+            changed = stage.owner.changed() if is_fenced else 0
             assert not changed, (
                 f"revoke reported that the pages are fenced: {changed} bytes were overwritten"
             )
@@ -405,9 +420,9 @@ class TransportConformance:
     def test_a_write_for_revoked_pages_places_nothing(self) -> None:
         with self.stage() as stage:
             stage.accept(stage.caught)
-            fenced = stage.owner.revoke(stage.caught)
+            is_fenced = stage.owner.revoke(stage.caught)
             progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
-            if not fenced and progress.state == "done":
+            if not is_fenced and progress.state == "done":
                 pytest.skip("this transport does not claim to notify writers of revoked pages")
             assert progress.state == "failed", (
                 f"a write to revoked pages must fail: it is {progress}"
@@ -434,14 +449,17 @@ class TransportConformance:
 
     def test_two_endpoints_serve_a_request(self) -> None:
         with self.stage() as stage:
-            stage.owner.serve(stage.writer.serve("", True), False)
-            parties, until_s = (stage.writer, stage.owner), time.monotonic() + self.limit_s
-            while None in (problems := [party.served() for party in parties]) and not any(problems):
+            bootstrap = stage.writer.serve("", is_prefill=True)
+            stage.owner.serve(bootstrap, is_prefill=False)
+            until_s = time.monotonic() + self.limit_s
+            while True:
+                outcomes = [stage.writer.served(), stage.owner.served()]
+                for problem in outcomes:
+                    assert not problem, f"two endpoints must serve a request: {problem}"
+                if None not in outcomes:
+                    break
                 assert time.monotonic() < until_s, f"a request must end within {self.limit_s:g} s"
                 time.sleep(0.002)
-            assert not any(problems), (
-                f"two endpoints must serve a request: {next(filter(None, problems))}"
-            )
 
     def test_an_invited_writer_is_served_again_after_it_has_let_go(self) -> None:
         with self.stage() as stage:
@@ -463,18 +481,17 @@ class TransportConformance:
         with self.stage() as stage:
             if stage.caps.one_sided:
                 pytest.skip("the owner of a one-sided transport sees no write")
-            stage.peer = stage.writer.connect(
-                stage.owner.call_transport("invite", WRITER, Incarnation(1, 1, 1)), OWNER, 1
-            )
+            descriptor = stage.owner.call_transport("invite", WRITER, Incarnation(1, 1, 1))
+            stage.peer = stage.writer.connect(descriptor, OWNER, 1)
             stage.owner.call_transport(
                 "invite", "another" if wrong == "writer" else WRITER, stage.caught
             )
             stage.accept(stage.caught, self.page_bytes if wrong == "pages" else stage.nbytes)
             second_page = np.array([self.page_bytes], np.int64)
             progress = stage.ended(stage.post((second_page, second_page, second_page)))
-            assert progress.state == "failed" and not stage.owner.changed(), (
-                f"a write with the wrong {wrong} must be refused"
-            )
+            problem = f"a write with the wrong {wrong} must be refused"
+            assert progress.state == "failed", problem
+            assert not stage.owner.changed(), problem
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
     def test_a_fenced_writer_places_nothing(self) -> None:
@@ -495,15 +512,16 @@ class TransportConformance:
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5))
             older = stage.peer
             stage.owner.end()
-            # a small write may be done until that end is known
+            # A small write may still complete until the writer has noticed the owner's end.
             until_s = time.monotonic() + self.limit_s
-            while (
-                progress := stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
-            ).state == "done":
+            while True:
+                progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
+                if progress.state != "done":
+                    break
                 assert time.monotonic() < until_s, (
                     "writes to an owner that has exited must fail: they still complete"
                 )
-            assert progress.state == "failed" and progress.reason, (
+            assert _has_failed_with_reason(progress), (
                 f"the write must fail with a reason: {progress}"
             )
             stage.owner_epoch = 2
@@ -523,7 +541,7 @@ class TransportConformance:
         with self.stage() as stage:
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5))
             stage.writer.end()
-            stage.writer.begin(WRITER, 2, stage.sizes, 7, False)
+            stage.writer.begin(WRITER, 2, stage.sizes, PATTERN_SEED, False)
             stage.peer = stage.writer.connect(stage.descriptor, OWNER, 1)
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5, seed=1), attempt=1)
 
@@ -539,7 +557,7 @@ class TransportConformance:
                 stage.connect_new_owner()
                 if progress.state != "done":
                     break
-            assert progress.state == "failed" and progress.reason, (
+            assert _has_failed_with_reason(progress), (
                 f"the write must fail with a reason: {progress}"
             )
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16))
@@ -598,19 +616,22 @@ class TransportConformance:
             handle = stage.post_and_catch()
             stage.writer.stop()
             try:
-                fenced = stage.owner.revoke(stage.caught)
+                is_fenced = stage.owner.revoke(stage.caught)
                 self.let_time_pass()
                 deaths = stage.owner.deaths()
                 assert not deaths, f"a paused process must not be reported dead: {deaths}"
             finally:
                 stage.writer.resume()
             progress = stage.drained(handle)
-            assert not fenced or not stage.owner.changed(), (
-                "revoke reported that the pages are fenced"
-            )
+            if is_fenced:
+                assert not stage.owner.changed(), "revoke reported that the pages are fenced"
             if progress.drained:
                 stage.expect_quiet("the resumed writer reported its write as settled")
 
     def _needs_processes(self) -> None:
         if self.in_process:
             pytest.skip("needs a process for each side, to stop or kill it")
+
+
+def _has_failed_with_reason(progress: Progress) -> bool:
+    return progress.state == "failed" and bool(progress.reason)

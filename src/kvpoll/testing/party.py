@@ -19,7 +19,7 @@ import time
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, ClassVar, Final, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,11 +29,13 @@ from kvpoll.runtime.pools.pool import bytes_of, to_host
 from kvpoll.runtime.transports.interface import (
     Caps,
     Copies,
+    Death,
     Progress,
     Region,
     Tag,
     Transport,
     TransportError,
+    Wake,
 )
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.serving import Serving
@@ -68,50 +70,62 @@ def write(region: Region, content: Bytes | int) -> None:
     torch.cuda.synchronize()
 
 
-class Party:
-    """A writer or an owner, made by ``suite``. Methods take and return plain data, so they can be
-    called through a pipe.
-    """
+class Suite(Protocol):
+    """The part of ``TransportConformance`` that a party uses."""
 
-    def __init__(self, suite: Any) -> None:
+    in_process: ClassVar[bool]
+
+    def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport: ...
+
+    def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport: ...
+
+    def allocate(self, nbytes: int) -> Region: ...
+
+    def drive(self) -> None: ...
+
+
+class Party:
+    """A writer or an owner. Its methods take and return plain data, which can cross a pipe."""
+
+    def __init__(self, suite: Suite) -> None:
         self._suite = suite
         self._transport: Transport | None = None
         self._regions: list[Region] = []
         self._peers: list[Any] = []
-        self._rang = threading.Event()
-        self._rings = 0
+        self._woken = threading.Event()
+        self._wake_count = 0
         self._serving: Serving | None = None
         self._deaths: list[tuple[str, int]] = []
-        self._threads = set(threading.enumerate())
+        self._earlier_threads = set(threading.enumerate())
 
     def begin(
         self, node: str, epoch: int, sizes: list[int], seed: int | None, slow: bool
     ) -> tuple[bytes, Caps]:
-        """Create a transport over new regions of ``sizes`` bytes. Returns its descriptor and
-        capabilities.
+        """Create a transport over new regions. Return its descriptor and its capabilities.
 
-        seed: of the pattern that fills them; None leaves them blank. slow: use the suite's
-        ``make_slow``.
+        * sizes: the bytes of each region.
+        * seed: of the pattern that fills them. None leaves them blank.
+        * slow: use the suite's ``make_slow``.
         """
         make = self._suite.make_slow if slow else self._suite.make
-        self._transport = make(node, epoch, self._wake, self._died)
+        self._transport = make(node, epoch, self._wake, self._note_death)
         self._regions = [self._suite.allocate(nbytes) for nbytes in sizes]
         if seed is None:
             self.blank()
         else:
-            self._put(pattern(sum(sizes), seed))
+            self._fill(pattern(sum(sizes), seed))
         return self._transport.register(self._regions), self._transport.caps
 
     def _wake(self) -> None:
-        self._rings += 1
-        self._rang.set()
+        self._wake_count += 1
+        self._woken.set()
 
-    def _died(self, node: str, epoch: int) -> None:
+    def _note_death(self, node: str, epoch: int) -> None:
         self._deaths.append((node, epoch))
         self._wake()
 
     @property
-    def _made(self) -> Transport:
+    def _started(self) -> Transport:
         assert self._transport is not None, "call begin first"
         return self._transport
 
@@ -119,13 +133,13 @@ class Party:
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> int:
         """Connect to an owner, and return the peer number for ``post``."""
-        self._peers.append(self._made.connect(descriptor, node, epoch))
+        self._peers.append(self._started.connect(descriptor, node, epoch))
         return len(self._peers) - 1
 
     def refuses(self, descriptor: bytes, node: str, epoch: int) -> str | None:
         """The message with which ``connect`` rejects this descriptor, or None if it accepts it."""
         try:
-            self._made.connect(descriptor, node, epoch)
+            self._started.connect(descriptor, node, epoch)
         except TransportError as error:
             return str(error)
         return None
@@ -137,75 +151,77 @@ class Party:
         incarnation: Incarnation,
         number: int,
     ) -> int:
-        """Start a write and return its handle. copies: source offsets, target offsets and lengths,
-        in bytes.
+        """Start a write and return its handle.
+
+        copies: source offsets, target offsets and lengths, in bytes.
         """
-        return self._made.post(self._peers[peer], Copies(*copies), Tag(incarnation, number))
+        return self._started.post(self._peers[peer], Copies(*copies), Tag(incarnation, number))
 
     def poll(self, handle: int) -> Progress:
         """The progress of a write, after one call of the suite's ``drive``."""
         self._suite.drive()
-        return self._made.poll(handle)
+        return self._started.poll(handle)
 
     def slowest_poll_s(self, handle: int, times: int) -> float:
         """Call ``poll`` this many times, and return the seconds that the slowest call took."""
         longest = 0.0
         for _ in range(times):
             began = time.monotonic()
-            self._made.poll(handle)
+            self._started.poll(handle)
             longest = max(longest, time.monotonic() - began)
         return longest
 
     def await_end(self, handle: int, limit_s: float, *, drained: bool) -> Progress:
-        """Poll, and sleep until woken, until the write has ended (or settled), for at most
-        ``limit_s``.
-        """
+        """Wait at most ``limit_s`` until a write has ended or, with ``drained``, has settled."""
         until_s = time.monotonic() + limit_s
         while True:
-            self._rang.clear()
+            self._woken.clear()
             progress = self.poll(handle)
-            if (
-                progress.drained
-                or (progress.state != "pending" and not drained)
-                or time.monotonic() > until_s
-            ):
+            is_finished = progress.drained or (not drained and progress.state != "pending")
+            if is_finished or time.monotonic() > until_s:
                 return progress
-            self._rang.wait(0 if self._suite.in_process else 0.05)
+            self._sleep_until_woken()
 
     def await_wake(self, handle: int, limit_s: float) -> bool:
         """Whether the transport calls ``wake`` when the write ends, without being polled."""
         until_s = time.monotonic() + limit_s
-        while not self._rings and time.monotonic() < until_s:
+        while not self._wake_count and time.monotonic() < until_s:
             self._suite.drive()
-            self._rang.wait(0 if self._suite.in_process else 0.05)
-        return self._rings > 0 and self._made.poll(handle).state != "pending"
+            self._sleep_until_woken()
+        return self._wake_count > 0 and self._started.poll(handle).state != "pending"
+
+    def _sleep_until_woken(self) -> None:
+        """An in-process transport advances only in ``drive``, so there is nothing to wait for."""
+        if not self._suite.in_process:
+            self._woken.wait(0.05)
 
     def abort(self, handle: int) -> Progress:
         """Abort a write, and return its progress right afterwards."""
-        self._made.abort(handle)
-        return self._made.poll(handle)
+        self._started.abort(handle)
+        return self._started.poll(handle)
 
     def forget(self, handle: int) -> None:
         """Have the transport forget a write."""
-        self._made.forget(handle)
+        self._started.forget(handle)
 
     # --- as owner ---------------------------------------------------------------------------------
 
     def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
         """Publish the memory below an offset, by default all, for this incarnation."""
-        # a transport written for the first release accepts everything
-        if hasattr(self._made, "accept"):
-            self._made.accept(
+        # A transport written for the first release accepts everything.
+        if hasattr(self._started, "accept"):
+            self._started.accept(
                 incarnation, lambda target, nbytes: bool((target + nbytes <= below).all())
             )
 
     def call_transport(self, method: str, *arguments: Any) -> Any:
         """Call a method of the transport whose arguments and result are plain data."""
-        return getattr(self._made, method)(*arguments)
+        return getattr(self._started, method)(*arguments)
 
     def serve(self, bootstrap: str, is_prefill: bool) -> str:
-        """Start an endpoint on a new transport, and one side of a request. Returns
-        ``Serving.bootstrap``.
+        """Start an endpoint on a new transport, and one side of a request.
+
+        Returns ``Serving.bootstrap``.
         """
         self._serving = Serving(self._suite, bootstrap, is_prefill)
         return self._serving.bootstrap
@@ -217,10 +233,11 @@ class Party:
         return self._serving.outcome()
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Revoke an incarnation. Returns whether that fenced it; if so, all memory is blanked at
-        once, as if reused.
+        """Revoke an incarnation.
+
+        Returns whether that fenced it; if so, all memory is blanked at once, as if reused.
         """
-        fenced = self._made.revoke(incarnation)
+        fenced = self._started.revoke(incarnation)
         if fenced:
             self.blank()
         return fenced
@@ -232,21 +249,21 @@ class Party:
 
     def changed(self) -> int:
         """How many bytes are not blank."""
-        return int((self._all() != BLANK).sum())
+        return int((self._all_bytes() != BLANK).sum())
 
     def await_changed(self, nbytes: int, limit_s: float) -> int:
-        """Busy-wait at most ``limit_s`` until ``nbytes`` have changed. Returns an estimate of how
-        many have.
+        """Busy-wait at most ``limit_s`` until ``nbytes`` have changed.
+
+        Returns an estimate of how many have.
         """
         until_s = time.monotonic() + limit_s
         step = max(1, sum(region.nbytes for region in self._regions) // 8192)
         while time.monotonic() < until_s:
             self._suite.drive()
-            sample = (
-                sum(int((read(region)[::step] != BLANK).sum()) for region in self._regions) * step
-            )
-            if sample >= nbytes:
-                return sample  # the write could end while all are counted
+            sampled = [np.count_nonzero(read(region)[::step] != BLANK) for region in self._regions]
+            estimate = int(sum(sampled)) * step
+            if estimate >= nbytes:
+                return estimate  # The write could end while all bytes are counted.
         return self.changed()
 
     def damage(
@@ -256,16 +273,14 @@ class Party:
 
         Returns how many bytes inside the copies are wrong, and how many outside them have changed.
         """
-        sent, want = (
-            pattern(total, seed),
-            np.full(sum(r.nbytes for r in self._regions), BLANK, np.uint8),
-        )
-        meant = np.zeros(len(want), bool)
+        source = pattern(total, seed)
+        expected = np.full(sum(region.nbytes for region in self._regions), BLANK, np.uint8)
+        is_posted = np.zeros(len(expected), bool)
         for begin, to, nbytes in zip(*(column.tolist() for column in copies), strict=True):
-            want[to : to + nbytes] = sent[begin : begin + nbytes]
-            meant[to : to + nbytes] = True
-        differs = self._all() != want
-        return int((differs & meant).sum()), int((differs & ~meant).sum())
+            expected[to : to + nbytes] = source[begin : begin + nbytes]
+            is_posted[to : to + nbytes] = True
+        differs = self._all_bytes() != expected
+        return int((differs & is_posted).sum()), int((differs & ~is_posted).sum())
 
     def deaths(self) -> list[tuple[str, int]]:
         """The (node, epoch) of each call of ``on_death`` so far."""
@@ -280,19 +295,20 @@ class Party:
 
     # --- both -------------------------------------------------------------------------------------
 
-    def _all(self) -> Bytes:
+    def _all_bytes(self) -> Bytes:
         parts = [read(region) for region in self._regions]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
-    def _put(self, content: Bytes) -> None:
+    def _fill(self, content: Bytes) -> None:
         at = 0
         for region in self._regions:
             write(region, content[at : at + region.nbytes])
             at += region.nbytes
 
     def close(self) -> tuple[float, list[str]]:
-        """Close the transport. Returns the seconds that took, and the names of its threads that
-        still run.
+        """Close the transport.
+
+        Returns the seconds that took, and the names of its threads that still run.
         """
         began = time.monotonic()
         if self._serving is not None:
@@ -301,7 +317,7 @@ class Party:
             self._transport.close()
         took_s = time.monotonic() - began
         return took_s, [
-            thread.name for thread in threading.enumerate() if thread not in self._threads
+            thread.name for thread in threading.enumerate() if thread not in self._earlier_threads
         ]
 
     def end(self) -> None:
@@ -323,12 +339,12 @@ class SpawnedParty:
     def __init__(self, suite: type, limit_s: float) -> None:
         path = getattr(sys.modules[suite.__module__], "__file__", None) or ""
         self._child = Worker("transport", Place(log=Path(os.devnull)), limit_s)
-        self._child.start(_party, suite.__module__, path, suite.__qualname__, explains=True)
+        self._child.start(_build_party, suite.__module__, path, suite.__qualname__, explains=True)
 
-    def __getattr__(self, order: str) -> Any:
-        if order.startswith("_"):
-            raise AttributeError(order)
-        return functools.partial(self._child.expect, order)
+    def __getattr__(self, method: str) -> Any:
+        if method.startswith("_"):
+            raise AttributeError(method)
+        return functools.partial(self._child.expect, method)
 
     def stop(self) -> None:
         """Pause the process with SIGSTOP."""
@@ -343,18 +359,19 @@ class SpawnedParty:
         self._child.kill()
 
 
-def _party(_: Report, name: str, path: str, qualname: str) -> Party:
+def _build_party(_: Report, name: str, path: str, qualname: str) -> Party:
     """A party whose suite is the class ``qualname`` of the module ``name`` at ``path``."""
-    return Party(attrgetter(qualname)(_module(name, path))())
+    return Party(attrgetter(qualname)(_import_suite_module(name, path))())
 
 
-def _module(name: str, path: str) -> ModuleType:
+def _import_suite_module(name: str, path: str) -> ModuleType:
     """The module that defines the suite, by name if it can be imported, else from its file."""
     found = importlib.util.find_spec(name) if name != "__main__" else None
     if found is not None and (not path or found.origin == path):
         return importlib.import_module(name)
     spec = importlib.util.spec_from_file_location("conformance_suite_" + Path(path).stem, path)
-    assert spec is not None and spec.loader is not None, f"{path} cannot be imported"
+    if spec is None or spec.loader is None:
+        raise AssertionError(f"{path} cannot be imported")
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module
     spec.loader.exec_module(module)

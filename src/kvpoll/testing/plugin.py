@@ -1,5 +1,6 @@
-"""The pytest plugin that collects scenario files as tests. Enable it with
-``-p kvpoll.testing.plugin``.
+"""The pytest plugin that collects scenario files as tests.
+
+Enable it with ``-p kvpoll.testing.plugin``.
 
 A file gives one test for each ``[[expect]]`` entry and seed. Without an entry, every invariant must
 hold.
@@ -8,9 +9,9 @@ hold.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 
@@ -24,15 +25,19 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.assertions import explain
 
+LoadedT = TypeVar("LoadedT")
+
 _INVARIANTS = pytest.StashKey[list[Invariant]]()
 _HOOKS = pytest.StashKey[list[type[Hooks]]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the ``--kvpoll-*`` flags and the ``kvpoll_*`` ini options."""
-    says = "glob patterns of kvpoll scenario files"
     parser.addini(
-        "kvpoll_scenarios", says, type="args", default=["scenarios/*.toml", "*.kvpoll.toml"]
+        "kvpoll_scenarios",
+        "glob patterns of kvpoll scenario files",
+        type="args",
+        default=["scenarios/*.toml", "*.kvpoll.toml"],
     )
     parser.addini(
         "kvpoll_invariants",
@@ -44,18 +49,25 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "the hooks that defects of scenarios list, FILE.py or FILE.py:NAME each",
         type="args",
     )
-    says = "run each kvpoll scenario with N seeds (default: 1)"
-    parser.addoption("--kvpoll-seeds", metavar="N", type=int, default=1, help=says)
-    says = (
-        "fail a test if a fault never fires, no request arrives or your invariant is never called"
+    parser.addoption(
+        "--kvpoll-seeds",
+        metavar="N",
+        type=int,
+        default=1,
+        help="run each kvpoll scenario with N seeds (default: 1)",
     )
-    parser.addoption("--kvpoll-require-checked", action="store_true", help=says)
+    parser.addoption(
+        "--kvpoll-require-checked",
+        action="store_true",
+        help=(
+            "fail a test if a fault never fires, "
+            "no request arrives or your invariant is never called"
+        ),
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Load the user's invariants and hooks once. Raises pytest.UsageError for a bad option
-    or file.
-    """
+    """Load the user's invariants and hooks. Raises pytest.UsageError for a bad option or file."""
     config.addinivalue_line(
         "markers", "kvpoll: a test that was collected from a kvpoll scenario file"
     )
@@ -63,32 +75,29 @@ def pytest_configure(config: pytest.Config) -> None:
         config.addinivalue_line("filterwarnings", "error::kvpoll.testing.UncheckedWarning")
     if config.getoption("kvpoll_seeds") < 1:
         raise pytest.UsageError("--kvpoll-seeds must be 1 or more")
-    try:
-        references = [str(config.rootpath / each) for each in config.getini("kvpoll_invariants")]
-        config.stash[_INVARIANTS] = [
-            each for reference in references for each in load_invariants(reference)
-        ]
-    except BadInput as error:
-        raise pytest.UsageError(
-            f"kvpoll_invariants: {str(error).removeprefix('--check ')}"
-        ) from None
-    try:
-        references = [str(config.rootpath / each) for each in config.getini("kvpoll_hooks")]
-        config.stash[_HOOKS] = [each for reference in references for each in load_hooks(reference)]
-    except BadInput as error:
-        raise pytest.UsageError(f"kvpoll_hooks: {str(error).removeprefix('--hooks ')}") from None
+    config.stash[_INVARIANTS] = _load_all(config, "kvpoll_invariants", load_invariants, "--check")
+    config.stash[_HOOKS] = _load_all(config, "kvpoll_hooks", load_hooks, "--hooks")
+
+
+def _load_all(
+    config: pytest.Config, setting: str, load_one: Callable[[str], Sequence[LoadedT]], flag: str
+) -> list[LoadedT]:
+    """Load every reference of an ini setting. An error names it, and not the loader's ``flag``."""
+    loaded: list[LoadedT] = []
+    for reference in config.getini(setting):
+        try:
+            loaded += load_one(str(config.rootpath / reference))
+        except BadInput as error:
+            raise pytest.UsageError(f"{setting}: {str(error).removeprefix(f'{flag} ')}") from None
+    return loaded
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFile | None:
-    """Collect the files that match ``kvpoll_scenarios``, except those that the plugin
-    wrote itself.
-    """
+    """Collect the files that match ``kvpoll_scenarios``, except those that the plugin wrote."""
     is_wanted = any(map(file_path.match, parent.config.getini("kvpoll_scenarios")))
-    return (
-        ScenarioFile.from_parent(parent, path=file_path)
-        if is_wanted and ".kvpoll" not in file_path.parts
-        else None
-    )
+    if not is_wanted or ".kvpoll" in file_path.parts:
+        return None
+    return ScenarioFile.from_parent(parent, path=file_path)
 
 
 class ScenarioFile(pytest.File):
@@ -103,11 +112,11 @@ class ScenarioFile(pytest.File):
         except BadInput as error:
             raise self.CollectError(str(error)) from None
         seeds = range(self.config.getoption("kvpoll_seeds"))
-        own = load().with_defects(scenario.defects)
-        for profile in [each.profile for each in scenario.expectations] or [
-            own.profile(scenario.profile)
-        ]:
-            hooks = [each for each in self.config.stash[_HOOKS] if each.__name__ in profile.hooks]
+        profiles = [expectation.profile for expectation in scenario.expectations]
+        if not profiles:
+            profiles = [load().with_defects(scenario.defects).profile(scenario.profile)]
+        for profile in profiles:
+            hooks = [hook for hook in self.config.stash[_HOOKS] if hook.__name__ in profile.hooks]
             for seed in seeds:
                 name = profile.name if len(seeds) == 1 else f"{profile.name}-seed{seed}"
                 yield ScenarioTest.from_parent(
@@ -116,20 +125,21 @@ class ScenarioFile(pytest.File):
 
 
 class ScenarioTest(pytest.Item):
-    """One run of a scenario file under the named ``profile``, with ``seed`` and the user's
-    ``hooks``.
-    """
+    """One run of a scenario file, with a profile, a seed and the user's hooks."""
 
     def __init__(
         self, *, profile: str, seed: int, hooks: Sequence[type[Hooks]] = (), **node: Any
     ) -> None:
         super().__init__(**node)
-        self.profile, self.seed, self.hooks = profile, seed, hooks
+        self.profile = profile
+        self.seed = seed
+        self.hooks = hooks
         self.add_marker("kvpoll")
 
     def runtest(self) -> None:
         """Simulate the scenario, and fail if the result differs from its ``[[expect]]`` entry."""
-        path, own = Path(os.path.relpath(self.path)), self.config.stash[_INVARIANTS]
+        path = Path(os.path.relpath(self.path))
+        own = self.config.stash[_INVARIANTS]
         try:
             result = sim.run(
                 path, profile=self.profile, seed=self.seed, invariants=own, hooks=self.hooks
@@ -138,14 +148,10 @@ class ScenarioTest(pytest.Item):
             raise pytest.fail.Exception(str(error), pytrace=False) from None
         if result.interrupted:
             raise KeyboardInterrupt
-        said = result.prepared.expectation
-        surprises = [
-            each.invariant
-            for each in result.violations
-            if said is None or not said.allows(each.invariant)
-        ]
-        if surprises:
-            pytest.fail(explain(result, surprises[0]), pytrace=False)
+        expectation = result.prepared.expectation
+        for violation in result.violations:
+            if expectation is None or not expectation.allows(violation.invariant):
+                pytest.fail(explain(result, violation.invariant), pytrace=False)
         if result.deviations:
             pytest.fail(
                 "\n".join([*result.deviations, "to repeat it:", f"  {result.repeat}"]),

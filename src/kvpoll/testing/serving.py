@@ -34,15 +34,14 @@ class Serving:
     """
 
     def __init__(self, suite: Any, bootstrap: str, is_prefill: bool) -> None:
-        self._server = (
-            None
-            if bootstrap
-            else BootstrapServer(load(), load().profile(REFERENCE), port=0).start()
-        )
-        self.bootstrap = bootstrap = bootstrap if self._server is None else self._server.address
+        self._server: BootstrapServer | None = None
+        if not bootstrap:
+            self._server = BootstrapServer(load(), load().profile(REFERENCE), port=0).start()
+            bootstrap = self._server.address
+        self.bootstrap = bootstrap
 
         class Tested:
-            """``Settings`` takes a class."""
+            """Stands for the suite's ``make``, because ``Settings`` takes a transport's class."""
 
             def __new__(cls, node: str, epoch: int, wake: Wake, on_death: Death) -> Any:
                 return suite.make(node, epoch, wake, on_death)
@@ -50,16 +49,15 @@ class Serving:
             def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
                 """It has no options."""
 
-        self._pool, self._is_prefill = (
-            KVPool(LAYOUT, [suite.allocate(LAYOUT.total_bytes)]),
-            is_prefill,
-        )
+        self._pool = KVPool(LAYOUT, [suite.allocate(LAYOUT.total_bytes)])
+        self._is_prefill = is_prefill
         self._has_begun = False
         self.endpoint: PrefillEndpoint | DecodeEndpoint
         self._transfer: Any
-        for page in SENT if is_prefill else ():
-            self._pool.put(0, "v", page, np.full(LAYOUT.page_bytes, page + 1, np.uint8))
-        if self._pool.kind == "cuda":  # transports copy on streams of their own
+        if is_prefill:
+            for page in SENT:
+                self._pool.put(0, "v", page, np.full(LAYOUT.page_bytes, page + 1, np.uint8))
+        if self._pool.kind == "cuda":  # Transports copy on streams of their own.
             torch_with_cuda("CUDA memory").cuda.synchronize(index_of(self._pool.regions()))
         if is_prefill:
             self.endpoint = PrefillEndpoint(
@@ -77,15 +75,18 @@ class Serving:
             self._server.close()
 
     def outcome(self) -> str | None:
-        """Take the request's next step. Returns None until it has ended; then what went wrong, or
-        "".
+        """Take the request's next step.
+
+        Returns None until it has ended; then what went wrong, or "".
         """
-        transfer, poll = self._transfer, self._transfer.poll()
+        transfer = self._transfer
+        poll = self._transfer.poll()
         if poll is KVPoll.WaitingForInput and not self._has_begun:
             self._has_begun = True
-            transfer.send(
-                SENT, last=True, first_token=TOKEN
-            ) if self._is_prefill else transfer.publish(PUBLISHED)
+            if self._is_prefill:
+                transfer.send(SENT, last=True, first_token=TOKEN)
+            else:
+                transfer.publish(PUBLISHED)
         if problem := "; ".join(self.endpoint.health()["defects"]) or transfer.failure:
             return str(problem)
         if poll is not KVPoll.Success:
@@ -93,8 +94,10 @@ class Serving:
         return "" if self._is_prefill or self._has_arrived() else "wrong bytes at Success"
 
     def _has_arrived(self) -> bool:
-        row, pairs = self._transfer.aux(), zip(SENT, PUBLISHED, strict=True)
-        is_right = all(
-            (to_host(self._pool.get(0, "v", page)) == sent + 1).all() for sent, page in pairs
+        row = self._transfer.aux()
+        if row is None or row.first_token != TOKEN:
+            return False
+        return all(
+            (to_host(self._pool.get(0, "v", target)) == source + 1).all()
+            for source, target in zip(SENT, PUBLISHED, strict=True)
         )
-        return is_right and row is not None and row.first_token == TOKEN

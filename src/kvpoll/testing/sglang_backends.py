@@ -1,5 +1,6 @@
-"""SGLang's Mooncake and NIXL backends, and kvpoll's, set up for a CPU and loopback. Their classes
-are unmodified.
+"""SGLang's Mooncake and NIXL backends, and kvpoll's, set up for a CPU and loopback.
+
+Their classes are unmodified.
 """
 
 from __future__ import annotations
@@ -25,18 +26,17 @@ def use_launch_time() -> None:
     It normally uses the start time of the parent process, which all engines share here.
     """
     if LAUNCHED in os.environ:
-        vars(import_module("kvpoll.engines.sglang.backend"))["_parent_start_us"] = lambda: int(
-            os.environ[LAUNCHED]
-        )
+        backend: Any = import_module("kvpoll.engines.sglang.backend")
+        backend._parent_start_us = lambda: int(os.environ[LAUNCHED])
 
 
 def _built_in(module: str, prefix: str) -> BackendClasses:
-    found = vars(import_module(f"sglang.srt.disaggregation.{module}.conn"))
+    conn = import_module(f"sglang.srt.disaggregation.{module}.conn")
     return BackendClasses(
-        *(
-            found[f"{prefix}KV{part}"]
-            for part in ("Manager", "Sender", "Receiver", "BootstrapServer")
-        )
+        manager=getattr(conn, f"{prefix}KVManager"),
+        sender=getattr(conn, f"{prefix}KVSender"),
+        receiver=getattr(conn, f"{prefix}KVReceiver"),
+        bootstrap_server=getattr(conn, f"{prefix}KVBootstrapServer"),
     )
 
 
@@ -68,7 +68,7 @@ class Nixl(BackendConformance):
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
         """Create the manager, for KV in host memory."""
         agent = import_module("nixl._api").nixl_agent
-        # the fuzzer's stand-in has none
+        # The fuzzer's stand-in for NIXL has no native bindings.
         if bindings := getattr(sys.modules[agent.__module__], "nixlBind", None):
             _adapt_nixl(agent, bindings)
         return super().make_manager(kv_args, mode, server_args)
@@ -76,8 +76,9 @@ class Nixl(BackendConformance):
 
 @functools.cache
 def _adapt_nixl(agent: type, bindings: Any) -> None:
-    """Let the progress thread sleep when idle, or it takes a core for each rank. Read SGLang's VRAM
-    as DRAM.
+    """Have NIXL treat SGLang's VRAM as DRAM, and let its progress thread sleep when idle.
+
+    That thread would otherwise take a core for each rank.
     """
     create = bindings.nixlAgent
 
@@ -86,21 +87,22 @@ def _adapt_nixl(agent: type, bindings: Any) -> None:
         return create(name, config)
 
     def set_attribute(self: Any, name: str, value: Any) -> None:
-        object.__setattr__(
-            self, name, value | {"VRAM": value["DRAM"]} if name == "nixl_mems" else value
-        )
+        if name == "nixl_mems":
+            value = value | {"VRAM": value["DRAM"]}
+        object.__setattr__(self, name, value)
 
     bindings.nixlAgent = sleeping
     setattr(agent, "__setattr__", set_attribute)  # noqa: B010
 
 
 class Mori(BackendConformance):
-    """SGLang's mori backend. Its library needs an AMD GPU, so it runs only in the fuzzer, over a
-    stand-in.
+    """SGLang's mori backend.
+
+    Its library needs an AMD GPU, so it runs only in the fuzzer, over a stand-in.
     """
 
     def __init__(self) -> None:
-        # which needs greenlet
+        # The stand-in is imported only now, because it needs greenlet.
         Mori.libraries = import_module("kvpoll.fuzzing.libraries.mori").LIBRARIES
 
     def classes(self) -> BackendClasses:
@@ -115,12 +117,12 @@ class Kvpoll(BackendConformance):
             "sglang.srt.managers.scheduler",
             "transformers.models.llama.configuration_llama",
         ):
-            import_module(slow)  # once here, and not again in every forked rank
+            import_module(slow)  # Once here, and not again in every forked rank.
         return BackendClasses(**import_module("kvpoll.engines.sglang.backend").CLASSES)
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
         use_launch_time()
-        if hasattr(kv_args, "kvpoll_pool"):  # a real scheduler has made the arguments
+        if hasattr(kv_args, "kvpoll_pool"):  # A real scheduler has made the arguments.
             return super().make_manager(kv_args, mode, server_args)
         vars(import_module("kvpoll.engines.sglang.hooks"))["install"] = lambda hooks: None
         # The suite has plain buffers, and no pool that ``plugin.note_pool`` could attach.
@@ -141,7 +143,6 @@ BUILT_IN: Final = {"mooncake": Mooncake, "nixl": Nixl, "mori": Mori, "kvpoll": K
 
 def title_of(suite: BackendConformance) -> str:
     """The installed release of SGLang, and the name of a backend."""
-    name = next(
-        (name for name, kind in BUILT_IN.items() if type(suite) is kind), type(suite).__name__
-    )
+    names = {suite_class: name for name, suite_class in BUILT_IN.items()}
+    name = names.get(type(suite), type(suite).__name__)
     return f"SGLang {import_module('sglang.version').__version__}, {name}"

@@ -1,5 +1,4 @@
-"""One rank of the backend conformance suite: what SGLang's launcher and scheduler would do, without
-a model or a GPU.
+"""One rank of the backend suite: does what SGLang's launcher and scheduler do, without a model.
 
 Importing this module imports SGLang, with stand-ins for the GPU packages that are not installed.
 """
@@ -31,13 +30,19 @@ from sglang.srt.server_args import ServerArgs
 CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module(
     "sglang.srt.runtime_context"
 )
-"""None in older releases. It has taken over the server's arguments first, and the ranks' places
-later.
+"""SGLang's module ``runtime_context``, or None in older releases.
+
+It took over the server's arguments first, and in a later release the ranks' places.
 """
 
-LAYERS, PAGES, HEADS, HEAD_DIM, ROWS = 2, 256, 4, 32, 64
+LAYERS = 2
+PAGES = 256
+HEADS = 4
+HEAD_DIM = 32
+ROWS = 64
 HEAD_BYTES: Final = HEAD_DIM * 2
-LOOKUPS, LOOKUP_GAP_S = 15, 1.0
+LOOKUPS: Final = 15
+LOOKUP_GAP_S: Final = 1.0
 """How often, and how far apart, SGLang's decode scheduler asks for a prefill engine's sizes."""
 
 MODEL: Final = {
@@ -52,6 +57,24 @@ MODEL: Final = {
     "max_position_embeddings": 128,
     "torch_dtype": "float16",
 }
+
+EMPTY_LIST_ARGS: Final = (
+    "kv_layer_ids",
+    "state_types",
+    "state_data_ptrs",
+    "state_data_lens",
+    "state_item_lens",
+    "state_layer_ids",
+    "state_dim_per_tensor",
+    "state_slice_outer_counts",
+    "state_conv_shard_groups",
+    "state_sub_pools",
+    "state_wire_keys",
+    "state_window_tails",
+)
+ZERO_ARGS: Final = ("pp_rank", "gpu_id", "num_draft_entries")
+NONE_ARGS: Final = ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")
+"""The fields of ``KVArgs``, in any release, for features that this rank does not use."""
 
 
 class Place(NamedTuple):
@@ -76,21 +99,23 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
     torch.distributed.init_process_group(
         "gloo", f"file://{tempfile.mkdtemp(dir=folder)}/store", rank=0, world_size=1
     )
-    (_set_context if CONTEXT and hasattr(CONTEXT.get_parallel(), "clear_stamp") else _set_globals)(
-        arguments, place
-    )
+    if CONTEXT and hasattr(CONTEXT.get_parallel(), "clear_stamp"):
+        _set_context(arguments, place)
+    else:
+        _set_globals(arguments, place)
     return arguments
 
 
 @functools.cache
 def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
-    """The arguments of an engine. They are slow to make, so a caller that forks many ranks makes
-    them first.
+    """The arguments of an engine.
+
+    They are slow to make, so a caller that forks many ranks makes them first.
     """
     os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "HF_HUB_OFFLINE": "1"}
     model = Path(tempfile.mkdtemp(prefix="model-", dir=folder))
     (model / "config.json").write_text(json.dumps(MODEL), encoding="utf-8")
-    # a backend may compare the two sides' files
+    # A backend may compare the two sides' files.
     (model / "weights.pt").write_bytes(b"never loaded")
     options = {
         "host": "127.0.0.1",
@@ -122,6 +147,7 @@ def _group(rank: int = 0, size: int = 1) -> Any:
 
 
 def _set_context(arguments: Any, place: Place) -> None:
+    """Give this rank its place in a release that keeps it in ``CONTEXT``."""
     rank = place.dp * place.tp_size + place.tp
     CONTEXT.get_context().set_server_args(arguments)
     CONTEXT.get_parallel().clear_stamp()
@@ -141,6 +167,7 @@ def _set_context(arguments: Any, place: Place) -> None:
 
 
 def _set_globals(arguments: Any, place: Place) -> None:
+    """Give this rank its place in a release that keeps it in module globals."""
     if hasattr(CONTEXT, "publish"):
         CONTEXT.get_context().set_server_args(arguments)
     else:
@@ -155,8 +182,10 @@ def _set_globals(arguments: Any, place: Place) -> None:
 
 @dataclass
 class Request:
-    """One request on this rank. polls: each new value that ``poll`` has returned. lookups: how many
-    have failed.
+    """One request on this rank.
+
+    * polls: each new value that ``poll`` has returned.
+    * lookups: how many have failed.
     """
 
     transfer: Any
@@ -169,36 +198,32 @@ class Request:
 
 
 class Rank:
-    """A manager with its memory and requests. The suite calls these methods from
-    another process.
+    """A manager with its memory and requests.
+
+    The suite calls these methods from another process.
     """
 
     def __init__(
         self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE
     ) -> None:
         server_args = configure(side, port, folder, place)
-        self.side, self.address, self.place = side, f"127.0.0.1:{port}", place
+        self.side = side
+        self.address = f"127.0.0.1:{port}"
+        self.place = place
         self.heads = HEADS // place.tp_size
         self.kv = np.zeros((2 * LAYERS, PAGES, self.heads * HEAD_BYTES), np.uint8)
         self.metadata = MetadataBuffers(ROWS, 16, torch.float32, 16)
         self.requests: dict[int, Request] = {}
-        self.suite, self.classes = suite, suite.classes()
+        self.suite = suite
+        self.classes = suite.classes()
         self.manager = suite.make_manager(self._kv_args(), DisaggregationMode(side), server_args)
 
     def _kv_args(self) -> Any:
         args = KVArgs()
-        lists = (
-            "kv_layer_ids state_types state_data_ptrs state_data_lens state_item_lens "
-            "state_layer_ids"
-        )
-        lists += " state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
-        lists += " state_sub_pools state_wire_keys state_window_tails"
         vars(args).update(
-            {name: [] for name in lists.split()},
-            **dict.fromkeys(("pp_rank", "gpu_id", "num_draft_entries"), 0),
-            **dict.fromkeys(
-                ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")
-            ),
+            {name: [] for name in EMPTY_LIST_ARGS},
+            **dict.fromkeys(ZERO_ARGS, 0),
+            **dict.fromkeys(NONE_ARGS),
             kv_data_ptrs=[plane.ctypes.data for plane in self.kv],
             kv_data_lens=[plane.nbytes for plane in self.kv],
             kv_item_lens=[self.kv.shape[2]] * len(self.kv),
@@ -230,18 +255,15 @@ class Rank:
     def _set_up(self, request: Request) -> None:
         if time.monotonic() < request.next_lookup_s:
             return
-        manager = self.manager
-        if manager.prefill_info_table.get(
-            self.address
-        ) is not None or manager.try_ensure_parallel_info(self.address):
-            if (prefill_dp := self._prefill_dp(request.room)) is not None:
+        is_known = self.manager.prefill_info_table.get(self.address) is not None
+        if is_known or self.manager.try_ensure_parallel_info(self.address):
+            prefill_dp = self._prefill_dp(request.room)
+            if prefill_dp is not None:
                 request.is_set_up = True
                 request.transfer.init(prefill_dp)
             return
-        request.lookups, request.next_lookup_s = (
-            request.lookups + 1,
-            time.monotonic() + LOOKUP_GAP_S,
-        )
+        request.lookups += 1
+        request.next_lookup_s = time.monotonic() + LOOKUP_GAP_S
         if request.lookups >= LOOKUPS:
             request.is_set_up = True
             request.transfer.abort()
@@ -261,8 +283,10 @@ class Rank:
         """Create a request's sender or receiver. A receiver that ``is_held`` is not set up yet."""
         is_sender = self.side == "prefill"
         kind = self.classes.sender if is_sender else self.classes.receiver
-        is_old = "dest_tp_ranks" in inspect.signature(kind).parameters
-        transfer = kind(self.manager, self.address, room, *([[self.place.tp], 0] if is_old else []))
+        if "dest_tp_ranks" in inspect.signature(kind).parameters:  # The sender of older releases.
+            transfer = kind(self.manager, self.address, room, [self.place.tp], 0)
+        else:
+            transfer = kind(self.manager, self.address, room)
         self.suite.opened(transfer, b"prompt %d" % number)
         self.requests[number] = Request(
             transfer, room, number % ROWS, is_set_up=is_sender or is_held
@@ -276,20 +300,21 @@ class Rank:
     def publish(self, number: int, pages: list[int]) -> None:
         """Publish decode's pages for a request."""
         request = self.requests[number]
-        has_prefix = (
-            "decode_prefix_len" in inspect.signature(request.transfer.send_metadata).parameters
-        )
-        request.transfer.send_metadata(
-            np.array(pages, np.int32), request.row, None, *[0] * has_prefix
-        )
+        send_metadata = request.transfer.send_metadata
+        arguments = [np.array(pages, np.int32), request.row, None]
+        if "decode_prefix_len" in inspect.signature(send_metadata).parameters:
+            arguments.append(0)
+        send_metadata(*arguments)
 
     def send(self, number: int, pages: list[int], first: int, total: int) -> None:
-        """Fill and send a request's pages from position ``first``, of ``total``. Their content
-        names request and position.
+        """Fill and send a request's pages from position ``first``, of ``total``.
+
+        Their content names request and position.
         """
         request = self.requests[number]
         if first == 0:
-            getattr(request.transfer, "pop_decode_prefix_len", int)()  # since 0.5.11
+            if hasattr(request.transfer, "pop_decode_prefix_len"):  # Since 0.5.11.
+                request.transfer.pop_decode_prefix_len()
             request.transfer.init(total, request.row)
         self.kv[:, pages] = self._content(number, first, len(pages))
         if first + len(pages) == total:
@@ -298,13 +323,11 @@ class Rank:
         request.transfer.send(np.array(pages, np.int32))
 
     def has_arrived(self, number: int, pages: list[int], with_token: bool) -> bool:
-        """Whether decode's pages hold what prefill computed for this request, and its row the first
-        token.
-        """
-        has_token = int(self.metadata.output_ids[self.requests[number].row][0]) == 1000 + number
-        return np.array_equal(self.kv[:, pages], self._content(number, 0, len(pages))) and (
-            has_token or not with_token
-        )
+        """Return whether decode's pages hold this request's KV, and its row the first token."""
+        first_token = int(self.metadata.output_ids[self.requests[number].row][0])
+        if with_token and first_token != 1000 + number:
+            return False
+        return bool(np.array_equal(self.kv[:, pages], self._content(number, 0, len(pages))))
 
     def abort(self, number: int) -> None:
         """Abort a request on this side only, as when its client has left."""
@@ -328,7 +351,8 @@ class Rank:
 
     def _content(self, number: int, first: int, count: int) -> Any:
         """This rank's heads of these pages of a request."""
-        shape, width = (2 * LAYERS, HEADS * HEAD_BYTES), self.kv.shape[2]
+        shape = (2 * LAYERS, HEADS * HEAD_BYTES)
+        width = self.kv.shape[2]
         pages = [
             np.random.default_rng([number, first + page]).integers(0, 256, shape, np.uint8)
             for page in range(count)

@@ -1,5 +1,6 @@
-"""Records what SGLang's own KV managers do, as a trace that ``kvpoll validate`` reads. SGLang needs
-no change.
+"""Records what SGLang's own KV managers do, as a trace that ``kvpoll validate`` reads.
+
+SGLang needs no change.
 
 ``kvpoll.judge.sglang_trace`` describes the format. Processes of one machine may record into the
 same file.
@@ -34,24 +35,29 @@ ARGUMENTS: Final = (
 )
 LINE_BYTES_MAX: Final = 1 << 13
 
+TEXT_CHARACTERS_MAX: Final = 500
+
+FRAMES_MAX: Final = 9
+FRAME_BYTES_MAX: Final = 24
+"""Only the first frames of a message are recorded, and of a longer frame only its length."""
+
 
 def recording(manager: type, node: str, path: Path | str) -> type:
-    """A subclass of a ``CommonKVManager`` class that appends its events to a file. node: "P0",
-    "P1", "D0", ...
+    """Return a subclass of a ``CommonKVManager`` class that appends its events to a file.
+
+    node: "P0", "P1", "D0", ...
     """
     if node[:1] not in ("P", "D"):
         raise ValueError(f"node must start with P (prefill) or D (decode), got {node!r}")
     log = _Log(path, node)
 
     def set_attribute(self: Any, name: str, value: Any) -> None:
-        """The table and the socket are instrumented as the constructor makes them, before its
-        threads use them.
-        """
+        """Instrument the table and the socket as the constructor sets them, before any use."""
         if name == "server_socket":
             value.recv_multipart = _logged_receive(value.recv_multipart, log)
-        object.__setattr__(
-            self, name, _StatusTable(value, log) if name == "request_status" else value
-        )
+        elif name == "request_status":
+            value = _StatusTable(value, log)
+        object.__setattr__(self, name, value)
 
     methods = {
         name: _logged(getattr(manager, name), name, log)
@@ -64,41 +70,45 @@ def recording(manager: type, node: str, path: Path | str) -> type:
 def _logged_receive(receive: Callable[..., Any], log: _Log) -> Callable[..., Any]:
     def received(*arguments: Any, **options: Any) -> Any:
         frames = receive(*arguments, **options)
-        texts = [
-            f"<{len(each)}B>" if len(each) > 24 else each.decode("latin-1") for each in frames[:9]
-        ]
-        log.write("recv", frames=texts)
+        log.write("recv", frames=[_frame_text(frame) for frame in frames[:FRAMES_MAX]])
         return frames
 
     return received
+
+
+def _frame_text(frame: bytes) -> str:
+    return f"<{len(frame)}B>" if len(frame) > FRAME_BYTES_MAX else frame.decode("latin-1")
 
 
 class _Log:
     """Appends numbered lines under a file lock, which gives all threads and processes one order."""
 
     def __init__(self, path: Path | str, node: str) -> None:
-        self._file, self._node = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644), node
+        self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
+        self._node = node
         self.lock = threading.RLock()
 
     def write(self, kind: str, **fields: Any) -> None:
         with self.lock:
             fcntl.flock(self._file, fcntl.LOCK_EX)
             try:
-                start = max(os.fstat(self._file).st_size - LINE_BYTES_MAX, 0)
-                last = os.pread(self._file, LINE_BYTES_MAX, start).splitlines()[-1:]
-                seq = json.loads(last[0])["seq"] + 1 if last else 0
-                head = {
-                    "seq": seq,
+                event = {
+                    "seq": self._next_seq(),
                     "t": time.monotonic(),
                     "thr": threading.current_thread().name,
                     "node": self._node,
+                    "ev": kind,
+                    **fields,
                 }
-                os.write(
-                    self._file,
-                    json.dumps({**head, "ev": kind, **fields}, default=int).encode() + b"\n",
-                )
+                os.write(self._file, json.dumps(event, default=int).encode() + b"\n")
             finally:
                 fcntl.flock(self._file, fcntl.LOCK_UN)
+
+    def _next_seq(self) -> int:
+        """Continue from the file's last line, which another process may have written."""
+        start = max(os.fstat(self._file).st_size - LINE_BYTES_MAX, 0)
+        lines = os.pread(self._file, LINE_BYTES_MAX, start).splitlines()
+        return int(json.loads(lines[-1])["seq"]) + 1 if lines else 0
 
 
 class _StatusTable(dict[int, int]):
@@ -126,13 +136,13 @@ def _logged(method: Callable[..., Any], name: str, log: _Log) -> Callable[..., A
     def call(*arguments: Any, **options: Any) -> Any:
         given = signature.bind(*arguments, **options).arguments
         fields = {
-            key: value[:500] if isinstance(value, str) else value
+            key: value[:TEXT_CHARACTERS_MAX] if isinstance(value, str) else value
             for key, value in given.items()
             if key in ARGUMENTS
         }
-        log.write(
-            name, **fields | ({"status": POLLS[fields["status"]]} if "status" in fields else {})
-        )
+        if "status" in fields:
+            fields["status"] = POLLS[fields["status"]]
+        log.write(name, **fields)
         return method(*arguments, **options)
 
     return call

@@ -1,5 +1,6 @@
-"""Hypothesis strategies for scenarios and their parts. Each value is what a scenario file would
-hold at that place.
+"""Hypothesis strategies for scenarios and their parts.
+
+Each value is what a scenario file would hold at that place.
 
 Examples shrink towards one prefill rank, one decode rank, one short request and no fault.
 """
@@ -61,8 +62,9 @@ def workloads(
     max_output_tokens: int = 64,
     duration_s: float = DURATION_S,
 ) -> st.SearchStrategy[Document]:
-    """``[workload]`` tables of 1 to ``max_requests`` requests, which arrive in the first
-    ``duration_s`` simulated seconds.
+    """``[workload]`` tables of 1 to ``max_requests`` requests.
+
+    They arrive in the first ``duration_s`` simulated seconds.
     """
     request = st.fixed_dictionaries(
         {
@@ -84,31 +86,28 @@ def faults(
     duration_s: float = DURATION_S,
     longest_s: float = 0.0,
 ) -> st.SearchStrategy[list[Document]]:
-    """``[[fault]]`` lists for a ``[topology]`` table (default: one rank on each side), drawn for
-    ``duration_s`` simulated seconds.
+    """``[[fault]]`` lists for a ``[topology]`` table, by default one rank on each side.
 
-    kinds: names from `kvpoll list faults`; default: all that apply. Raises BadInput for a kind that
-    is unknown or cannot occur in the topology.
-    longest_s: faults may last until this time, beyond their usual durations, so that they outlast
-    the timeouts.
+    * kinds: names from `kvpoll list faults`, by default all that apply. Raises BadInput for a kind
+      that is unknown or cannot occur in the topology.
+    * duration_s: the simulated seconds for which faults are drawn.
+    * longest_s: faults may last until this time, beyond their usual durations, so that they outlast
+      the timeouts.
     """
     cluster = _cluster(topology or {})
     possible = {kind.name: kind for kind in drawable(cluster)}
     names = list(possible if kinds is None else kinds)
     for name in names:
-        if name not in possible:
-            told = (
-                "cannot occur in this topology"
-                if name in all_kinds()
-                else f"is unknown{nearest(name, possible)}"
-            )
-            raise BadInput(f"the fault {name!r} {told}")
+        if name in possible:
+            continue
+        if name in all_kinds():
+            raise BadInput(f"the fault {name!r} cannot occur in this topology")
+        raise BadInput(f"the fault {name!r} is unknown{nearest(name, possible)}")
 
     def entry(name: str, seed: int) -> Document:
         rng = random.Random(seed)
-        return fault_entry(
-            prolonged(rng, draw_fault(rng, possible[name], cluster, duration_s), longest_s)
-        )
+        drawn = draw_fault(rng, possible[name], cluster, duration_s)
+        return fault_entry(prolonged(rng, drawn, longest_s))
 
     fault = st.builds(entry, st.sampled_from(names), st.integers(0, 2**32))
     return st.lists(fault, min_size=min_faults, max_size=max_faults)
@@ -127,9 +126,9 @@ def scenarios(
 ) -> Document:
     """Whole scenarios, for ``kvpoll.sim.run``.
 
-    topology, workload: strategies that replace ``topologies()`` and ``workloads()``. kinds,
-    max_faults, longest_s:
-    as for ``faults``. duration_s: simulated seconds in which requests arrive and faults begin.
+    * topology, workload: strategies that replace ``topologies()`` and ``workloads()``.
+    * kinds, max_faults, longest_s: as for ``faults``.
+    * duration_s: simulated seconds in which requests arrive and faults begin.
     """
     cluster = draw(topologies() if topology is None else topology)
     traffic = draw(workloads(duration_s=duration_s) if workload is None else workload)
