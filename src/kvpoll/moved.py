@@ -155,10 +155,14 @@ MODULES: Final = {
 RANKS: Final = "kvpoll.statemachine.ranks"
 
 SPLIT: Final = {
-    "kvpoll.commands.doctor": ("kvpoll.harness.transport_check",),
+    "kvpoll.commands.doctor": ("kvpoll.harness.transport_check", "kvpoll.commands.doctor_hosts"),
     "kvpoll.commands.engine": ("kvpoll.harness.engine_run",),
     "kvpoll.commands.live": ("kvpoll.harness.supervised",),
     "kvpoll.commands.plan": ("kvpoll.sim.campaigns.plan",),
+    "kvpoll.commands.released.verbs": tuple(
+        f"kvpoll.commands.released.{name}"
+        for name in ("check", "diagram", "matrix", "mutants", "report")
+    ),
     "kvpoll.commands.reproduce": ("kvpoll.sim.campaigns.races",),
     "kvpoll.commands.screen": ("kvpoll.harness.signals",),
     "kvpoll.commands.seeds": ("kvpoll.sim.campaigns.campaign", "kvpoll.sim.campaigns.seed_file"),

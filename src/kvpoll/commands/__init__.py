@@ -1,8 +1,13 @@
-"""The command line. It parses options and prints results; the work is done in ``sim``, ``harness``
-and ``judge``.
+"""The command line. It parses options and prints results, and other packages do the work.
 
-Each subcommand is a module of its name. ``verbs`` lists them and turns errors into exit statuses.
-``options``, ``plan`` and ``real`` hold shared options. ``screen``, ``verdict``, ``symptoms``,
-``seeds``, ``engine`` and ``live`` print, and ``encoding`` makes that safe in any locale.
-``reference`` and ``picture`` generate the docs' command page and picture.
+Read in this order:
+
+* ``verbs`` lists the subcommands, and turns errors into exit statuses.
+* ``screen`` prints, and ``encoding`` makes that safe in any locale.
+* ``options``, ``plan`` and ``real`` hold the options that subcommands share, and ``verdict`` the
+  output that they share.
+* Each subcommand is the module of its name. ``run`` continues in ``seeds`` and ``engine``, ``up``
+  in ``live``, ``list`` in ``list_logs``, ``view`` in ``view_input``, ``fuzz`` in ``fuzz_summary``,
+  and ``doctor`` in ``doctor_hosts``.
+* ``released`` has the subcommands and flags of the first release.
 """

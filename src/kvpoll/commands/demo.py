@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.commands import prove, reproduce, run
@@ -53,7 +54,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the races, the long run, both as each adapter, and the proof."""
     seed = ("--seed", str(arguments.seed))
-    races, main = read(["reproduce", *seed]), read([*RUN, *seed])
+    races = read(["reproduce", *seed])
+    main = read([*RUN, *seed])
     rows = reproduce.play(races, screen)
     if not arguments.json:
         _show_races(rows, arguments.verbose, screen)
@@ -66,17 +68,18 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     prepared = prepare(plan_of(main))
     outcome = run.play(prepared.run(arguments.seed), None, screen)
     as_adapters = {} if outcome.interrupted else _play_as_adapters(arguments.seed, screen)
-    outcomes = [outcome, *(each for found in as_adapters.values() for each in found)]
+    outcomes = [outcome, *chain.from_iterable(as_adapters.values())]
     proof = None if outcomes[-1].interrupted else _prove(screen)
     if arguments.json:
-        told_run = as_object(outcome, prepared.expectation)
+        long_run = as_object(outcome, prepared.expectation)
         adapters = {
-            name: [as_object(each, None) for each in found] for name, found in as_adapters.items()
+            name: [as_object(played, None) for played in of_adapter]
+            for name, of_adapter in as_adapters.items()
         }
         screen.json(
             {
                 "reproduce": [reproduce.as_row(row) for row in rows],
-                "run": told_run,
+                "run": long_run,
                 "adapters": adapters,
                 "proof": None if proof is None else proof.as_json(),
             }
@@ -112,38 +115,35 @@ def _prove(screen: Screen) -> ProofResult | None:
 
 
 def _play_as_adapters(seed: int, screen: Screen) -> dict[str, list[Outcome]]:
-    """The original races and the long run, under the reference protocol with each adapter's
-    settings.
-    """
-    found: dict[str, list[Outcome]] = {}
+    """Run the original races and the long run on the reference, with each adapter's settings."""
+    by_adapter: dict[str, list[Outcome]] = {}
     for adapter in ADAPTERS:
         for name in (*ORIGINAL, MAIN):
-            outcome = run.play(
-                prepare(Plan(name, REFERENCE, adapter=adapter)).run(seed), None, screen
-            )
-            found.setdefault(adapter, []).append(outcome)
+            prepared = prepare(Plan(name, REFERENCE, adapter=adapter))
+            outcome = run.play(prepared.run(seed), None, screen)
+            by_adapter.setdefault(adapter, []).append(outcome)
             if outcome.interrupted:
-                return found
-    return found
+                return by_adapter
+    return by_adapter
 
 
-def _show_adapters(found: dict[str, list[Outcome]], screen: Screen) -> None:
-    if found:
+def _show_adapters(by_adapter: dict[str, list[Outcome]], screen: Screen) -> None:
+    if by_adapter:
         screen.say(
             "\n4. The five races and the long run again, "
             "with the settings that each adapter uses\n",
             "bold",
         )
-    for adapter, outcomes in found.items():
-        broken = [each for each in outcomes if not each.holds]
-        verdict = "interrupted" if outcomes[-1].interrupted else "breaks" if broken else "holds"
-        told = (
-            f"as {ADAPTERS[adapter].title}: {verdict}; "
-            f"the last run had {run.request_counts(outcomes[-1])}"
-        )
-        screen.wrap(told, style="red" if broken else "green")
-        for each in broken:
-            screen.say(f"  {each.line}")
+    for adapter, outcomes in by_adapter.items():
+        broken = [outcome for outcome in outcomes if not outcome.holds]
+        verdict = "breaks" if broken else "holds"
+        if outcomes[-1].interrupted:
+            verdict = "interrupted"
+        counts = run.request_counts(outcomes[-1])
+        line = f"as {ADAPTERS[adapter].title}: {verdict}; the last run had {counts}"
+        screen.wrap(line, style="red" if broken else "green")
+        for outcome in broken:
+            screen.say(f"  {outcome.line}")
 
 
 def _show_races(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
@@ -161,10 +161,9 @@ def _show_races(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
         if verbose:
             reproduce.show_race(race, verbose, screen)
         else:
-            firsts = [each for row in race for each in reproduce.headline(row)]
-            screen.wrap(
-                f"{name:<22}{symptom(firsts[0]) if firsts else 'no invariant broke'}", 2, 24
-            )
+            broken = [invariant for row in race for invariant in reproduce.headline(row)]
+            summary = symptom(broken[0]) if broken else "no invariant broke"
+            screen.wrap(f"{name:<22}{summary}", 2, 24)
     if verbose:
         reproduce.show_table(rows, screen)
     screen.say()
@@ -189,6 +188,6 @@ def _show_run(outcome: Outcome, screen: Screen) -> None:
 
 def _show_rarely_checked(outcome: Outcome, screen: Screen) -> None:
     """Name the invariants whose verdict rests on few of the run's requests."""
-    for name, each in outcome.coverage.items():
-        if each.unit == "requests" and 0 < each.checked < FEW_REQUESTS:
-            screen.say(f"  {with_names(name)} applied to only {plural(each.checked, 'request')}")
+    for name, counts in outcome.coverage.items():
+        if counts.unit == "requests" and 0 < counts.checked < FEW_REQUESTS:
+            screen.say(f"  {with_names(name)} applied to only {plural(counts.checked, 'request')}")

@@ -1,6 +1,4 @@
-"""Keeps non-ASCII titles, paths and arguments from crashing a command under a locale that cannot
-represent them.
-"""
+"""Keeps non-ASCII titles, paths and arguments from crashing a command under an ASCII locale."""
 
 from __future__ import annotations
 
@@ -16,8 +14,7 @@ ERRORS: Final = "kvpoll.escape"
 
 
 def restart_in_utf8_mode() -> None:
-    """Replace this process with one in Python's UTF-8 mode, if it is the ``kvpoll`` program under
-    an ASCII locale.
+    """Restart the ``kvpoll`` program in Python's UTF-8 mode, if the locale is ASCII.
 
     With an ASCII file system encoding Python cannot open a non-ASCII path that a scenario or trace
     names, and the encoding is fixed at startup. Child processes inherit the mode. A program that
@@ -25,12 +22,9 @@ def restart_in_utf8_mode() -> None:
     """
     module = getattr(sys.modules["__main__"].__spec__, "name", None)
     is_program = module == "kvpoll.__main__" or Path(sys.argv[0]).name == "kvpoll"
-    if (
-        is_program
-        and not sys.flags.utf8_mode
-        and codecs.lookup(sys.getfilesystemencoding()).name == "ascii"
-    ):
-        # the first -X utf8 wins over a later one
+    is_ascii = codecs.lookup(sys.getfilesystemencoding()).name == "ascii"
+    if is_program and is_ascii and not sys.flags.utf8_mode:
+        # The first -X utf8 wins over a later one.
         command = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]
         os.execve(sys.executable, command, {**os.environ, "PYTHONUTF8": "1"})
 
@@ -44,8 +38,9 @@ def escape_unprintable() -> None:
 
 
 def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Encode one character: an undecoded byte of an argument as itself, so that it can be pasted;
-    else as \\uXXXX.
+    """Escape one character that the stream's encoding lacks.
+
+    An undecoded byte of an argument is written as itself, so that it can be pasted.
     """
     if not isinstance(error, UnicodeEncodeError):
         raise error

@@ -1,6 +1,4 @@
-"""``kvpoll explore``: checks every interleaving of a small scenario, and writes the shortest
-counterexamples.
-"""
+"""``kvpoll explore``: checks every interleaving, and writes the shortest counterexamples."""
 
 from __future__ import annotations
 
@@ -9,6 +7,7 @@ import signal
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final
 
 from kvpoll import sim
@@ -39,11 +38,16 @@ from kvpoll.spec.source import BadInput, nearest
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll explore``."""
-    says = (
-        f"name or path of a scenario with a few listed requests (default: {SMALL}); "
-        "see `kvpoll list scenarios`"
+    parser.add_argument(
+        "scenario",
+        nargs="?",
+        default=SMALL,
+        metavar="SCENARIO",
+        help=(
+            f"name or path of a scenario with a few listed requests (default: {SMALL}); "
+            "see `kvpoll list scenarios`"
+        ),
     )
-    parser.add_argument("scenario", nargs="?", default=SMALL, metavar="SCENARIO", help=says)
     parser.add_argument(
         "more",
         nargs="*",
@@ -55,6 +59,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_checks(parser)
     add_require_checked(parser)
     add_verbose(parser, "also show the kinds of faults, what each invariant checked, and timings")
+    _add_search_options(parser)
+
+
+def _add_search_options(parser: argparse.ArgumentParser) -> None:
     limits = Limits()
     parser.add_argument(
         "--states",
@@ -71,11 +79,19 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=gib,
         help=f"memory limit (default: {gib:g})",
     )
-    says = "folder for the counterexamples, one scenario file each (default: the current folder)"
-    parser.add_argument("--out", metavar="FOLDER", default=".", help=says)
-    says = "check only this invariant (repeatable)"
     parser.add_argument(
-        "--invariant", metavar="ID", action="append", default=[], dest="only", help=says
+        "--out",
+        metavar="FOLDER",
+        default=".",
+        help="folder for the counterexamples, one scenario file each (default: the current folder)",
+    )
+    parser.add_argument(
+        "--invariant",
+        metavar="ID",
+        action="append",
+        default=[],
+        dest="only",
+        help="check only this invariant (repeatable)",
     )
     parser.add_argument(
         "--show",
@@ -86,28 +102,30 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--first", action="store_true", help="stop at the first depth at which an invariant breaks"
     )
-    says = (
-        "also check what must eventually happen, which keeps the state graph in memory (default: "
-        "yes)"
-    )
     parser.add_argument(
-        "--liveness", action=argparse.BooleanOptionalAction, default=True, help=says
+        "--liveness",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help=(
+            "also check what must eventually happen, which keeps the state graph in memory "
+            "(default: yes)"
+        ),
     )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Explore each scenario. The exit status is that of the worst."""
-    plans = [
-        replace(plan_of(arguments), scenario=name) for name in (arguments.scenario, *arguments.more)
-    ]
+    # All are read first, so that a mistake in the last one does not wait for the other searches.
+    names = (arguments.scenario, *arguments.more)
+    scenarios = [prepare(replace(plan_of(arguments), scenario=name)) for name in names]
     worst = HOLDS
-    for prepared in list(map(prepare, plans)):
-        if arguments.show not in (None, *prepared.protocol.invariants):
-            raise BadInput(
-                "--show: unknown invariant "
-                f"{arguments.show!r}{nearest(arguments.show, prepared.protocol.invariants)}"
-            )
-        worst = worst if worst == INTERRUPTED else max(worst, _explore(prepared, arguments, screen))
+    for prepared in scenarios:
+        known = prepared.protocol.invariants
+        if arguments.show is not None and arguments.show not in known:
+            suggestion = nearest(arguments.show, known)
+            raise BadInput(f"--show: unknown invariant {arguments.show!r}{suggestion}")
+        if worst != INTERRUPTED:
+            worst = max(worst, _explore(prepared, arguments, screen))
     return worst
 
 
@@ -115,27 +133,50 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
     """Explore one scenario, save its counterexamples, and print the result."""
     folder = folder_to_write(Path(arguments.out))
     screen.warn(*doubts(prepared))
-    stop: list[int] = []
+    result = _search(prepared, arguments, screen)
+    # A counterexample is saved only if the simulator reproduces it.
+    paths = {
+        violation.invariant: result.save(violation.invariant, folder)
+        for violation in result.violations
+    }
+    written = {name: path for name, path in paths.items() if path is not None}
+    if arguments.json:
+        screen.json({**as_object(result.explored, written), "repeat": result.repeat})
+    else:
+        _show(result, written, arguments.show, screen, verbose=arguments.verbose)
+        screen.command(result.repeat, "to repeat the search")
+    untested_status = report_untested(result.untested, screen, is_error=arguments.require_checked)
+    if len(written) < len(paths):
+        return DEFECT
+    if result.explored.stopped == "interrupted":
+        return INTERRUPTED
+    return untested_status if result.explored.holds else VIOLATED
 
-    def interrupt(number: int, frame: Any) -> None:
-        """Ctrl-C ends the search after its present block, a second one at once."""
-        if stop:
+
+def _search(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> sim.ExploreResult:
+    """Search, with progress. Ctrl-C ends it after its current block, and a second one at once."""
+    name = prepared.scenario.name
+    should_stop = False
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        nonlocal should_stop
+        if should_stop:
             raise KeyboardInterrupt
-        stop.append(number)
+        should_stop = True
 
     with (
-        screen.status(f"exploring {prepared.scenario.name}") as tell,
+        screen.status(f"exploring {name}") as show_status,
         handling_signals(interrupt, signal.SIGINT),
     ):
 
         def progress(now: Progress) -> bool:
-            tell(
-                f"{prepared.scenario.name}: {now.states:,} states in {now.seconds:,.0f} s, "
+            show_status(
+                f"{name}: {now.states:,} states in {now.seconds:,.0f} s, "
                 f"{now.frontier:,} to expand, depth {now.depth}; Ctrl-C stops with partial results"
             )
-            return bool(stop)
+            return should_stop
 
-        result = sim.explore(
+        return sim.explore(
             prepared,
             states=arguments.states,
             memory_gib=arguments.memory,
@@ -145,27 +186,9 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
             liveness=arguments.liveness,
             progress=progress,
         )
-    explored, line = result.explored, result.repeat
-    found = {each.invariant: result.save(each.invariant, folder) for each in result.violations}
-    written = {name: path for name, path in found.items() if path is not None}
-    if arguments.json:
-        screen.json({**as_object(explored, written), "repeat": line})
-    else:
-        _show(result, written, arguments.show, screen, verbose=arguments.verbose)
-        screen.command(line, "to repeat the search")
-    idle_status = report_untested(result.untested, screen, is_error=arguments.require_checked)
-    if len(written) < len(found):
-        return DEFECT
-    return (
-        INTERRUPTED
-        if explored.stopped == "interrupted"
-        else idle_status
-        if explored.holds
-        else VIOLATED
-    )
 
 
-def _broken(explored: Explored) -> list[tuple[str, Broken]]:
+def _shortest_first(explored: Explored) -> list[tuple[str, Broken]]:
     return sorted(explored.broken.items(), key=lambda item: item[1].depth)
 
 
@@ -178,7 +201,7 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
             "steps": broken.depth,
             "scenario": str(written[name]) if name in written else None,
         }
-        for name, broken in _broken(explored)
+        for name, broken in _shortest_first(explored)
     }
     return {
         "model": explored.scenario.name,
@@ -261,7 +284,7 @@ def _show_checked(result: sim.ExploreResult, screen: Screen, *, verbose: bool) -
     for name, why in skipped.items():
         screen.wrap(f"{name:<4} {known[name].name}: {why}", 2, 7)
     show_coverage(
-        {name: each for name, each in explored.coverage.items() if name not in skipped}, screen
+        {name: counts for name, counts in explored.coverage.items() if name not in skipped}, screen
     )
     speed = explored.states / max(explored.seconds, 1e-3)
     screen.say(f"depth {explored.depth}, {explored.seconds:.1f} s: {speed:,.0f} states/s")
@@ -273,15 +296,13 @@ def _show_broken(
     explored = result.explored
     known = result.prepared.protocol.invariants
     screen.say(f"breaks: {plural(len(explored.broken), 'invariant')}", "red")
-    for name, broken in _broken(explored):
-        doubt = (
-            ""
-            if name in written
-            else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
-        )
+    for name, broken in _shortest_first(explored):
+        doubt = ""
+        if name not in written:
+            doubt = " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
         screen.wrap(f"- {symptom(name, known)}", 0, 2)
-        seen = broken.text if verbose else broken.evidence.plain(pulls=result.prepared.pulls)
-        screen.say(f"    after {plural(broken.depth, 'step')}: {seen}{doubt}")
+        evidence = broken.text if verbose else broken.evidence.plain(pulls=result.prepared.pulls)
+        screen.say(f"    after {plural(broken.depth, 'step')}: {evidence}{doubt}")
 
 
 def _show_counterexample(
@@ -291,7 +312,7 @@ def _show_counterexample(
     known = result.prepared.protocol.invariants
     if wanted is not None and wanted not in explored.broken:
         screen.warn(f"--show {wanted}: that invariant did not break, so another one is shown")
-    first = explored.broken.get(str(wanted)) or _broken(explored)[0][1]
+    first = explored.broken.get(str(wanted)) or _shortest_first(explored)[0][1]
     screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
     for line in order_of(first.prefix):
         screen.say(f"  {line}")

@@ -1,11 +1,11 @@
-"""``kvpoll fuzz``: search a vLLM connector or an SGLang backend for violations, or run a saved
-finding again.
+"""``kvpoll fuzz``: searches a vLLM connector or an SGLang backend, or replays a finding.
+
+The fuzzer is imported only in ``act``, so that the help works without its dependencies.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
 import shlex
 import signal
 import sys
@@ -13,10 +13,11 @@ from collections import defaultdict
 from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from kvpoll.commands.options import folder_to_write, lasting, whole
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.commands.options import folder_to_write, lasting, unwritable, whole
+from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
 from kvpoll.harness.signals import handling_signals
 from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.extras import how_to_install
@@ -24,7 +25,7 @@ from kvpoll.spec.source import BadInput, nearest
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.findings.finding import Finding
-    from kvpoll.fuzzing.searching.report import Report, SweptStage
+    from kvpoll.fuzzing.searching.report import Report
 
 BUDGET_S: Final = 60.0
 PROGRESS_S: Final = 30.0
@@ -36,18 +37,20 @@ SEARCH_OPTIONS: Final = (
 
 SIGHTINGS_FOLDER: Final = "unshrunk"
 
-FILES_SHOWN, NAMES_SHOWN = 25, 40
-"""The most files, and names in each, in the list of functions that never ran."""
-
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll fuzz``."""
     parser.epilog = (
         "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
     )
-    says = "vLLM: a connector's name, or its --kv-transfer-config; "
-    says += "SGLang: mooncake, nixl, mori, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
-    parser.add_argument("backend", metavar="BACKEND", help=says)
+    parser.add_argument(
+        "backend",
+        metavar="BACKEND",
+        help=(
+            "vLLM: a connector's name, or its --kv-transfer-config; "
+            "SGLang: mooncake, nixl, mori, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
+        ),
+    )
     parser.add_argument(
         "--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs"
     )
@@ -60,11 +63,18 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--fields", metavar="JSON", help="fields for every request, as in the engine's HTTP API"
     )
     mode = parser.add_mutually_exclusive_group()
-    says = "run your own SGLang backend under the real schedulers, as the built-in ones do"
-    mode.add_argument("--schedulers", action="store_true", help=says)
-    says = "call an SGLang backend directly, in real processes over its real transfer library"
-    mode.add_argument("--no-schedulers", action="store_true", help=says)
+    mode.add_argument(
+        "--schedulers",
+        action="store_true",
+        help="run your own SGLang backend under the real schedulers, as the built-in ones do",
+    )
+    mode.add_argument(
+        "--no-schedulers",
+        action="store_true",
+        help="call an SGLang backend directly, in real processes over its real transfer library",
+    )
     _add_search_options(parser)
+    _add_file_options(parser)
 
 
 def _add_search_options(parser: argparse.ArgumentParser) -> None:
@@ -103,16 +113,27 @@ def _add_search_options(parser: argparse.ArgumentParser) -> None:
         help="add the new findings to that file, or create it",
     )
     guidance = parser.add_mutually_exclusive_group()
-    says = (
-        "also mutate the cases that reach new branches, "
-        "and keep them in this file for the next search"
+    guidance.add_argument(
+        "--corpus",
+        metavar="FILE",
+        type=Path,
+        help=(
+            "also mutate the cases that reach new branches, "
+            "and keep them in this file for the next search"
+        ),
     )
-    guidance.add_argument("--corpus", metavar="FILE", type=Path, help=says)
-    says = "do not trace the branches of the tested code"
-    guidance.add_argument("--no-coverage", action="store_true", default=None, help=says)
+    guidance.add_argument(
+        "--no-coverage",
+        action="store_true",
+        default=None,
+        help="do not trace the branches of the tested code",
+    )
     parser.add_argument(
         "--seed", metavar="N", type=whole, help="selects the random cases (default: 0)"
     )
+
+
+def _add_file_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--out",
         metavar="FOLDER",
@@ -131,6 +152,27 @@ def _add_search_options(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Search or replay."""
+    _check_options(arguments)
+    try:
+        api = import_module("kvpoll.fuzzing.api")
+    except ModuleNotFoundError as error:
+        raise BadInput(f"`kvpoll fuzz` needs {error.name}: {how_to_install(error.name)}") from None
+    backend = _backend(arguments.backend)
+    if arguments.decode:
+        backend = api.vllm_connector(backend, arguments.decode)
+    if arguments.schedulers or arguments.no_schedulers:
+        backend = api.driver_of(backend, arguments.schedulers)
+    if settings := _engine_settings(arguments):
+        backend = api.configured(backend, **settings)
+    # With SIGTERM treated as Ctrl-C, a CI job that times out still gets its summary.
+    with handling_signals(signal.default_int_handler, signal.SIGTERM):
+        if arguments.replay is None:
+            return _search(api, backend, arguments, screen)
+        return _replay(api, backend, arguments, screen)
+
+
+def _check_options(arguments: argparse.Namespace) -> None:
+    """Raise BadInput for options that contradict each other, or a log that cannot be written."""
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
     for name in ("budget", "seed", "corpus"):
@@ -147,53 +189,44 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         try:
             arguments.log.open("a").close()
         except OSError as error:
-            raise BadInput(
-                f"{arguments.log}: cannot be written: {error.strerror}; choose another path"
-            ) from None
-    try:
-        api = import_module("kvpoll.fuzzing.api")
-    except ModuleNotFoundError as error:
-        raise BadInput(f"`kvpoll fuzz` needs {error.name}: {how_to_install(error.name)}") from None
-    backend = _backend(arguments.backend)
-    if arguments.decode:
-        backend = api.vllm_connector(backend, arguments.decode)
-    if arguments.schedulers or arguments.no_schedulers:
-        backend = api.driver_of(backend, arguments.schedulers)
-    if given := _given(arguments):
-        backend = api.configured(backend, **given)
-    # a CI job that times out still gets its summary
-    with handling_signals(signal.default_int_handler, signal.SIGTERM):
-        return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
+            raise unwritable(arguments.log, error) from None
 
 
-def _given(arguments: argparse.Namespace) -> dict[str, str]:
+def _engine_settings(arguments: argparse.Namespace) -> dict[str, str]:
     """The user's engine flags and request fields."""
     names = "flags", "prefill_flags", "decode_flags", "fields"
     return {name: value for name in names if (value := getattr(arguments, name))}
 
 
-def _target(arguments: argparse.Namespace) -> list[str]:
+def _target_words(arguments: argparse.Namespace) -> list[str]:
     """The arguments that name the tested code."""
-    mode = ["--schedulers"] * arguments.schedulers + ["--no-schedulers"] * arguments.no_schedulers
-    mode += [f"--{name.replace('_', '-')}={value}" for name, value in _given(arguments).items()]
-    return [arguments.backend, *["--decode", arguments.decode] * bool(arguments.decode), *mode]
+    words = [arguments.backend]
+    if arguments.decode:
+        words += ["--decode", arguments.decode]
+    if arguments.schedulers:
+        words.append("--schedulers")
+    if arguments.no_schedulers:
+        words.append("--no-schedulers")
+    for name, value in _engine_settings(arguments).items():
+        words.append(f"--{name.replace('_', '-')}={value}")
+    return words
 
 
 def _backend(given: str) -> Any:
-    """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as
-    it is.
+    """Load the object that MODULE:NAME or FILE.py:NAME names.
+
+    Any other text is returned as it is.
     """
     where, _, name = given.rpartition(":")
     if given.endswith(".py"):
         raise BadInput(f"{given}: name the backend's class too, as in {given}:MyBackend")
     if not where or given.lstrip().startswith("{"):
         return given
-    import_module("kvpoll.harness.servers.cpu_stubs")  # the module may import SGLang
+    import_module("kvpoll.harness.servers.cpu_stubs")  # The module may import SGLang.
     found = run_file("backend", given)[0] if where.endswith(".py") else _module(where)
     if name not in found:
-        raise BadInput(
-            f"{where} has no {name!r}{nearest(name, [each for each in found if each[0] != '_'])}"
-        )
+        public = [defined for defined in found if not defined.startswith("_")]
+        raise BadInput(f"{where} has no {name!r}{nearest(name, public)}")
     return found[name]
 
 
@@ -228,11 +261,11 @@ class _Saver:
             )
             self.sightings.append(path)
             first = sighting.violations[0]
-            self._say(f"seen: {first.invariant} on {first.node}: {first.text}\n  saved as {path}")
+            self._print(f"seen: {first.invariant} on {first.node}: {first.text}\n  saved as {path}")
         for finding in report.findings[len(self.paths) :]:
             path = _save(finding, self._folder, self._arguments)
             self.paths.append(path)
-            self._say(
+            self._print(
                 f"\n{finding!r}\n  saved as {path}\n  bug report: {path.with_suffix('.md')}\n"
             )
         for finding, path in zip(report.findings, self.paths, strict=True):
@@ -242,35 +275,35 @@ class _Saver:
                 _write_report(finding, path, self._arguments)
                 more = ", ".join(name for name in variant.broken if name not in finding.broken)
                 remark = f", and it also breaks {more}" if more else ""
-                self._say(f"probably the same cause as {path.name}{remark}: {saved}")
+                self._print(f"probably the same cause as {path.name}{remark}: {saved}")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         if not self._arguments.json:
             self._screen.say(text)
 
 
-def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
-    api.driver_of(backend)
+def _search(api: ModuleType, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
+    from kvpoll.commands.fuzz_summary import progress_line
+    from kvpoll.fuzzing.findings.known import add_known
+
+    api.driver_of(backend)  # An unknown backend is reported before any folder is made.
     saver = _Saver(arguments, screen)
     budget_s = arguments.budget or BUDGET_S
-    add_known = import_module("kvpoll.fuzzing.findings.known").add_known
     if arguments.update_known:
         add_known(arguments.known, [])
     names = ("seed", "cases", "jobs", "known", "log", "corpus")
     options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.sweep or arguments.no_sweep:
         options["sweep"] = "only" if arguments.sweep else "skip"
-    limit = "" if arguments.cases or arguments.sweep else f" of {budget_s:,.0f}"
+    shown_budget_s = None if arguments.cases or arguments.sweep else budget_s
     printed_s = 0.0
-    with screen.status("importing the backend") as tell:
+    with screen.status("importing the backend") as show_status:
 
         def progress(report: Report) -> None:
             nonlocal printed_s
             saver.save_new(report)
-            line = f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}"
-            if report.sweep:
-                line += f"; {_sweep_counts(report)}"
-            tell(line)
+            line = progress_line(report, shown_budget_s)
+            show_status(line)
             if screen.err is None and report.elapsed_s >= printed_s + PROGRESS_S:
                 printed_s = report.elapsed_s
                 print(line, file=sys.stderr, flush=True)
@@ -294,7 +327,9 @@ def _conclude(
     screen: Screen,
 ) -> int:
     """Print the result of a search. Returns the exit status."""
-    reading_order = import_module("kvpoll.fuzzing.searching.grouping").reading_order
+    from kvpoll.commands.fuzz_summary import list_findings, show_summary
+    from kvpoll.fuzzing.searching.grouping import reading_order
+
     saved = list(zip(report.findings, saver.paths, strict=False))
     saved.sort(key=lambda pair: reading_order(pair[0]))
     if arguments.json:
@@ -311,146 +346,32 @@ def _conclude(
         }
         screen.json(vars(report) | converted)
     else:
-        _summarize(report, arguments, screen)
-        _list_findings(saved, screen)
+        show_summary(report, arguments, screen)
+        list_findings(saved, screen)
         if saved:
             _, worst = saved[0]
-            screen.say(shlex.join(["kvpoll", "fuzz", *_target(arguments), "--replay", str(worst)]))
-    return (
-        INTERRUPTED
-        if report.interrupted
-        else VIOLATED
-        if report.findings and not arguments.update_known
-        else HOLDS
-    )
-
-
-def _list_findings(saved: list[tuple[Finding, Path]], screen: Screen) -> None:
-    """Print the title and the report of each finding. They are in reading order."""
-    headline = import_module("kvpoll.fuzzing.findings.markdown").headline
-    for is_intended, group in itertools.groupby(saved, lambda pair: bool(pair[0].intended)):
-        screen.say("intended by the engine:" if is_intended else "findings, the worst first:")
-        for finding, path in group:
-            invariants = ", ".join(dict.fromkeys(cause.invariant for cause in finding.causes))
-            screen.say(f"  {headline(finding)} ({invariants})\n    {path.with_suffix('.md')}")
-
-
-def _show_coverage(report: Report, screen: Screen) -> None:
-    if report.untraced:
-        screen.say(f"no coverage was measured, because {report.untraced}")
-    if not report.branches:
-        return
-    left, (own, around) = sum(map(len, report.never_ran.values())), report.branches.values()
-    screen.say(
-        f"branches reached: {own:,} in the connector"
-        + f", {around:,} in the scheduler" * bool(around)
-    )
-    screen.say(
-        f"{left:,} of the connector's {plural(report.functions, 'function')} never "
-        f"ran{':' * bool(left)}"
-    )
-    for file, names in list(report.never_ran.items())[:FILES_SHOWN]:
-        screen.say(f"  {file}")
-        for owner, group in itertools.groupby(
-            names[:NAMES_SHOWN], lambda name: name.rpartition(".")[0]
-        ):
             screen.say(
-                "    "
-                f"{owner}{': ' * bool(owner)}{', '.join(name.rpartition('.')[2] for name in group)}"
+                shlex.join(["kvpoll", "fuzz", *_target_words(arguments), "--replay", str(worst)])
             )
-        left -= len(names[:NAMES_SHOWN])
-    if left:
-        screen.say(f"  and {left:,} more, which --json lists")
+    if report.interrupted:
+        return INTERRUPTED
+    return VIOLATED if report.findings and not arguments.update_known else HOLDS
 
 
-def _sweep_counts(report: Report) -> str:
-    played = sum(stage.played for stage in report.sweep)
-    return (
-        f"the sweep has played {played:,} of {sum(stage.cases for stage in report.sweep):,} cases"
-    )
-
-
-def _show_sweep(report: Report, screen: Screen) -> None:
-    """Print what the sweep has covered, which is what a search without findings has shown."""
-    if not report.sweep:
-        return
-    screen.say(f"{_sweep_counts(report)}:")
-    for stage in report.sweep:
-        screen.say(f"  {_describe_stage(stage)}")
-    if any(stage.played + stage.refused < stage.cases for stage in report.sweep):
-        screen.say("--sweep without --cases plays them all")
-
-
-def _describe_stage(stage: SweptStage) -> str:
-    if stage.covered == stage.cases:
-        extent = "complete"
-    elif stage.played or stage.refused:
-        extent = "in part"
-    else:
-        extent = "not reached"
-    counts = f"{stage.covered:,} of {stage.cases:,}"
-    if stage.refused:
-        counts += f"; {stage.refused:,} refused"
-    if stage.unfired:
-        counts += f"; in {stage.unfired:,} more, the fault never fired"
-    return f"{extent:<12} {stage.title} ({counts})"
-
-
-def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) -> None:
-    _show_coverage(report, screen)
-    _show_sweep(report, screen)
-    for reason, count in report.refused.items():
-        verb = (
-            "finish"
-            if reason.startswith(import_module("kvpoll.fuzzing.checks.gaps").LACKS)
-            else "start"
-        )
-        screen.say(
-            f"not tested, because {plural(count, 'deployment')} did not {verb}: {reason}", "yellow"
-        )
-    if report.shrinking_cpu_s:
-        screen.say(
-            f"CPU time: {report.exploring_cpu_s:,.0f} s for new cases, "
-            f"{report.shrinking_cpu_s:,.0f} s for shrinking"
-        )
-    tested = f"{report.tested}: " * bool(report.tested)
-    screen.say(
-        f"{tested}{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)",
-        "bold",
-    )
-    if report.unexamined:
-        left = plural(report.unexamined, "more violation")
-        screen.say(
-            f"there was no time to shrink {left} with these symptoms; they may have other causes",
-            "yellow",
-        )
-    if report.corpus:
-        screen.say(f"{arguments.corpus} has {plural(len(report.corpus), 'case')}")
-    if arguments.known:
-        added = f"; {plural(len(report.findings), 'finding')} added" * arguments.update_known
-        screen.say(f"{arguments.known} explains {plural(report.known, 'violation')}{added}")
-        for entry, count in sorted(report.matched.items(), key=lambda each: -each[1]):
-            screen.say(f"{count:6,}  {entry}")
-
-
-def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
+def _replay(api: ModuleType, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     folder = arguments.out and folder_to_write(Path(arguments.out))
     with screen.status(f"replaying {arguments.replay}"):
         finding = api.replay(
             backend, arguments.replay, real_time=arguments.real_time, log=arguments.log
         )
-    if unchecked := [
-        each for each in api.checked_in(Path(arguments.replay)) if each not in finding.invariants
-    ]:
-        remedy = (
-            "add --schedulers to run it as it was found"
-            if "S7" in unchecked
-            else "it was found with another backend"
-        )
-        print(
-            f"kvpoll: this run did not check {', '.join(unchecked)}, unlike the saved one; "
-            f"{remedy}",
-            file=sys.stderr,
+    checked_before = api.checked_in(Path(arguments.replay))
+    unchecked = [name for name in checked_before if name not in finding.invariants]
+    if unchecked:
+        remedy = "it was found with another backend"
+        if "S7" in unchecked:  # Only the real schedulers can break it.
+            remedy = "add --schedulers to run it as it was found"
+        screen.error(
+            f"this run did not check {', '.join(unchecked)}, unlike the saved one; {remedy}"
         )
     if finding.unfired and not finding.violations:
         screen.warn(f"faults that never fired: {', '.join(finding.unfired)}")
@@ -466,30 +387,24 @@ def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
     return VIOLATED if finding.violations else HOLDS
 
 
-def _counts(report: Report) -> str:
-    return (
-        f"{plural(len(report.findings), 'finding')} from {plural(report.cases, 'case')}, "
-        f"{plural(report.runs, 'run')}"
-    )
-
-
 def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path:
-    """Save a finding and its bug report in ``folder`` under an unused file name, and return its
-    path.
-    """
-    name, count = finding.name or "holds", 1
-    while (path := folder / f"{name}{f'-{count}' * (count > 1)}.jsonl").exists():
+    """Save a finding and its bug report under an unused name in ``folder``. Return its path."""
+    name = finding.name or "holds"
+    path = folder / f"{name}.jsonl"
+    count = 1
+    while path.exists():
         count += 1
-    finding.save(path, shlex.join(_target(arguments)))
+        path = folder / f"{name}-{count}.jsonl"
+    finding.save(path, shlex.join(_target_words(arguments)))
     if finding.violations:
         _write_report(finding, path, arguments)
     return path
 
 
 def _write_report(finding: Finding, path: Path, arguments: argparse.Namespace) -> None:
-    text = import_module("kvpoll.fuzzing.findings.markdown").report(
-        finding, shlex.join(_target(arguments))
-    )
+    from kvpoll.fuzzing.findings import markdown
+
+    text = markdown.report(finding, shlex.join(_target_words(arguments)))
     path.with_suffix(".md").write_text(text, encoding="utf-8")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
@@ -45,11 +46,15 @@ SEARCH_CHARACTERS_MAX = 200
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll list``."""
-    says = (
-        f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, with search words, "
-        "an error or log files"
+    parser.add_argument(
+        "sections",
+        nargs="*",
+        metavar="SECTION",
+        help=(
+            f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, with search words, "
+            "an error or log files"
+        ),
     )
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help=says)
     add_profile(
         parser,
         "reference",
@@ -65,13 +70,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Print the sections that were asked for."""
     is_races = arguments.sections[:1] == ["races"]
-    for name in () if is_races else arguments.sections:
-        if name == "races":
-            raise BadInput(
-                "`races` cannot follow another section; run `kvpoll list races [WORD ...]`"
-            )
-        if name not in SECTIONS:
-            raise BadInput(f"unknown section {name!r}{nearest(name, (*SECTIONS, 'races'))}")
+    if not is_races:
+        _check_sections(arguments.sections)
     protocol = load()
     profile = _profile(protocol, arguments)
     if is_races:
@@ -83,25 +83,33 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         return HOLDS
     for name, section in found.items():
         screen.say(name.upper(), "bold")
-        rows = [[_cell(value) for value in entry.values()] for entry in section]
-        if name == "defects":
-            rows = [[*row[:2], with_names(row[2]), *row[3:]] for row in rows]
+        rows = [[_cell(key, value) for key, value in entry.items()] for entry in section]
         screen.listing([HEADINGS.get(key, key) for key in section[0]], rows)
         screen.say()
     screen.say(shlex.join(["kvpoll", "list", *arguments.sections, "--profile", profile.name]))
     return HOLDS
 
 
+def _check_sections(names: list[str]) -> None:
+    for name in names:
+        if name == "races":
+            raise BadInput(
+                "`races` cannot follow another section; run `kvpoll list races [WORD ...]`"
+            )
+        if name not in SECTIONS:
+            raise BadInput(f"unknown section {name!r}{nearest(name, (*SECTIONS, 'races'))}")
+
+
 def _profile(protocol: Protocol, arguments: argparse.Namespace) -> Profile:
-    """The profile that the options select. Defects may come from files and hooks, which the
-    simulator loads.
+    """The profile that the options select.
+
+    Defects may come from files and hooks, which the simulator loads.
     """
-    label, changes, adapter = arguments.profile, arguments.changes, arguments.adapter or ""
-    if (
-        label in protocol.profiles
-        and not arguments.defects
-        and all("=" in change for change in changes)
-    ):
+    label = arguments.profile
+    changes = arguments.changes
+    adapter = arguments.adapter or ""
+    sets_only_values = all("=" in change for change in changes)
+    if label in protocol.profiles and sets_only_values and not arguments.defects:
         return protocol.sound(protocol.profile(labelled(label, changes), adapter))
     from kvpoll.sim.campaigns.plan import chosen_profile
 
@@ -209,8 +217,13 @@ def _show_total(found: int, known: int, words: list[str], profile: Profile, scre
         )
 
 
-def _cell(value: Any) -> str:
-    return ", ".join(value) if isinstance(value, list) else "-" if value is None else str(value)
+def _cell(column: str, value: object) -> str:
+    if value is None:
+        return "-"
+    if not isinstance(value, list):
+        return str(value)
+    text = ", ".join(value)
+    return with_names(text) if column == "breaks" else text
 
 
 def _scenarios(protocol: Protocol) -> list[dict[str, Any]]:
@@ -228,78 +241,102 @@ def _scenarios(protocol: Protocol) -> list[dict[str, Any]]:
         "production": "run --swarm",
         "pairing": "run",
     }
-    return [
-        {
-            "name": each.name,
-            "for": verb,
-            "race": each.race,
-            "title": each.title,
-            "profiles": [said.profile.name for said in each.expectations],
-        }
-        for kind, verb in subcommands.items()
-        for each in (load_scenario(find(name), protocol) for name in names_available(kind))
-    ]
+    rows = []
+    for folder, subcommand in subcommands.items():
+        for name in names_available(folder):
+            scenario = load_scenario(find(name), protocol)
+            rows.append(
+                {
+                    "name": scenario.name,
+                    "for": subcommand,
+                    "race": scenario.race,
+                    "title": scenario.title,
+                    "profiles": [expected.profile.name for expected in scenario.expectations],
+                }
+            )
+    return rows
 
 
 def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
-    """The rows of one section, each as column -> value. The profile's values are in a column named
-    after it.
+    """Return the rows of one section, each as column -> value.
+
+    The profile's own values are in a column that is named after it.
     """
-    own = profile.name
-    match section:
-        case "scenarios":
-            return _scenarios(protocol)
-        case "profiles":
-            return [
-                {
-                    "name": each.name,
-                    "title": each.title,
-                    "base": each.base or None,
-                    "without": list(each.without),
-                    "upstream": each.upstream or None,
-                }
-                for each in protocol.profiles.values()
-            ]
-        case "defects":
-            return [
-                {
-                    "name": each.name,
-                    own: "has it"
-                    if each.name in {known.name for known in profile.defects}
-                    else None,
-                    "breaks": list(each.breaks),
-                    "title": each.title,
-                    "source": each.source,
-                }
-                for each in protocol.defects.values()
-            ]
-        case "decisions":
-            return [
-                {"name": name, own: profile[name], "answers": list(each.answers), "asks": each.asks}
-                for name, each in protocol.decisions.items()
-            ]
-        case "numbers":
-            return [
-                {
-                    "name": name,
-                    own: profile[name],
-                    "says": each.says or None,
-                    "SGLang's variable": each.env or None,
-                }
-                for name, each in protocol.numbers.items()
-            ]
-        case "invariants":
-            return [
-                {
-                    "id": each.id,
-                    "name": each.name,
-                    "class": each.klass,
-                    "what must hold": each.sentence,
-                    "waits for": each.waits_for,
-                }
-                for each in INVARIANTS.values()
-            ]
-    return _events() if section == "events" else _faults()
+    builders: dict[str, Callable[[], list[dict[str, Any]]]] = {
+        "scenarios": lambda: _scenarios(protocol),
+        "profiles": lambda: _profiles(protocol),
+        "defects": lambda: _defects(protocol, profile),
+        "decisions": lambda: _decisions(protocol, profile),
+        "numbers": lambda: _numbers(protocol, profile),
+        "invariants": _invariants,
+        "faults": _faults,
+        "events": _events,
+    }
+    return builders[section]()
+
+
+def _profiles(protocol: Protocol) -> list[dict[str, Any]]:
+    return [
+        {
+            "name": profile.name,
+            "title": profile.title,
+            "base": profile.base or None,
+            "without": list(profile.without),
+            "upstream": profile.upstream or None,
+        }
+        for profile in protocol.profiles.values()
+    ]
+
+
+def _defects(protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
+    present = {defect.name for defect in profile.defects}
+    return [
+        {
+            "name": defect.name,
+            profile.name: "has it" if defect.name in present else None,
+            "breaks": list(defect.breaks),
+            "title": defect.title,
+            "source": defect.source,
+        }
+        for defect in protocol.defects.values()
+    ]
+
+
+def _decisions(protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
+    return [
+        {
+            "name": name,
+            profile.name: profile[name],
+            "answers": list(decision.answers),
+            "asks": decision.asks,
+        }
+        for name, decision in protocol.decisions.items()
+    ]
+
+
+def _numbers(protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
+    return [
+        {
+            "name": name,
+            profile.name: profile[name],
+            "says": number.says or None,
+            "SGLang's variable": number.env or None,
+        }
+        for name, number in protocol.numbers.items()
+    ]
+
+
+def _invariants() -> list[dict[str, Any]]:
+    return [
+        {
+            "id": invariant.id,
+            "name": invariant.name,
+            "class": invariant.klass,
+            "what must hold": invariant.sentence,
+            "waits for": invariant.waits_for,
+        }
+        for invariant in INVARIANTS.values()
+    ]
 
 
 def _events() -> list[dict[str, Any]]:
@@ -312,17 +349,15 @@ def _events() -> list[dict[str, Any]]:
 def _faults() -> list[dict[str, Any]]:
     from kvpoll.sim.inputs.faults import TOOLS, table
 
+    def tool_title(tool: str, alias: object) -> str:
+        return f"fuzz (also as {alias})" if tool == "fuzz" and alias else TOOLS[tool]
+
     return [
         {
             "kind": kind.name,
             "what it does": kind.says,
             "parameters": [f"{name}={value}" for name, value in kind.parameters.items()],
-            "tools": [
-                f"fuzz (also as {kind.fuzz['alias']})"
-                if each == "fuzz" and "alias" in kind.fuzz
-                else TOOLS[each]
-                for each in kind.tools
-            ],
+            "tools": [tool_title(tool, kind.fuzz.get("alias")) for tool in kind.tools],
         }
         for kind in table().values()
     ]

@@ -1,6 +1,4 @@
-"""``kvpoll list races`` for log files or a pasted error: prints the first error, its causes and
-candidate races.
-"""
+"""``kvpoll list races`` for logs or a pasted error: the first error, its causes, and candidates."""
 
 from __future__ import annotations
 
@@ -32,12 +30,13 @@ LOG_LINE: Final = re.compile(
 
 def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
     """Read the words as log files and folders, or else as a pasted message. Raises BadInput."""
-    found, names = Diagnosis(), [word for word in words if _is_file(word)]
+    diagnosis = Diagnosis()
+    names = [word for word in words if _is_file(word)]
     if others := [word for word in words if word not in names]:
-        found.paste(" ".join(words))
+        diagnosis.paste(" ".join(words))
         # Among other words, "-", "/" and "." are punctuation, and "/health" is a route.
         existing = [word for word in names if exists(word) and word.strip("-/.")]
-        if not found.is_empty:
+        if not diagnosis.is_empty:
             names = existing
         elif existing or LOG_NAME.fullmatch(words[0]):
             names = [word for word in names if word.strip("/")]
@@ -46,24 +45,30 @@ def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
                 "quote the words together"
             )
         else:
-            return found
+            return diagnosis
     for name in names:
-        (_read_folder if exists(name) and Path(name).is_dir() else _read)(found, name, screen)
-    return found
+        if exists(name) and Path(name).is_dir():
+            _read_folder(diagnosis, name, screen)
+        else:
+            _read(diagnosis, name, screen)
+    return diagnosis
 
 
-def is_description(text: str, found: Diagnosis) -> bool:
-    """Whether a text is in a person's own words. A log that shares words with a race proves
-    nothing.
+def is_description(text: str, diagnosis: Diagnosis) -> bool:
+    """Whether a text is in a person's own words.
+
+    A log that shares words with a race proves nothing.
     """
-    if found.files or LOG_LINE.search(text):
+    if diagnosis.files or LOG_LINE.search(text):
         return False
     # A set-up fault explains the words. A mere warning does not, wherever it stands in them.
-    errors = [group for group in found.groups.values() if not group.is_hint]
+    errors = [group for group in diagnosis.groups.values() if not group.is_hint]
     if any(group.message.cause for group in errors):
         return False
     messages = [group.example for group in errors]
-    messages += [seen.error.text for seen in found.first_errors() if seen.error.form in REAL]
+    messages += [
+        sighting.error.text for sighting in diagnosis.first_errors() if sighting.error.form in REAL
+    ]
     return not text.strip().startswith(tuple(messages))
 
 
@@ -78,13 +83,14 @@ def _is_file(word: str) -> bool:
     return exists(word) or FILE_NAME.fullmatch(word) is not None
 
 
-def _read_folder(found: Diagnosis, name: str, screen: Screen) -> None:
-    """Read the logs in a folder. One that cannot be read does not cost the others. Raises BadInput
-    if there is none.
+def _read_folder(diagnosis: Diagnosis, name: str, screen: Screen) -> None:
+    """Read the logs in a folder.
+
+    One that cannot be read does not cost the others. Raises BadInput if there is none.
     """
-    files = sorted(each for each in Path(name).rglob("*") if each.is_file())
-    logs = [each for each in files if not is_binary(each)]
-    if not logs and found.is_empty:
+    files = sorted(path for path in Path(name).rglob("*") if path.is_file())
+    logs = [path for path in files if not is_binary(path)]
+    if not logs and diagnosis.is_empty:
         raise BadInput(f"{name}: the folder has no text or gzip file; name one with logs")
     if len(logs) < len(files):
         screen.warn(
@@ -93,128 +99,148 @@ def _read_folder(found: Diagnosis, name: str, screen: Screen) -> None:
         )
     for path in logs:
         try:
-            _read(found, str(path), screen)
+            _read(diagnosis, str(path), screen)
         except BadInput as error:
             screen.warn(str(error))
 
 
-def _read(found: Diagnosis, name: str, screen: Screen) -> None:
-    if any(each.name == name for each in found.files):
+def _read(diagnosis: Diagnosis, name: str, screen: Screen) -> None:
+    if any(file.name == name for file in diagnosis.files):
         return
-    size = (
-        f" of {Path(name).stat().st_size / 1e6:,.0f}"
-        if _is_file(name) and Path(name).is_file()
-        else ""
-    )
-    with screen.status(f"reading {name}", in_logs=True) as tell:
-        found.read(name, lambda nbytes: tell(f"reading {name}: {nbytes / 1e6:,.0f}{size} MB"))
-    if found.files[-1].is_truncated:
+    size = ""
+    if _is_file(name) and Path(name).is_file():
+        size = f" of {Path(name).stat().st_size / 1e6:,.0f}"
+    with screen.status(f"reading {name}", in_logs=True) as show_status:
+        diagnosis.read(
+            name, lambda nbytes: show_status(f"reading {name}: {nbytes / 1e6:,.0f}{size} MB")
+        )
+    if diagnosis.files[-1].is_truncated:
         screen.warn(
             f"{name}: the gzip data is damaged or ends early; "
-            f"only {found.files[-1].lines:,} lines were read"
+            f"only {diagnosis.files[-1].lines:,} lines were read"
         )
 
 
-def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
+def as_json(diagnosis: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
     """The files, the groups of errors, and the candidates in order."""
     return {
         "files": [
-            {"name": each.name, "lines": each.lines, "truncated": each.is_truncated}
-            for each in found.files
+            {"name": file.name, "lines": file.lines, "truncated": file.is_truncated}
+            for file in diagnosis.files
         ],
-        "first_errors": [*map(_error_as_json, found.first_errors())],
-        "preceding_warnings": [*map(_error_as_json, found.preceding_warnings())],
-        "later_errors": [*map(_error_as_json, found.later_errors())],
-        "following_errors": [*map(_error_as_json, found.following_errors())],
-        "survived_errors": [*map(_error_as_json, found.survived_errors())],
+        "first_errors": [*map(_error_as_json, diagnosis.first_errors())],
+        "preceding_warnings": [*map(_error_as_json, diagnosis.preceding_warnings())],
+        "later_errors": [*map(_error_as_json, diagnosis.later_errors())],
+        "following_errors": [*map(_error_as_json, diagnosis.following_errors())],
+        "survived_errors": [*map(_error_as_json, diagnosis.survived_errors())],
         "errors": [
-            {key: getattr(each.message, key) for key in ("name", "engine", "means", "look_at")}
-            | {"count": each.count, "example": each.example, "place": each.place or None}
-            | {key: getattr(each.message.cause, key, None) for key in ("kind", "remedy")}
-            | {"consequence": found.is_consequence(each), "hint": each.is_hint}
-            for each in found.known()
+            _group_as_json(group, diagnosis.is_consequence(group)) for group in diagnosis.known()
         ],
-        "races": [
-            each.race.as_json()
-            | {"evidence": each.evidence, "missing": each.missing, "score": round(each.score, 3)}
-            for each in found.candidates(races)
-        ],
+        "races": [*map(_candidate_as_json, diagnosis.candidates(races))],
     }
 
 
-def _error_as_json(seen: Sighting) -> dict[str, Any]:
-    names = [name for name in seen.names if not seen.log.figures.had_room.get(name)]
-    return seen.error._asdict() | {"place": seen.place or None, "known_as": names}
+def _group_as_json(group: Group, is_consequence: bool) -> dict[str, Any]:
+    message = group.message
+    return {
+        "name": message.name,
+        "engine": message.engine,
+        "means": message.means,
+        "look_at": message.look_at,
+        "count": group.count,
+        "example": group.example,
+        "place": group.place or None,
+        "kind": message.cause.kind if message.cause else None,
+        "remedy": message.cause.remedy if message.cause else None,
+        "consequence": is_consequence,
+        "hint": group.is_hint,
+    }
 
 
-def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
-    """Print the first error of each log, the known errors, their consequences, and
-    the candidates.
-    """
-    read = plural(sum(each.lines for each in found.files), "line") if found.files else "this text"
-    firsts, groups = found.first_errors(), found.known()
-    is_warning = any(each.error.form == "warning" for each in firsts)
-    _show_errors(
-        ("First warning" if is_warning else "First error") + " of each log" * (len(firsts) > 1),
-        firsts,
-        screen,
-    )
-    _show_errors("Library warnings before the failure", found.preceding_warnings(), screen)
-    consequences = [each for each in groups if found.is_consequence(each)]
-    for group in groups[: len(groups) - len(consequences)]:
+def _candidate_as_json(candidate: Candidate) -> dict[str, Any]:
+    return candidate.race.as_json() | {
+        "evidence": candidate.evidence,
+        "missing": candidate.missing,
+        "score": round(candidate.score, 3),
+    }
+
+
+def _error_as_json(sighting: Sighting) -> dict[str, Any]:
+    names = [name for name in sighting.names if not sighting.log.figures.had_room.get(name)]
+    return sighting.error._asdict() | {"place": sighting.place or None, "known_as": names}
+
+
+def show(diagnosis: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
+    """Print each log's first error, the known errors, their consequences, and the candidates."""
+    lines = sum(file.lines for file in diagnosis.files)
+    extent = plural(lines, "line") if diagnosis.files else "this text"
+    firsts = diagnosis.first_errors()
+    groups = diagnosis.known()
+    consequences = [group for group in groups if diagnosis.is_consequence(group)]
+    leads = [group for group in groups if not diagnosis.is_consequence(group)]
+
+    _show_errors(_title_of_firsts(firsts), firsts, screen)
+    _show_errors("Library warnings before the failure", diagnosis.preceding_warnings(), screen)
+    for group in groups[: len(leads)]:  # The consequences come last.
         _show_group(group, screen)
-    _show_errors("Later errors", found.later_errors(), screen)
-    _show_consequences(consequences, found.following_errors(), screen)
-    _show_errors("Probably harmless, since the server went on", found.survived_errors(), screen)
+    _show_errors("Later errors", diagnosis.later_errors(), screen)
+    _show_consequences(consequences, diagnosis.following_errors(), screen)
+    _show_errors("Probably harmless, since the server went on", diagnosis.survived_errors(), screen)
+
     if not firsts and not groups:
-        screen.say(f"No known transfer error, crash or fatal exception in {read}.")
+        screen.say(f"No known transfer error, crash or fatal exception in {extent}.")
         screen.say("Races that return wrong tokens usually log nothing: kvpoll list races S5")
-        return
-    candidates = found.candidates(races)
-    if not candidates:
-        leads = [each for each in groups if each not in consequences]
-        if advice := _next_step(firsts, leads, read):
+    elif candidates := diagnosis.candidates(races):
+        _show_candidates(candidates, screen)
+    else:
+        if advice := _next_step(firsts, leads, extent):
             screen.wrap(advice)
-        screen.say("No known race matches: none of these errors is specific to one.")
-        for name in (
-            each.message.name
-            for each in groups
-            if each.message.is_specific and each not in consequences
-        ):
-            if any(name in race.logs for race in races):
-                screen.wrap(
-                    f"Unrelated bugs log {name}. To see the known ones: kvpoll list races {name}"
-                )
-        return
+        _show_no_match(leads, races, screen)
+
+
+def _title_of_firsts(firsts: list[Sighting]) -> str:
+    is_warning = any(first.error.form == "warning" for first in firsts)
+    title = "First warning" if is_warning else "First error"
+    return f"{title} of each log" if len(firsts) > 1 else title
+
+
+def _show_no_match(leads: list[Group], races: Sequence[Race], screen: Screen) -> None:
+    screen.say("No known race matches: none of these errors is specific to one.")
+    for group in leads:
+        name = group.message.name
+        if group.message.is_specific and any(name in race.logs for race in races):
+            screen.wrap(
+                f"Unrelated bugs log {name}. To see the known ones: kvpoll list races {name}"
+            )
+
+
+def _show_candidates(candidates: Sequence[Candidate], screen: Screen) -> None:
     screen.wrap(
         "Candidates among the known races, best match first. Other bugs can log the same messages."
     )
-    for place, each in enumerate(candidates[:SHOWN], 1):
-        _show_candidate(place, each, screen)
-    if others := [each.race.name for each in candidates[SHOWN:]]:
+    for place, candidate in enumerate(candidates[:SHOWN], 1):
+        _show_candidate(place, candidate, screen)
+    if others := [candidate.race.name for candidate in candidates[SHOWN:]]:
         screen.say()
         screen.wrap(f"Further candidates (kvpoll list races NAME): {', '.join(others)}", 0, 4)
 
 
-def _next_step(firsts: list[Sighting], leads: list[Group], read: str) -> str:
+def _next_step(firsts: list[Sighting], leads: list[Group], extent: str) -> str:
     """What to do if no cause is named. leads: the groups that are not consequences."""
-    if any(each.message.cause and (firsts or not each.is_hint) for each in leads):
+    if any(lead.message.cause and (firsts or not lead.is_hint) for lead in leads):
         return ""
-    if (
-        firsts
-        and firsts[0].error.form in REAL
-        and not any(each.message.is_symptom for each in leads)
-    ):
+    has_symptom = any(lead.message.is_symptom for lead in leads)
+    if firsts and firsts[0].error.form in REAL and not has_symptom:
         if not firsts[0].names:
             return (
                 "The first error is no known set-up fault. Search the engine's issues for its text."
             )
         if firsts[0].error.form in DEADLY:
             return ""
-    if not firsts and all(each.message.is_normal or each.is_hint for each in leads):
+    if not firsts and all(lead.message.is_normal or lead.is_hint for lead in leads):
         return ""
     return (
-        f"No known set-up fault in {read} explains this. Add the other side's log and the "
+        f"No known set-up fault in {extent} explains this. Add the other side's log and the "
         "router's if they are missing, from their start and with standard error. If a log just "
         "ends, look for a kill in `dmesg` or `kubectl describe pod`. If no request has ever "
         "worked, check the path with `kvpoll doctor --hosts`; if only some fail, "
@@ -226,17 +252,17 @@ def _show_errors(title: str, errors: list[Sighting], screen: Screen) -> None:
     if not errors:
         return
     screen.say(title, "bold")
-    for each in errors[: 2 * SHOWN]:
-        screen.wrap(_quoted(each), 4, 6)
-        if each.error.frame:
-            screen.wrap(f"raised at {each.error.frame}", 6, 6, "dim")
+    for sighting in errors[: 2 * SHOWN]:
+        screen.wrap(_quoted(sighting), 4, 6)
+        if sighting.error.frame:
+            screen.wrap(f"raised at {sighting.error.frame}", 6, 6, "dim")
     if left := errors[2 * SHOWN :]:
         screen.say(f"    and {len(left)} more; see --json")
     screen.say()
 
 
-def _quoted(seen: Sighting) -> str:
-    return ": ".join(filter(None, (seen.place, seen.log.container, seen.error.text)))
+def _quoted(sighting: Sighting) -> str:
+    return ": ".join(filter(None, (sighting.place, sighting.log.container, sighting.error.text)))
 
 
 def _show_consequences(groups: list[Group], errors: list[Sighting], screen: Screen) -> None:
@@ -245,17 +271,14 @@ def _show_consequences(groups: list[Group], errors: list[Sighting], screen: Scre
     screen.say("Probably consequences", "bold")
     for group in groups:
         message = group.message
-        otherwise = f". If not, look at {message.look_at}." * (
-            message.is_symptom or message.is_error
-        )
-        screen.wrap(
-            f"{message.name}{_occurrences(group)}"
-            + (f": {group.example}" if message.cause else otherwise),
-            4,
-            6,
-        )
-    for each in errors[:SHOWN]:
-        screen.wrap(_quoted(each), 4, 6)
+        line = f"{message.name}{_occurrences(group)}"
+        if message.cause:
+            line += f": {group.example}"
+        elif message.is_symptom or message.is_error:
+            line += f". If not, look at {message.look_at}."
+        screen.wrap(line, 4, 6)
+    for sighting in errors[:SHOWN]:
+        screen.wrap(_quoted(sighting), 4, 6)
     screen.say()
 
 
@@ -264,31 +287,29 @@ def _occurrences(group: Group) -> str:
 
 
 def _show_group(group: Group, screen: Screen) -> None:
-    message, cause = group.message, group.message.cause
-    title = (
-        ""
-        if cause is None
-        else "Possible cause: "
-        if cause.is_symptom or cause.is_general
-        else "Likely cause: "
-    )
-    title = "Warning that may be related: " if group.is_hint else title
-    screen.wrap(
-        f"{title}{message.name} "
-        f"({KINDS[cause.kind] if cause else message.engine}){_occurrences(group)}",
-        0,
-        4,
-        "bold",
-    )
+    message = group.message
+    cause = message.cause
+    origin = KINDS[cause.kind] if cause else message.engine
+    heading = f"{_certainty(group)}{message.name} ({origin}){_occurrences(group)}"
+    screen.wrap(heading, 0, 4, "bold")
     screen.wrap(f"> {group.example}", 4, 6, "dim")
-    advice = (
-        [f"Check: {cause.check}.", f"Remedy: {cause.remedy}."]
-        if cause
-        else [f"Look at {message.look_at}."]
-    )
-    for line in (message.means, *advice):
-        screen.wrap(line, 4, 4)
+    screen.wrap(message.means, 4, 4)
+    if cause:
+        screen.wrap(f"Check: {cause.check}.", 4, 4)
+        screen.wrap(f"Remedy: {cause.remedy}.", 4, 4)
+    else:
+        screen.wrap(f"Look at {message.look_at}.", 4, 4)
     screen.say()
+
+
+def _certainty(group: Group) -> str:
+    """Return the words before a group's name, which say how likely it is the cause."""
+    cause = group.message.cause
+    if group.is_hint:
+        return "Warning that may be related: "
+    if cause is None:
+        return ""
+    return "Possible cause: " if cause.is_symptom or cause.is_general else "Likely cause: "
 
 
 def _show_candidate(place: int, candidate: Candidate, screen: Screen) -> None:

@@ -21,13 +21,14 @@ from kvpoll.commands import run
 from kvpoll.commands.options import open_to_write
 from kvpoll.commands.real import real_run_of
 from kvpoll.commands.screen import Screen
+from kvpoll.commands.verdict import most_frequent_first
 from kvpoll.harness.cluster.channel import pages_by_state
 from kvpoll.harness.cluster.launcher import Launcher, Member
 from kvpoll.harness.cluster_metrics import ClusterMetrics
 from kvpoll.harness.supervised import Supervised
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.outcomes.results import as_object, by_count
+from kvpoll.sim.outcomes.results import as_object
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.node_name import NodeName
@@ -107,7 +108,7 @@ class Watched(Supervised):
     def summary(self) -> str:
         """Phase and requests, in one line."""
         router = self.launcher.router
-        causes = ", ".join(f"{cause} {count:,}" for cause, count in by_count(router.causes).items())
+        causes = most_frequent_first(router.causes)
         phase = "load stopped" if self.is_ending else self.phase
         line = (
             f"{phase}; {router.admitted:,} requests: {router.succeeded:,} ok, "

@@ -21,13 +21,11 @@ NEEDS: Final = {
     "backend": ("seeds", "requires --seeds N"),
     "store": ("seeds", "requires --seeds N"),
 }
-"""The options that are valid only together with another."""
+"""Option -> the option without which it is invalid, and the end of the error message."""
 
 
 class Paragraphs(argparse.HelpFormatter):
-    """A help formatter that keeps paragraphs apart, and indented lines (example commands) in one
-    piece.
-    """
+    """A help formatter that keeps paragraphs apart, and does not wrap indented example commands."""
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
         return "\n".join(
@@ -60,8 +58,8 @@ class _Store(argparse.Action):
 class Parser(argparse.ArgumentParser):
     """A parser that raises BadInput with the nearest valid name instead of exiting.
 
-    notes: a subcommand's own epilog, without the examples and exit statuses that are added to it.
-    overridden: a warning for each value that a repeated option has replaced.
+    * notes: a subcommand's own epilog, without the examples and exit statuses that are added to it.
+    * overridden: a warning for each value that a repeated option has replaced.
     """
 
     notes = ""
@@ -78,26 +76,35 @@ class Parser(argparse.ArgumentParser):
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is not None and value not in action.choices:
-            what = "".join(action.option_strings[:1]) or action.dest
+            what = action.option_strings[0] if action.option_strings else action.dest
             names = [str(choice) for choice in action.choices]
             raise BadInput(f"unknown {what} {value!r}{nearest(value, names)}")
 
 
 def add_defects(parser: argparse.ArgumentParser) -> None:
     """--defect NAME"""
-    says = "add a defect to the profile: a name from `kvpoll list defects`, or a file (repeatable)"
     parser.add_argument(
-        "--defect", metavar="NAME", action="append", default=[], dest="defects", help=says
+        "--defect",
+        metavar="NAME",
+        action="append",
+        default=[],
+        dest="defects",
+        help=(
+            "add a defect to the profile: a name from `kvpoll list defects`, or a file (repeatable)"
+        ),
     )
 
 
 def add_adapter(parser: argparse.ArgumentParser) -> None:
     """--adapter NAME"""
-    says = (
-        "use the settings of this engine adapter: its attempt numbers, dispatch order, "
-        "transport and timeouts"
+    parser.add_argument(
+        "--adapter",
+        choices=tuple(ADAPTERS),
+        help=(
+            "use the settings of this engine adapter: its attempt numbers, dispatch order, "
+            "transport and timeouts"
+        ),
     )
-    parser.add_argument("--adapter", choices=tuple(ADAPTERS), help=says)
 
 
 def add_changes(parser: argparse.ArgumentParser) -> None:
@@ -119,29 +126,38 @@ def add_changes(parser: argparse.ArgumentParser) -> None:
 
 def add_checks(parser: argparse.ArgumentParser) -> None:
     """--check FILE.py:NAME, --hooks FILE.py:NAME"""
-    says = (
-        "also check your own invariant NAME, or all of the file's; "
-        "this runs the Python file (repeatable)"
-    )
     parser.add_argument(
-        "--check", metavar="FILE.py[:NAME]", action="append", default=[], dest="checks", help=says
+        "--check",
+        metavar="FILE.py[:NAME]",
+        action="append",
+        default=[],
+        dest="checks",
+        help=(
+            "also check your own invariant NAME, or all of the file's; "
+            "this runs the Python file (repeatable)"
+        ),
     )
     add_hooks(parser, "simulate with your own bug: the class of hooks NAME, or all of the file's")
 
 
 def add_require_checked(parser: argparse.ArgumentParser) -> None:
     """--require-checked"""
-    says = (
-        "exit with status 1 if there is nothing to check, a fault never fires, a search is "
-        "incomplete, or an invariant from --check is never called (default: warn)"
+    parser.add_argument(
+        "--require-checked",
+        action="store_true",
+        help=(
+            "exit with status 1 if there is nothing to check, a fault never fires, a search is "
+            "incomplete, or an invariant from --check is never called (default: warn)"
+        ),
     )
-    parser.add_argument("--require-checked", action="store_true", help=says)
 
 
-def add_hooks(parser: argparse.ArgumentParser, says: str) -> None:
+def add_hooks(parser: argparse.ArgumentParser, help_text: str) -> None:
     """--hooks FILE.py:NAME"""
-    says += "; this runs the Python file (repeatable)"
-    parser.add_argument("--hooks", metavar="FILE.py[:NAME]", action="append", default=[], help=says)
+    help_text += "; this runs the Python file (repeatable)"
+    parser.add_argument(
+        "--hooks", metavar="FILE.py[:NAME]", action="append", default=[], help=help_text
+    )
 
 
 PROFILE_HELP: Final = (
@@ -149,9 +165,9 @@ PROFILE_HELP: Final = (
 )
 
 
-def add_profile(parser: argparse.ArgumentParser, default: str | None, says: str) -> None:
+def add_profile(parser: argparse.ArgumentParser, default: str | None, help_text: str) -> None:
     """--profile NAME"""
-    parser.add_argument("--profile", metavar="NAME", default=default, help=says)
+    parser.add_argument("--profile", metavar="NAME", default=default, help=help_text)
 
 
 def add_seed(parser: argparse.ArgumentParser) -> None:
@@ -161,9 +177,9 @@ def add_seed(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_verbose(parser: argparse.ArgumentParser, says: str) -> None:
+def add_verbose(parser: argparse.ArgumentParser, help_text: str) -> None:
     """-v, --verbose"""
-    parser.add_argument("-v", "--verbose", action="store_true", help=says)
+    parser.add_argument("-v", "--verbose", action="store_true", help=help_text)
 
 
 def add_real(parser: argparse.ArgumentParser) -> None:
@@ -172,8 +188,12 @@ def add_real(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--real", action="store_true", help="run on real processes, sockets and memory"
     )
-    speed = "with --real: clock speedup over wall time (default: the scenario's, or 20)"
-    group.add_argument("--speed", metavar="X", type=lasting, help=speed)
+    group.add_argument(
+        "--speed",
+        metavar="X",
+        type=lasting,
+        help="with --real: clock speedup over wall time (default: the scenario's, or 20)",
+    )
     group.add_argument(
         "--transport",
         choices=("shm", "tcp"),
@@ -184,41 +204,55 @@ def add_real(parser: argparse.ArgumentParser) -> None:
 def add_engine(parser: argparse.ArgumentParser) -> None:
     """--engine NAME, --connector NAME"""
     group = parser.add_argument_group("real engines")
-    says = "run on a prefill and a decode server of this engine, on this machine's CPU"
-    group.add_argument("--engine", choices=("vllm", "sglang"), help=says)
-    says = "with --engine: KV connector; kvpoll (default), nixl, or mooncake (SGLang only)"
-    group.add_argument("--connector", metavar="NAME", help=says)
+    group.add_argument(
+        "--engine",
+        choices=("vllm", "sglang"),
+        help="run on a prefill and a decode server of this engine, on this machine's CPU",
+    )
+    group.add_argument(
+        "--connector",
+        metavar="NAME",
+        help="with --engine: KV connector; kvpoll (default), nixl, or mooncake (SGLang only)",
+    )
 
 
-def check_company(arguments: argparse.Namespace) -> None:
+def check_dependent_options(arguments: argparse.Namespace) -> None:
     """Raise BadInput if an option is given without the one that it needs."""
-    for option, (needed, told) in NEEDS.items():
+    for option, (needed, problem) in NEEDS.items():
         if getattr(arguments, option, None) is not None and not getattr(arguments, needed):
-            raise BadInput(f"--{option} {told}")
+            raise BadInput(f"--{option} {problem}")
 
 
 def repeated(arguments: argparse.Namespace, *names: str) -> list[str]:
-    """The arguments that repeat these options. Defaults are left out, except for profile
-    and seed.
+    """Return the words that repeat these options on a command line.
+
+    Defaults are left out, except for the scenario, the profile and the seed.
     """
     words: list[str] = []
-    for action in (
-        action for name in names for action in arguments.parser._actions if action.dest == name
-    ):
-        given = getattr(arguments, action.dest)
-        is_usual = given == action.default and action.dest not in ("profile", "seed", "scenario")
-        for value in (
-            [] if is_usual or given is None else given if isinstance(given, list) else [given]
-        ):
-            words += action.option_strings[-1:]
-            words += (
-                [] if value is True else [f"{value:g}" if isinstance(value, float) else str(value)]
-            )
+    for name in names:
+        for action in arguments.parser._actions:
+            if action.dest == name:
+                words += _words_of(action, getattr(arguments, name))
+    return words
+
+
+def _words_of(action: argparse.Action, given: object) -> list[str]:
+    is_always_shown = action.dest in ("profile", "seed", "scenario")
+    if given is None or (given == action.default and not is_always_shown):
+        return []
+    flag = list(action.option_strings[-1:])  # A positional argument has none.
+    words: list[str] = []
+    for value in given if isinstance(given, list) else [given]:
+        words += flag
+        if isinstance(value, float):
+            words.append(f"{value:g}")
+        elif value is not True:
+            words.append(str(value))
     return words
 
 
 def _number(
-    kind: type[int] | type[float], says: str, fits: Callable[[float], bool]
+    kind: type[int] | type[float], valid: str, fits: Callable[[float], bool]
 ) -> Callable[[str], Any]:
     """An argparse type for a number, whose error states the valid range."""
 
@@ -227,7 +261,7 @@ def _number(
             number = kind(text)
             if fits(number):
                 return number
-        raise argparse.ArgumentTypeError(f"must be {says}, got {text!r}")
+        raise argparse.ArgumentTypeError(f"must be {valid}, got {text!r}")
 
     return read
 
@@ -237,27 +271,26 @@ counted = _number(int, "1 or more", lambda number: number >= 1)
 lasting = _number(float, "a number above 0", lambda number: 0 < number < float("inf"))
 
 
+def unwritable(path: Path, error: OSError, instead: str = "path") -> BadInput:
+    """Return the error for a file or folder that cannot be written."""
+    return BadInput(f"{path}: cannot be written: {error.strerror}; choose another {instead}")
+
+
 def open_to_write(path: Path) -> IO[str]:
-    """A text file for writing, its folder made if need be. Raises BadInput."""
+    """Open a text file for writing, and create its folder if need be. Raises BadInput."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        # a file name in the text may be undecodable
+        # A file name in the text may be undecodable.
         return path.open("w", encoding="utf-8", errors="replace")
     except OSError as error:
-        raise BadInput(
-            f"{path}: cannot be written: {error.strerror}; choose another path"
-        ) from None
+        raise unwritable(path, error) from None
 
 
 def folder_to_write(path: Path) -> Path:
-    """A folder for files that are written later, made if need be. Raises BadInput now, and not
-    after the work.
-    """
+    """Create and test a folder for later files, so that BadInput comes before the work."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
-        raise BadInput(
-            f"{path}: cannot be written: {error.strerror}; choose another path"
-        ) from None
+        raise unwritable(path, error) from None
     return path

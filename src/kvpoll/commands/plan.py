@@ -10,25 +10,18 @@ from kvpoll.sim.campaigns.plan import Plan, Prepared
 
 
 def plan_of(arguments: argparse.Namespace) -> Plan:
-    """The plan that the options describe; they are named like its fields."""
-    return Plan(
-        **{
-            field.name: vars(arguments)[field.name]
-            for field in fields(Plan)
-            if field.name in arguments
-        }
-    )
+    """Return the plan that the options describe. They are named like its fields."""
+    names = [field.name for field in fields(Plan) if field.name in arguments]
+    return Plan(**{name: getattr(arguments, name) for name in names})
 
 
 def doubts(prepared: Prepared) -> list[str]:
-    """Return the warnings to print before a run: half of a known bug, or a doubtful unit
-    of time.
-    """
-    found = prepared.decision_warnings()
-    played = prepared.played
-    if played is not None and played.is_unit_doubtful:
-        found.append(f"{played.path}: {played.unit_note}")
-    return found
+    """Return the warnings to print before a run: half of a known bug, or a doubtful time unit."""
+    warnings = prepared.decision_warnings()
+    workload = prepared.played
+    if workload is not None and workload.is_unit_doubtful:
+        warnings.append(f"{workload.path}: {workload.unit_note}")
+    return warnings
 
 
 __getattr__ = forward(__name__)

@@ -51,7 +51,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         "w", encoding="utf-8", prefix="first-run-", suffix=".jsonl"
     ) as file:
         with screen.progress("running", " simulated s") as progress:
-            if prepare(plan_of(given)).run(given.seed, trace=file, progress=progress)().interrupted:
+            first_run = prepare(plan_of(given)).run(given.seed, trace=file, progress=progress)
+            if first_run().interrupted:
                 raise KeyboardInterrupt
         file.flush()
         return _compare(given, file.name, arguments, screen)
@@ -64,59 +65,68 @@ def _compare(
     run = prepare(plan_of(given)).run(given.seed)
     with screen.progress("replaying", " simulated s") as run.progress:
         outcome, number, difference = replay(run, Path(name))
-    old, new = difference or (None, None)
-    found = None if difference is None else {"number": number, "recorded": old, "repeated": new}
     if outcome.interrupted:
         screen.say("interrupted")
         return INTERRUPTED
+    status = HOLDS if difference is None else VIOLATED
     if arguments.json:
-        told = {
-            "identical": found is None,
-            "difference": found,
-            "digest": outcome.digest,
-            "repeat": outcome.line,
-        }
-        screen.json(told)
-    elif found is None:
+        described = None
+        if difference is not None:
+            described = {"number": number, "recorded": difference[0], "repeated": difference[1]}
+        screen.json(
+            {
+                "identical": difference is None,
+                "difference": described,
+                "digest": outcome.digest,
+                "repeat": outcome.line,
+            }
+        )
+        return status
+    if difference is None:
         screen.say(f"identical: {number:,} lines, digest {outcome.digest}", "green")
     else:
         screen.say(f"{name}:{number}: differs", "red")
-        screen.say(f"  recorded: {_shown(old)}")
-        screen.say(f"  repeated: {_shown(new)}")
-        if number == 1 and old and new:  # a changed header explains why the rest differs
-            was, now = json.loads(old), json.loads(new)
-            changed = [
-                name
-                for name in sorted({*was, *now} - {"stall_s"})
-                if was.get(name) != now.get(name)
-            ]
-            screen.say(
-                "  since the recording: "
-                f"{'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}"
-            )
-    if not arguments.json:
-        screen.command(outcome.line, "to see the run's verdict")
-    return HOLDS if found is None else VIOLATED
+        _show_difference(number, *difference, screen)
+    screen.command(outcome.line, "to see the run's verdict")
+    return status
 
 
-def _shown(line: str | None) -> str:
+def _show_difference(
+    number: int, recorded: str | None, repeated: str | None, screen: Screen
+) -> None:
+    screen.say(f"  recorded: {_shortened(recorded)}")
+    screen.say(f"  repeated: {_shortened(repeated)}")
+    if number != 1 or not recorded or not repeated:
+        return
+    # A changed header explains why the rest differs.
+    old = json.loads(recorded)
+    new = json.loads(repeated)
+    keys = sorted((old.keys() | new.keys()) - {"stall_s"})
+    changes = [MEANINGS.get(key, f"{key} differs") for key in keys if old.get(key) != new.get(key)]
+    screen.say(f"  since the recording: {'; '.join(changes)}")
+
+
+def _shortened(line: str | None) -> str:
     line = "(end of trace)" if line is None else line.rstrip("\n")
     return line if len(line) <= SHOWN else line[:SHOWN] + " ..."
 
 
 def parse_recorded(line: str, trace: str, allowed: argparse.Namespace) -> argparse.Namespace:
-    """The options in the header of a trace. A trace is data, so it runs only Python files that the
-    user names too.
+    """The options in the header of a trace.
+
+    A trace is data, so it runs only Python files that the user names too.
     """
     given = parse_line(line, f"{trace}:1")
     for name, option, what in (("checks", "--check", "invariants"), ("hooks", "--hooks", "hooks")):
-        if sorted(getattr(given, name)) != sorted(getattr(allowed, name)):
-            wanted = shlex.join(word for file in getattr(given, name) for word in (option, file))
-            fix = f"if you trust that code, pass {wanted}" if wanted else f"leave out {option}"
-            raise BadInput(
-                f"{trace}:1: the run was recorded with {'' if wanted else 'no '}{what} of its "
-                f"own; {fix}"
-            )
+        files = getattr(given, name)
+        if sorted(files) == sorted(getattr(allowed, name)):
+            continue
+        if not files:
+            problem = f"the run was recorded with no {what} of its own"
+            raise BadInput(f"{trace}:1: {problem}; leave out {option}")
+        flags = shlex.join(word for file in files for word in (option, file))
+        problem = f"the run was recorded with {what} of its own"
+        raise BadInput(f"{trace}:1: {problem}; if you trust that code, pass {flags}")
     return given
 
 

@@ -1,6 +1,4 @@
-"""``kvpoll reproduce``: run each known race under every profile for which its scenario has an
-expectation.
-"""
+"""``kvpoll reproduce``: runs known races under each profile that their scenarios expect."""
 
 from __future__ import annotations
 
@@ -8,7 +6,6 @@ import argparse
 import re
 import shlex
 from collections.abc import Sequence
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +15,7 @@ from kvpoll.commands.options import (
     add_real,
     add_seed,
     add_verbose,
-    check_company,
+    check_dependent_options,
     open_to_write,
     repeated,
 )
@@ -34,10 +31,12 @@ from kvpoll.commands.screen import (
 )
 from kvpoll.commands.verdict import show_reason, show_violations
 from kvpoll.moved import forward
+from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.races import Row, choose, race_names
 from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.outcomes.results import as_object, in_order
 from kvpoll.sim.outcomes.symptoms import with_names
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -66,8 +65,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the races, print the results, and return the exit status."""
-    check_company(arguments)
-    rows, line = play(arguments, screen), _line(arguments)
+    check_dependent_options(arguments)
+    rows = play(arguments, screen)
+    line = _repeat_command(arguments)
     if arguments.json:
         screen.json({"rows": [as_row(row) for row in rows], "repeat": line})
     else:
@@ -92,63 +92,65 @@ def status(rows: Sequence[Row]) -> int:
 
 def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
     """Run the selected scenarios in sequence. After Ctrl-C, the last row is the interrupted run."""
-    runs = []
-    if arguments.all and arguments.names:
-        raise BadInput("--all cannot be combined with scenario names; leave out one or the other")
-    names = race_names(load()) if arguments.all else arguments.names
-    for prepared in choose(names, arguments.profile, getattr(arguments, "hooks", ())):
-        try:
-            runs.append((prepared, run_of(prepared, arguments)))
-        except BadInput:
-            if arguments.names:  # some of the known races cannot be staged on real processes
-                raise
+    runs = _select(arguments)
+    hook_files = getattr(arguments, "hooks", ())
+    loaded = {hook.__name__ for file in hook_files for hook in load_hooks(file)}
     used = {name for prepared, _ in runs for name in prepared.profile.hooks}
-    loaded = {
-        each.__name__ for file in getattr(arguments, "hooks", ()) for each in load_hooks(file)
-    }
-    screen.warn(
-        *(
-            f"{name} does not run, because no expected defect lists it"
-            for name in sorted(loaded - used)
-        )
-    )
+    for name in sorted(loaded - used):
+        screen.warn(f"{name} does not run, because no expected defect lists it")
+
     rows: list[Row] = []
     with screen.progress("reproducing") as advance:
         for number, (prepared, run) in enumerate(runs):
             advance(number, len(runs))
-            assert prepared.expectation is not None
-            simulated = (
-                sorted(prepared.run(arguments.seed)().violations) if arguments.real else None
-            )
-            scenario, folder = prepared.scenario, getattr(arguments, "trace_dir", None)
-            name = re.sub(r"[^\w.+=-]+", "-", f"{scenario.name}-{prepared.profile.name}")
-            with (
-                nullcontext()
-                if folder is None
-                else open_to_write(Path(folder, f"{name}.jsonl")) as run.trace
-            ):
-                outcome = run()
-            screen.warn(*prepared.hook_warnings(outcome.uncalled))
-            rows.append(
-                Row(
-                    scenario.race or scenario.name,
-                    prepared.expectation,
-                    outcome,
-                    simulated,
-                    scenario.title,
-                )
-            )
-            if outcome.interrupted:
+            row = _play_one(prepared, run, arguments)
+            screen.warn(*prepared.hook_warnings(row.outcome.uncalled))
+            rows.append(row)
+            if row.outcome.interrupted:
                 break
     return rows
+
+
+def _select(arguments: argparse.Namespace) -> list[tuple[Prepared, Run]]:
+    if arguments.all and arguments.names:
+        raise BadInput("--all cannot be combined with scenario names; leave out one or the other")
+    names = race_names(load()) if arguments.all else arguments.names
+    runs = []
+    for prepared in choose(names, arguments.profile, getattr(arguments, "hooks", ())):
+        try:
+            runs.append((prepared, run_of(prepared, arguments)))
+        except BadInput:
+            # Real processes cannot run every known race. That is an error only if it was named.
+            if arguments.names:
+                raise
+    return runs
+
+
+def _play_one(prepared: Prepared, run: Run, arguments: argparse.Namespace) -> Row:
+    assert prepared.expectation is not None
+    scenario = prepared.scenario
+    simulated = None
+    if arguments.real:
+        simulation = prepared.run(arguments.seed)
+        simulated = sorted(simulation().violations)
+    folder = getattr(arguments, "trace_dir", None)
+    if folder is None:
+        outcome = run()
+    else:
+        stem = re.sub(r"[^\w.+=-]+", "-", f"{scenario.name}-{prepared.profile.name}")
+        with open_to_write(Path(folder, f"{stem}.jsonl")) as run.trace:
+            outcome = run()
+    race = scenario.race or scenario.name
+    return Row(race, prepared.expectation, outcome, simulated, scenario.title)
 
 
 # ------------------------------------------------------------------------------------- what to show
 
 
 def show(rows: Sequence[Row], screen: Screen, verbose: bool = True) -> None:
-    """Print each race in words, then whatever was not as expected. ``verbose`` adds the table and
-    all violations.
+    """Print each race in words, then whatever was not as expected.
+
+    ``verbose`` adds the table and all violations.
     """
     if verbose:
         show_table(rows, screen)
@@ -167,32 +169,17 @@ def by_scenario(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 
 def headline(row: Row) -> list[str]:
-    """The broken invariants to lead with: those that the race is about, or all of them if none of
-    those broke.
-    """
+    """Return the broken invariants that the race is about, or else all that broke."""
     shown, following = in_order(row.outcome, row.said)
     return shown or following
 
 
 def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
-    """Print what went wrong in one scenario under each profile, taken from the violations of those
-    runs.
-    """
+    """Print what went wrong in one scenario under each profile."""
     screen.wrap(f"{rows[0].race}: {rows[0].title}", 0, 2, "bold")
-    for row in (row for row in rows if not row.outcome.holds):
-        outcome = row.outcome
-        screen.wrap(f"{outcome.verdict} under {row.said.profile.name}", 2, 4, "red")
-        if verbose:
-            show_violations(outcome.violations, outcome.counts, screen, 4)
-        else:
-            names = headline(row)
-            for name in names:
-                show_reason(
-                    name, outcome, screen, pulls=row.said.profile["transfer"] == "pull", indent=4
-                )
-            if more := len(outcome.violations) - len(names):
-                screen.wrap(f"- {plural(more, 'other invariant')} also broke; see --verbose", 4, 6)
-        screen.say(f"    {outcome.line}")
+    for row in rows:
+        if not row.outcome.holds:
+            _show_broken_run(row, verbose, screen)
     if holding := [row.said.profile.name for row in rows if row.outcome.holds]:
         screen.wrap(f"holds under {', '.join(holding)}", 2, 4, "green")
     for row in rows:
@@ -202,6 +189,21 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
             )
             screen.wrap(f"in the simulator, {row.said.profile.name} {simulated}", 2, 4)
     screen.say()
+
+
+def _show_broken_run(row: Row, verbose: bool, screen: Screen) -> None:
+    outcome = row.outcome
+    profile = row.said.profile
+    screen.wrap(f"{outcome.verdict} under {profile.name}", 2, 4, "red")
+    if verbose:
+        show_violations(outcome.violations, outcome.counts, screen, 4)
+    else:
+        names = headline(row)
+        for name in names:
+            show_reason(name, outcome, screen, pulls=profile["transfer"] == "pull", indent=4)
+        if more := len(outcome.violations) - len(names):
+            screen.wrap(f"- {plural(more, 'other invariant')} also broke; see --verbose", 4, 6)
+    screen.say(f"    {outcome.line}")
 
 
 def show_table(rows: Sequence[Row], screen: Screen) -> None:
@@ -235,16 +237,15 @@ def _cells(row: Row) -> dict[str, str]:
     """The table cells of one run, by column heading."""
     outcome = row.outcome
     shown, following = in_order(outcome, row.said)
-    names = " ".join(shown) + (f" (+{' '.join(following)})" if following else "")
-    return {
-        "race": row.race,
-        "profile": row.said.profile.name,
-        **({} if row.simulated is None else {"simulated": " ".join(row.simulated) or "holds"}),
+    names = [*shown, f"(+{' '.join(following)})"] if following else shown
+    first_t = min((violated.t for violated in outcome.violations.values()), default=None)
+    cells = {"race": row.race, "profile": row.said.profile.name}
+    if row.simulated is not None:
+        cells["simulated"] = " ".join(row.simulated) or "holds"
+    return cells | {
         "verdict": outcome.verdict,
-        "invariants": names.strip() or "-",
-        "first at": seconds(
-            min((violated.t for violated in outcome.violations.values()), default=None)
-        ),
+        "invariants": " ".join(names) or "-",
+        "first at": seconds(first_t),
         "expected": "NO" if row.deviations else "yes",
         "command": outcome.line,
     }
@@ -261,7 +262,7 @@ def as_row(row: Row) -> dict[str, Any]:
     }
 
 
-def _line(arguments: argparse.Namespace) -> str:
+def _repeat_command(arguments: argparse.Namespace) -> str:
     given = repeated(
         arguments, "names", "all", "profile", "hooks", "real", "speed", "transport", "seed"
     )

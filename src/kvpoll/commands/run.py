@@ -1,15 +1,12 @@
-"""``kvpoll run``: one scenario, one seed or many; by default ten minutes of traffic with every
-fault.
-"""
+"""``kvpoll run``: one scenario with one seed or many. By default, ten minutes with every fault."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
 import shlex
-from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Final
 
 from kvpoll import sim
 from kvpoll.commands import seeds
@@ -23,7 +20,7 @@ from kvpoll.commands.options import (
     add_require_checked,
     add_seed,
     add_verbose,
-    check_company,
+    check_dependent_options,
     counted,
     lasting,
     open_to_write,
@@ -34,11 +31,11 @@ from kvpoll.commands.screen import (
     INCONCLUSIVE,
     INTERRUPTED,
     VIOLATED,
-    Advance,
     Screen,
     plural,
 )
 from kvpoll.commands.verdict import (
+    most_frequent_first,
     report_untested,
     show_answers,
     show_checked,
@@ -53,7 +50,7 @@ from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.outcomes.doubts import untested_in_run
 from kvpoll.sim.outcomes.results import by_count, by_time, deviations, in_order
 from kvpoll.sim.outcomes.symptoms import with_names
-from kvpoll.sim.simulator.run import Outcome
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.source import BadInput
 
 LISTED: Final = 3
@@ -73,6 +70,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--record", metavar="FILE", help="write the trace as JSON lines (one seed only)"
     )
+    _add_seeds_options(parser)
+    add_real(parser)
+    add_engine(parser)
+
+
+def _add_seeds_options(parser: argparse.ArgumentParser) -> None:
     many = parser.add_argument_group("many seeds")
     many.add_argument(
         "--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed"
@@ -86,13 +89,14 @@ def add(parser: argparse.ArgumentParser) -> None:
     many.add_argument(
         "--store", metavar="FILE", help="save finished seeds in this file and resume from it"
     )
-    says = (
-        "where seeds run: local processes (default), "
-        "or the Ray cluster in RAY_ADDRESS or on this machine"
+    many.add_argument(
+        "--backend",
+        choices=("local", "ray"),
+        help=(
+            "where seeds run: local processes (default), "
+            "or the Ray cluster in RAY_ADDRESS or on this machine"
+        ),
     )
-    many.add_argument("--backend", choices=("local", "ray"), help=says)
-    add_real(parser)
-    add_engine(parser)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -108,40 +112,55 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_changes(parser)
     add_checks(parser)
     add_seed(parser)
-    says = (
-        "take the requests from this workload file (Mooncake, Azure, BurstGPT, ...; CSV or JSON, "
-        "may be gzipped)"
+    parser.add_argument(
+        "--trace",
+        metavar="FILE",
+        help=(
+            "take the requests from this workload file "
+            "(Mooncake, Azure, BurstGPT, ...; CSV or JSON, may be gzipped)"
+        ),
     )
-    parser.add_argument("--trace", metavar="FILE", help=says)
-    says = (
-        "names of the workload file's fields for time, prompt length and output length (default: "
-        "detected)"
+    parser.add_argument(
+        "--trace-fields",
+        metavar="TIME,INPUT,OUTPUT",
+        help=(
+            "names of the workload file's fields for time, prompt length and output length "
+            "(default: detected)"
+        ),
     )
-    parser.add_argument("--trace-fields", metavar="TIME,INPUT,OUTPUT", help=says)
-    says = "unit of the times in the workload file (default: detected)"
-    parser.add_argument("--time-unit", choices=tuple(TIME_UNITS), help=says)
+    parser.add_argument(
+        "--time-unit",
+        choices=tuple(TIME_UNITS),
+        help="unit of the times in the workload file (default: detected)",
+    )
     parser.add_argument(
         "--minutes",
         metavar="N",
         type=lasting,
         help=f"minutes of traffic and faults (default: the scenario's; 10 for {MAIN})",
     )
-    says = (
-        f"all: one random fault of each kind that a seed can draw (default for {MAIN}); "
-        "scenario: the file's own (default otherwise); none"
-    )
     faults = parser.add_mutually_exclusive_group()
-    faults.add_argument("--faults", choices=FAULT_MODES, help=says)
-    says = "let the seed choose the kinds, number and strength of faults"
-    faults.add_argument("--swarm", action="store_const", dest="faults", const=SWARM, help=says)
+    faults.add_argument(
+        "--faults",
+        choices=FAULT_MODES,
+        help=(
+            f"all: one random fault of each kind that a seed can draw (default for {MAIN}); "
+            "scenario: the file's own (default otherwise); none"
+        ),
+    )
+    faults.add_argument(
+        "--swarm",
+        action="store_const",
+        dest="faults",
+        const=SWARM,
+        help="let the seed choose the kinds, number and strength of faults",
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run one seed (simulated, on real processes or on an engine), or many seeds with one line of
-    output each.
-    """
+    """Run one seed (simulated, on real processes or on an engine), or many seeds."""
     plan = plan_of(arguments)
-    check_company(arguments)
+    check_dependent_options(arguments)
     if arguments.seeds is not None:
         if arguments.record is not None or arguments.real or arguments.engine:
             raise BadInput("--seeds cannot be combined with --record, --real or --engine")
@@ -166,14 +185,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         show(prepared, outcome, record, screen, verbose=arguments.verbose)
     untested = untested_in_run(prepared, outcome, "real" if arguments.real else "run")
     untested += prepared.hook_warnings(outcome.uncalled)
-    idle_status = report_untested(untested, screen, is_error=arguments.require_checked)
-    return max(status(outcome), idle_status)
+    untested_status = report_untested(untested, screen, is_error=arguments.require_checked)
+    return max(status(outcome), untested_status)
 
 
-def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
-    """The run that the options ask for, simulated or staged. Raises BadInput where it cannot be
-    staged.
-    """
+def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Run:
+    """Return the run that the options ask for. Raises BadInput if real processes cannot run it."""
     if not arguments.real:
         return prepared.run(arguments.seed)
     from kvpoll.commands.real import real_run_of
@@ -181,26 +198,14 @@ def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
     return real_run_of(prepared, arguments)
 
 
-def play(run: Any, record: Path | None, screen: Screen) -> Outcome:
-    """Run one seed, with progress on a terminal. A trace is readable even when the run was
-    interrupted.
-    """
-    with _recording(f"{run.scenario.name}, seed {run.seed}", record, screen) as (
-        run.trace,
-        run.progress,
-    ):
-        outcome: Outcome = run()
-        return outcome
-
-
-@contextlib.contextmanager
-def _recording(
-    label: str, record: Path | None, screen: Screen
-) -> Iterator[tuple[IO[str] | None, Advance]]:
-    """The open trace file, if one is wanted, and the progress callback of one run."""
+def play(run: Run, record: Path | None, screen: Screen) -> Outcome:
+    """Run one seed, with progress on a terminal. Its trace is readable even after Ctrl-C."""
     with contextlib.ExitStack() as stack:
-        file = None if record is None else stack.enter_context(open_to_write(record))
-        yield file, stack.enter_context(screen.progress(label, " simulated s"))
+        if record is not None:
+            run.trace = stack.enter_context(open_to_write(record))
+        label = f"{run.scenario.name}, seed {run.seed}"
+        run.progress = stack.enter_context(screen.progress(label, " simulated s"))
+        return run()
 
 
 def status(outcome: Outcome) -> int:
@@ -214,13 +219,14 @@ def status(outcome: Outcome) -> int:
 def show(
     prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen, verbose: bool = True
 ) -> None:
-    """Print the report of one run, ending with the command that repeats it. record: the path of its
-    trace.
+    """Print the report of one run, ending with the command that repeats it.
+
+    record: the path of its trace.
     """
     scenario = prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
-    lasts = f"{scenario.timing.hostile_s:g} s of requests and faults"
-    screen.say(f"{prepared.says}, seed {outcome.seed}, {lasts}")
+    duration = f"{scenario.timing.hostile_s:g} s of requests and faults"
+    screen.say(f"{prepared.says}, seed {outcome.seed}, {duration}")
     if prepared.played is not None:
         screen.prose(str(prepared.played))
     if prepared.plan.fault_mode == SWARM:
@@ -273,9 +279,9 @@ def _summarize_faults(outcome: Outcome, screen: Screen) -> None:
         return
     for fault in by_time(outcome.faults):
         what = f"{fault.kind.name.replace('_', ' ')} on {fault.target}"
-        lasts = f", for {_duration(fault, outcome)}" if 0 < fault.for_s < FOR_EVER_S else ""
+        duration = f", for {_duration(fault, outcome)}" if 0 < fault.for_s < FOR_EVER_S else ""
         effect = "; it never took effect" if fault.id in outcome.unfired else ""
-        screen.wrap(f"fault: {what} {_beginning(fault)}{lasts}{effect}", 0, 2)
+        screen.wrap(f"fault: {what} {_beginning(fault)}{duration}{effect}", 0, 2)
 
 
 def _duration(fault: Fault, outcome: Outcome) -> str:
@@ -295,7 +301,9 @@ def _beginning(fault: Fault) -> str:
             fields = ", ".join(
                 f"{name} {value}" for name, value in trigger.items() if name != "event"
             )
-            event = f"{trigger['event']} occurs" + (f" with {fields}" if fields else "")
+            event = f"{trigger['event']} occurs"
+            if fields:
+                event += f" with {fields}"
     return f"{fault.at_s:g} s after {event}" if fault.at_s else f"when {event}"
 
 
@@ -327,13 +335,13 @@ def _fault_cells(fault: Fault, outcome: Outcome) -> list[str]:
             f"{name}={value}" for name, value in fault.trigger.items() if name != "event"
         )
         at = f"{fault.trigger['event']} {pattern} + {at}"
-    lasts = "to the end" if fault.for_s >= FOR_EVER_S else _duration(fault, outcome)
+    duration = "to the end" if fault.for_s >= FOR_EVER_S else _duration(fault, outcome)
     given = " ".join(f"{name}={value}" for name, value in fault.parameters.items())
     return [
         fault.kind.name,
         fault.target,
         at,
-        lasts,
+        duration,
         given,
         "no" if fault.id in outcome.unfired else "yes",
     ]
@@ -357,7 +365,8 @@ def _show_requests(outcome: Outcome, screen: Screen) -> None:
 
 
 def _show_speed(outcome: Outcome, screen: Screen) -> None:
-    per_s, ratio = outcome.events / outcome.wall_s, outcome.simulated_s / outcome.wall_s
+    per_s = outcome.events / outcome.wall_s
+    ratio = outcome.simulated_s / outcome.wall_s
     screen.say(f"{outcome.events:,} events in {outcome.wall_s:.2f} s: {per_s:,.0f} events/s")
     screen.say(f"{outcome.simulated_s:,.0f} simulated s: {ratio:,.0f}x real time")
 
@@ -369,10 +378,7 @@ def _show_marks(outcome: Outcome, screen: Screen) -> None:
         if not mark.startswith(("fault:", "hook:"))
     }
     if marks:
-        screen.prose(
-            "notable events: "
-            + ", ".join(f"{mark} {count:,}" for mark, count in by_count(marks).items())
-        )
+        screen.prose(f"notable events: {most_frequent_first(marks)}")
     screen.say()
 
 
@@ -382,7 +388,8 @@ def _show_reasons(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
     known = prepared.protocol.invariants
     central, others = in_order(outcome, expected)
     unexpected = [name for name in others if expected is None or not expected.allows(name)]
-    described = (central + unexpected or others)[:LISTED]
+    described = ((central + unexpected) or others)[:LISTED]
+    # The user's own invariants are always described.
     described += [name for name in others if known[name].origin and name not in described]
     for name in described:
         show_reason(name, outcome, screen, pulls=prepared.pulls, known=known)
@@ -391,7 +398,7 @@ def _show_reasons(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
 
 
 def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
-    said = prepared.expectation
+    expectation = prepared.expectation
     if outcome.interrupted:
         screen.say(
             f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial",
@@ -413,11 +420,9 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbo
             f"inconclusive: the machine fell behind, and then the time bounds of {missed} were "
             "missed; repeat with a lower --speed"
         )
-    elif said is not None and not outcome.interrupted:
-        surprises = deviations(outcome, said)
-        told = (
-            f"NOT as expected: {'; '.join(surprises)}"
-            if surprises
-            else f"exactly as {outcome.scenario} expects"
-        )
-        screen.prose(with_names(told) if surprises else told)
+    elif expectation is not None and not outcome.interrupted:
+        surprises = deviations(outcome, expectation)
+        if surprises:
+            screen.prose(with_names(f"NOT as expected: {'; '.join(surprises)}"))
+        else:
+            screen.prose(f"exactly as {outcome.scenario} expects")

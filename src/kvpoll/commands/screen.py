@@ -1,8 +1,7 @@
-"""Terminal output: tables and sentences on standard output, progress on standard error. Scripts see
-the exit status.
+"""Prints tables and sentences on standard output, and progress on standard error.
 
-On a terminal rich draws, where it is installed; anywhere else the same tables are plain columns,
-without progress.
+On a terminal rich draws them, if it is installed. Anywhere else the same tables are plain columns,
+and there is no progress.
 """
 
 from __future__ import annotations
@@ -15,17 +14,25 @@ import textwrap
 import time
 from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
-from typing import Any, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from kvpoll.moved import forward
 
-HOLDS, VIOLATED, BAD_INPUT, DEFECT = 0, 1, 2, 3
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.table import Table
+
+HOLDS: Final = 0
+VIOLATED: Final = 1
+BAD_INPUT: Final = 2
+DEFECT: Final = 3
 """The exit statuses. DEFECT is an internal error of kvpoll."""
 INCONCLUSIVE: Final = 4
 """The exit status of a real run that missed only time bounds, on a machine that fell behind."""
 INTERRUPTED: Final = 130
-"""The exit status after Ctrl-C (128 + SIGINT). ``cli.main`` has its own copy, for use before this
-module is loaded.
+"""The exit status after Ctrl-C (128 + SIGINT).
+
+``cli.main`` has its own copy, for use before this module is loaded.
 """
 
 Advance = Callable[[float, float], None]
@@ -40,12 +47,14 @@ STYLES = {"holds": "green", "breaks": "red", "yes": "green", "no": "yellow", "NO
 
 
 class Screen:
-    """Standard output and standard error of one command. out, err: rich's consoles on a terminal,
-    else None.
+    """Standard output and standard error of one command.
+
+    out, err: rich's consoles on a terminal, else None.
     """
 
     def __init__(self) -> None:
-        self.out, self.err = _console(sys.stdout), _console(sys.stderr)
+        self.out = _console(sys.stdout)
+        self.err = _console(sys.stderr)
         self.drawing = False
 
     def say(self, text: str = "", style: str | None = None) -> None:
@@ -53,13 +62,14 @@ class Screen:
         if self.out is None:
             print(text, flush=True)
             return
-        # a spinner is moved down only by what its own console prints
-        console = self.err if self.drawing else self.out
+        # A spinner moves down only for what its own console prints.
+        console = self.err if self.drawing and self.err is not None else self.out
         console.print(text, style=style or "", soft_wrap=True)
 
     def wrap(self, text: str, indent: int = 0, hanging: int = 0, style: str | None = None) -> None:
-        """Print text wrapped to WIDTH or a narrower terminal. ``hanging`` is the indent of all
-        lines but the first.
+        """Print text wrapped to WIDTH or a narrower terminal.
+
+        ``hanging`` is the indent of all lines but the first.
         """
         width = WIDTH if self.out is None else min(WIDTH, self.out.width)
         wrapper = textwrap.TextWrapper(width, " " * indent, " " * hanging, break_long_words=False)
@@ -68,7 +78,10 @@ class Screen:
 
     def prose(self, text: str) -> None:
         """Print text that may be wrapped at words on a terminal."""
-        print(text) if self.out is None else self.out.print(text)
+        if self.out is None:
+            print(text)
+        else:
+            self.out.print(text)
 
     def warn(self, *texts: str) -> None:
         """Print warnings on standard error."""
@@ -79,6 +92,13 @@ class Screen:
         """Print errors on standard error."""
         for text in texts:
             print(f"kvpoll: {text}", file=sys.stderr, flush=True)
+
+    def conclude(self, failure: str, success: str) -> None:
+        """Print what has failed, in red. If that is "", print ``success`` in green."""
+        if failure:
+            self.say(f"failed: {failure}", "red")
+        else:
+            self.say(success, "green")
 
     def command(self, line: str, purpose: str = "to repeat") -> None:
         """Print the closing command. It has a line to itself, because scripts run the last line."""
@@ -96,33 +116,29 @@ class Screen:
         right: Sequence[str] = (),
         line: str | None = None,
     ) -> None:
-        """Print a table. right: the right-aligned columns. line: a column whose cells must not be
-        wrapped.
+        """Print a table.
 
-        If the terminal is too narrow, the cells of ``line`` are listed below the table instead, in
-        the same order.
+        * right: the columns that are aligned to the right.
+        * line: a column of commands, which must not be wrapped. If the terminal is too narrow, its
+          cells are listed below the table instead, in the same order.
         """
         widths = [max(len(row[place]) for row in [columns, *rows]) for place in range(len(columns))]
         if self.out is None:
             for row in [columns, *rows]:
-                cells = zip(row, widths, columns, strict=True)
-                print(
-                    GAP.join(
-                        f"{cell:{'>' if name in right else '<'}{width}}"
-                        for cell, width, name in cells
-                    ).rstrip()
-                )
+                cells = [
+                    cell.rjust(width) if name in right else cell.ljust(width)
+                    for cell, width, name in zip(row, widths, columns, strict=True)
+                ]
+                print(GAP.join(cells).rstrip())
             return
-        below = (
-            line
-            if line is not None and sum(widths) + len(GAP) * (len(widths) - 1) > self.out.width
-            else None
-        )
-        self.out.print(_drawn(columns, rows, (*right, line), below))
-        if below is not None:
-            self.say(f"{below}, row by row:", "bold")
-            for row in rows:
-                self.say(f"  {row[columns.index(below)]}")
+        fits = sum(widths) + len(GAP) * (len(widths) - 1) <= self.out.width
+        if line is None or fits:
+            self.out.print(_rich_table(columns, rows, right, line))
+            return
+        self.out.print(_rich_table(columns, rows, right, line, hides_line=True))
+        self.say(f"{line}, row by row:", "bold")
+        for row in rows:
+            self.say(f"  {row[columns.index(line)]}")
 
     def listing(self, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print a table whose first column names its rows.
@@ -140,25 +156,25 @@ class Screen:
 
     @contextlib.contextmanager
     def status(self, label: str, in_logs: bool = False) -> Iterator[Callable[[str], None]]:
-        """Show a spinner with a label on a terminal's standard error. Yields the function that
-        changes the label.
+        """Show a spinner with a label on a terminal's standard error.
+
+        Yields the function that changes the label.
 
         in_logs: without a terminal, print the label every few seconds.
         """
-        told_s = time.monotonic()
+        logged_s = time.monotonic()
 
-        def tell(text: str) -> None:
-            nonlocal told_s
-            if in_logs and time.monotonic() > told_s + 3.0:
-                told_s = time.monotonic()
+        def log(text: str) -> None:
+            nonlocal logged_s
+            if in_logs and time.monotonic() > logged_s + 3.0:
+                logged_s = time.monotonic()
                 print(text, file=sys.stderr, flush=True)
 
         if self.err is None:
-            yield tell
+            yield log
             return
-        with self.err.status(
-            label, spinner="line" if self.err.options.ascii_only else "dots"
-        ) as spinner:
+        spinner_name = "line" if self.err.options.ascii_only else "dots"
+        with self.err.status(label, spinner=spinner_name) as spinner:
             self.drawing = True
             try:
                 yield spinner.update
@@ -167,16 +183,17 @@ class Screen:
 
     @contextlib.contextmanager
     def progress(self, label: str, unit: str = "") -> Iterator[Advance]:
-        """Show a progress bar on a terminal's standard error. Yields the function that
-        advances it.
+        """Show a progress bar on a terminal's standard error.
+
+        Yields the function that advances it.
         """
-        with self.status(label) as tell:
-            yield lambda done, whole: tell(
+        with self.status(label) as set_label:
+            yield lambda done, whole: set_label(
                 f"{label}: {min(done, whole):,.0f} of {whole:,.0f}{unit}"
             )
 
 
-def _console(stream: TextIO) -> Any:
+def _console(stream: TextIO) -> Console | None:
     """A rich console for a terminal; None for a pipe or a file, or if rich is missing."""
     if not (stream.isatty() or os.environ.get("FORCE_COLOR")) or find_spec("rich") is None:
         return None
@@ -185,42 +202,39 @@ def _console(stream: TextIO) -> Any:
     return Console(file=stream, highlight=False, markup=False, emoji=False)
 
 
-def _drawn(
+def _rich_table(
     columns: Sequence[str],
     rows: Sequence[Sequence[str]],
-    whole: Sequence[str | None],
-    left_out: str | None,
-) -> Any:
-    """rich's table. whole: columns that are never broken; the last of them is text, the others are
-    numbers.
-    """
+    right: Sequence[str],
+    line: str | None,
+    hides_line: bool = False,
+) -> Table:
+    """Build the table of ``Screen.table``. The columns ``right`` and ``line`` are never wrapped."""
     from rich.table import Table
     from rich.text import Text
 
     table = Table(box=None, header_style="bold", pad_edge=False)
-    shown = [name != left_out for name in columns]
-    for name in (name for name in columns if name != left_out):
+    shown = [place for place, name in enumerate(columns) if not (hides_line and name == line)]
+    for place in shown:
+        name = columns[place]
+        is_number = name in right
         table.add_column(
-            name, justify="right" if name in whole[:-1] else "left", no_wrap=name in whole
+            name, justify="right" if is_number else "left", no_wrap=is_number or name == line
         )
     for row in rows:
-        table.add_row(
-            *(
-                Text(cell, STYLES.get(cell, ""))
-                for cell, is_shown in zip(row, shown, strict=True)
-                if is_shown
-            )
-        )
+        table.add_row(*(Text(row[place], STYLES.get(row[place], "")) for place in shown))
     return table
 
 
 def seconds(value: float | None) -> str:
     """Format a time in seconds, or "-" for None."""
-    return "-" if value is None else f"{value:,.3f} s" if value < 10 else f"{value:,.1f} s"
+    if value is None:
+        return "-"
+    return f"{value:,.3f} s" if value < 10 else f"{value:,.1f} s"
 
 
 def plural(number: int, noun: str) -> str:
-    """ "1 seed", "2 seeds"."""
+    """Format a count with its noun, as in "1 seed" or "2 seeds"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 

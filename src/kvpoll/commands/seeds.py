@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Generator
 from contextlib import closing
 
 from kvpoll.commands.plan import doubts
@@ -31,26 +32,13 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     if prepared.played is not None and not arguments.json:
         screen.prose(str(prepared.played))
     identity = prepared.identity
-    records, sections, add = open_released_store(arguments.store, prepared) or open_store(
-        arguments.store, identity
-    )
+    store = open_released_store(arguments.store, prepared) or open_store(arguments.store, identity)
+    records, sections, add = store
     earlier = [section_summary(section, identity) for section in sections if section.results]
-    for each in [] if arguments.json else earlier:
-        kept = (
-            f"{arguments.store} keeps {plural(each['seeds'], 'seed')} from another "
-            f"{_differences(each)}"
-        )
-        screen.say(f"{kept} ({each['broken']:,} violated an invariant); they are not counted here")
     missing = [seed for seed in wanted if seed not in records]
-    if len(missing) < len(wanted) and not arguments.json:
-        screen.say(f"{plural(len(wanted) - len(missing), 'seed')} already in {arguments.store}")
-    jobs = min(arguments.jobs or os.cpu_count() or 1, len(missing))
-    is_on_ray = arguments.backend == "ray"
-    results = (
-        played_on_ray(prepared, missing, arguments.jobs)
-        if is_on_ray
-        else played(prepared, missing, jobs)
-    )
+    if not arguments.json:
+        _show_store(arguments.store, earlier, len(wanted) - len(missing), screen)
+    results = _play(prepared, missing, arguments)
     interrupted = False
     try:
         with closing(results) as ended, screen.progress(plan.scenario, " seeds") as advance:
@@ -58,21 +46,48 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
                 records[record["seed"]] = record
                 add(record)
                 if not arguments.json and (record["verdict"] != "holds" or arguments.verbose):
-                    _tell(record, prepared, screen, verbose=arguments.verbose)
+                    _show_seed(record, prepared, screen, verbose=arguments.verbose)
                 advance(sum(seed in records for seed in wanted), len(wanted))
     except KeyboardInterrupt:
         interrupted = True
     done = [records[seed] for seed in wanted if seed in records]
     untested = untested_in_seeds(prepared, done)
-    if uncalled := [set(record.get("uncalled_hooks", ())) for record in done]:
+    if done:
+        uncalled = [set(record.get("uncalled_hooks", ())) for record in done]
         untested += prepared.hook_warnings(set.intersection(*uncalled))
     status = _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
     is_error = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
     return max(status, report_untested(untested, screen, is_error=is_error))
 
 
-def _differences(section: Record) -> str:
-    return "run or simulator" if "run" in section["identity"] else ", ".join(section["differs_in"])
+def _play(
+    prepared: Prepared, seeds: list[int], arguments: argparse.Namespace
+) -> Generator[Record, None, None]:
+    if arguments.backend == "ray":
+        return played_on_ray(prepared, seeds, arguments.jobs)
+    jobs = arguments.jobs or os.cpu_count() or 1
+    return played(prepared, seeds, min(jobs, len(seeds)))
+
+
+def _show_store(store: str, earlier: list[Record], stored_seeds: int, screen: Screen) -> None:
+    """Print what the store has already: the seeds of other runs, and those of this one."""
+    for section in earlier:
+        difference = ", ".join(section["differs_in"])
+        if "run" in section["identity"]:  # The first release stored only one digest of all.
+            difference = "run or simulator"
+        screen.say(
+            f"{store} keeps {plural(section['seeds'], 'seed')} from another {difference} "
+            f"({section['broken']:,} violated an invariant); they are not counted here"
+        )
+    if stored_seeds:
+        screen.say(f"{plural(stored_seeds, 'seed')} already in {store}")
+
+
+def status_of(totals: Record) -> int:
+    """Return the exit status for the summary of a campaign that has run to its end."""
+    if totals["crashed"]:
+        return DEFECT
+    return VIOLATED if totals["broken"] else HOLDS
 
 
 def _conclude(
@@ -83,35 +98,30 @@ def _conclude(
     interrupted: bool,
     screen: Screen,
 ) -> int:
-    """Print the summary, and the command that repeats or continues the campaign or shows its first
-    failing seed.
+    """Print the summary, and return the exit status.
+
+    The last line repeats or continues the campaign, or repeats its first failing seed.
     """
-    found = summary(done)
-    status = (
-        INTERRUPTED
-        if interrupted
-        else DEFECT
-        if found["crashed"]
-        else VIOLATED
-        if found["broken"]
-        else HOLDS
-    )
+    totals = summary(done)
+    status = INTERRUPTED if interrupted else status_of(totals)
     store = [] if arguments.store is None else ["--store", arguments.store]
     backend = ["--backend", "ray"] if arguments.backend == "ray" else []
     line = plan.line(arguments.seed, "--seeds", str(arguments.seeds), *store, *backend)
     if status in (VIOLATED, DEFECT):
         line = next(record["repeat"] for record in done if record["verdict"] != "holds")
     if arguments.json:
-        found |= {
+        totals |= {
             "wanted": arguments.seeds,
             "interrupted": interrupted,
             "unfired": unfired_in_seeds(done),
             "runs": done,
             "repeat": line,
         }
-        screen.json(found | ({"earlier": earlier} if earlier else {}))
+        if earlier:
+            totals["earlier"] = earlier
+        screen.json(totals)
         return status
-    show_summary(found, screen, verbose=arguments.verbose)
+    show_summary(totals, screen, verbose=arguments.verbose)
     if interrupted:
         then = "to resume" if store else "to start again (add --store FILE to be able to resume)"
         screen.say(
@@ -126,36 +136,36 @@ def _conclude(
 # ------------------------------------------------------------------------------------- what to show
 
 
-def _tell(record: Record, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
-    """Print one seed's line. For a failing seed, add its violations, its faults and the command
-    that repeats it.
+def _show_seed(record: Record, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
+    """Print one seed's line.
+
+    For a failing seed, add its violations, its faults and the command that repeats it.
     """
-    seed, verdict = record["seed"], record["verdict"]
+    seed = record["seed"]
+    verdict = record["verdict"]
     if verdict == CRASHED:
         screen.say(f"seed {seed:<6} {verdict}  {record['text']}", "bold red")
         screen.say(f"  {record['repeat']}")
         return
-    broken = (
-        f"{plural(len(record['violations']), 'invariant')} broke" if record["violations"] else ""
-    )
+    violations = record["violations"]
     failed = sum(record["failed_by_first_cause"].values())
-    told = (
-        f"seed {seed:<6} {verdict:<7} {record['requests']:>6,} requests {failed:>5,} failed  "
-        f"{broken}"
-    )
-    screen.say(told.rstrip(), "red" if broken else None)
-    for first in record["violations"][:1]:
-        screen.say(f"  first: {symptom(first['invariant'], prepared.protocol.invariants)}")
-        seen = (
-            first["text"] if verbose else from_json(first["evidence"]).plain(pulls=prepared.pulls)
-        )
-        screen.say(f"    at {seconds(first['t'])}, {first['node']}: {seen}")
-        if prepared.plan.fault_mode == SWARM:
-            screen.say(f"  {draw_swarm(seed, prepared.scenario).line}")
-        screen.say(f"  {record['repeat']}")
+    line = f"seed {seed:<6} {verdict:<7} {record['requests']:>6,} requests {failed:>5,} failed"
+    if not violations:
+        screen.say(line)
+        return
+    screen.say(f"{line}  {plural(len(violations), 'invariant')} broke", "red")
+    first = violations[0]
+    screen.say(f"  first: {symptom(first['invariant'], prepared.protocol.invariants)}")
+    evidence = first["text"]
+    if not verbose:
+        evidence = from_json(first["evidence"]).plain(pulls=prepared.pulls)
+    screen.say(f"    at {seconds(first['t'])}, {first['node']}: {evidence}")
+    if prepared.plan.fault_mode == SWARM:
+        screen.say(f"  {draw_swarm(seed, prepared.scenario).line}")
+    screen.say(f"  {record['repeat']}")
 
 
-def _described(row: Record) -> Record:
+def _with_symptom(row: Record) -> Record:
     """A summary row of an invariant, with what went wrong before its repeat command."""
     counts = {key: value for key, value in row.items() if key != "repeat"}
     return counts | {
@@ -164,27 +174,30 @@ def _described(row: Record) -> Record:
     }
 
 
-def show_summary(found: Record, screen: Screen, verbose: bool = True) -> None:
+def show_summary(totals: Record, screen: Screen, verbose: bool = True) -> None:
     """Print the tables of a campaign's summary."""
-    details = ("by_fault", "by_first_cause") if verbose else ()
-    for part in (*details, "by_invariant"):
-        rows = found[part]
-        if part == "by_invariant":
-            rows = [_described(row) for row in rows]
-        if rows:
-            screen.say()
-            columns = [name.replace("_", " ") for name in rows[0]]
-            cells = [
-                [f"{value:,}" if isinstance(value, int) else value for value in row.values()]
-                for row in rows
-            ]
-            screen.table(
-                columns, cells, right=columns[1:4], line="repeat" if "repeat" in columns else None
-            )
+    if verbose:
+        _show_rows(totals["by_fault"], screen)
+        _show_rows(totals["by_first_cause"], screen)
+    _show_rows([_with_symptom(row) for row in totals["by_invariant"]], screen)
     screen.say()
-    show_checked(total_of([found]), f"in {plural(found['seeds'], 'seed')}", screen, verbose=verbose)
-    told = f"every invariant holds in {found['hold']:,} of {plural(found['seeds'], 'seed')}"
-    screen.say(told, "green" if found["hold"] == found["seeds"] else "red")
+    show_checked(
+        total_of([totals]), f"in {plural(totals['seeds'], 'seed')}", screen, verbose=verbose
+    )
+    verdict = f"every invariant holds in {totals['hold']:,} of {plural(totals['seeds'], 'seed')}"
+    screen.say(verdict, "green" if totals["hold"] == totals["seeds"] else "red")
+
+
+def _show_rows(rows: list[Record], screen: Screen) -> None:
+    if not rows:
+        return
+    columns = [name.replace("_", " ") for name in rows[0]]
+    cells = [
+        [f"{value:,}" if isinstance(value, int) else value for value in row.values()]
+        for row in rows
+    ]
+    screen.say()
+    screen.table(columns, cells, right=columns[1:4], line="repeat" if "repeat" in columns else None)
 
 
 __getattr__ = forward(__name__)

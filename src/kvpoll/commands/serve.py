@@ -36,8 +36,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=PORT,
         help=f"port to listen on; 0 picks a free one (default: {PORT})",
     )
-    who = parser.add_mutually_exclusive_group()
-    who.add_argument(
+    access = parser.add_mutually_exclusive_group()
+    access.add_argument(
         "--token-file",
         metavar="FILE",
         type=Path,
@@ -46,34 +46,32 @@ def add(parser: argparse.ArgumentParser) -> None:
             "this user's own token)"
         ),
     )
-    who.add_argument(
+    access.add_argument(
         "--open",
         action="store_true",
         help="allow unauthenticated registration, as SGLang's ranks need",
     )
     add_profile(parser, "reference", "protocol variant to run (default: reference)")
-    for name, says in LIMITS.items():
+    for name, meaning in LIMITS.items():
         default = Limits._field_defaults[name]
-        says += (
-            " (default: 65,536, or 8,192 without the token)"
-            if default is None
-            else f" (default: {default:,})"
-        )
+        shown = "65,536, or 8,192 without the token" if default is None else f"{default:,}"
         parser.add_argument(
             f"--max-{name.replace('_', '-')}",
             metavar="N",
             type=counted,
             default=default,
             dest=name,
-            help=says,
+            help=f"{meaning} (default: {shown})",
         )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Print the address, and serve until SIGINT or SIGTERM. Raises BadInput before anything is
-    started.
+    """Print the address, and serve until SIGINT or SIGTERM.
+
+    Raises BadInput before anything is started.
     """
-    protocol, ends = load(), {signal.SIGINT, signal.SIGTERM}
+    protocol = load()
+    stop_signals = {signal.SIGINT, signal.SIGTERM}
     profile = protocol.profile(arguments.profile)
     token = None if arguments.token_file is None else _read_token(arguments.token_file)
     limits = Limits(**{name: vars(arguments)[name] for name in LIMITS})
@@ -87,7 +85,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         limits=limits,
     )
     server.listen()
-    signal.pthread_sigmask(signal.SIG_BLOCK, ends)  # and so in the server's thread
+    # The server's thread inherits the mask, so only ``sigwait`` receives these signals.
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     with server:
         if arguments.json:
             screen.json(
@@ -100,9 +99,11 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             )
         else:
             warning = "; registration is not authenticated" if arguments.open else ""
-            told = f"http://{server.address}, profile {profile.name}, epoch {server.epoch}{warning}"
-            screen.say(f"bootstrap server at {told}")
-        signal.sigwait(ends)
+            description = (
+                f"http://{server.address}, profile {profile.name}, epoch {server.epoch}{warning}"
+            )
+            screen.say(f"bootstrap server at {description}")
+        signal.sigwait(stop_signals)
     return HOLDS
 
 

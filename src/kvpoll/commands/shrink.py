@@ -1,6 +1,4 @@
-"""``kvpoll shrink``: minimizes a run that violates an invariant, and writes it as a
-scenario file.
-"""
+"""``kvpoll shrink``: minimizes a run that violates an invariant, and saves it as a scenario."""
 
 from __future__ import annotations
 
@@ -21,13 +19,14 @@ from kvpoll.sim.campaigns.replay import recorded_line
 from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
-from kvpoll.sim.outcomes.findings import SIZE_NAMES
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 
-NAMES: Final = SIZE_NAMES
 STOPPED: Final = {BY_CTRL_C: "interrupted", BUDGET: "time budget used up"}
+
+FLAGS: Final = {"changes": "--set", "checks": "--check", "defects": "--defect"}
+"""The options whose flag is not their name."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -54,65 +53,76 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run, shrink, save the scenario, and print the sizes before and after."""
-    given = _given(arguments)
+    given = _run_options(arguments)
     prepared = prepare(plan_of(given))
     screen.warn(*doubts(prepared))
-    path = Path(arguments.out or "shrunk.toml")
-    if path.suffix != ".toml" or (
-        arguments.out and path.resolve() == Path(prepared.scenario.source.name).resolve()
-    ):
+    _check_output(arguments.out, prepared)
+    result = _shrink(prepared, given.seed, arguments, screen)
+    invariant = result.judge.seen.invariant
+    default_name = f"shrunk-{prepared.scenario.name}-seed{given.seed}-{invariant}.toml"
+    path = Path(arguments.out or default_name)
+    reference_holds = _save(result, path)
+    if arguments.json:
+        screen.json(_as_json(result, path, reference_holds))
+    else:
+        _show(prepared, result, screen, verbose=arguments.verbose)
+        if result.judge.profile.name != REFERENCE:
+            _show_reference(reference_holds, screen)
+        screen.say(f"written to {path} after {plural(result.shrunk.tried, 'run')}")
+        screen.command(result.command(path))
+    return INTERRUPTED if result.shrunk.ended == BY_CTRL_C else HOLDS
+
+
+def _check_output(out: str | None, prepared: Prepared) -> None:
+    """Raise BadInput now if the result could not be written after the work."""
+    path = Path(out or "shrunk.toml")
+    is_input = bool(out) and path.resolve() == Path(prepared.scenario.source.name).resolve()
+    if path.suffix != ".toml" or is_input:
         raise BadInput(f"--out {path}: must end in .toml and differ from the input file")
-    if not path.exists():  # report a place that cannot be written before the work
+    if not path.exists():
         open_to_write(path).close()
         path.unlink()
-    result = _shrink(prepared, given.seed, arguments, screen)
-    judge, found = result.judge, result.shrunk
-    path = Path(
-        arguments.out
-        or f"shrunk-{prepared.scenario.name}-seed{given.seed}-{judge.seen.invariant}.toml"
-    )
-    holds, repeat = _save(result, path), result.command(path)
-    violated = judge.seen
-    if arguments.json:
-        screen.json(
-            {
-                "invariant": violated.invariant,
-                "t": violated.t,
-                "node": violated.node,
-                "text": violated.text,
-                "before": dataclasses.asdict(result.before),
-                "after": dataclasses.asdict(result.after),
-                "ended": found.ended,
-                "runs": found.tried,
-                "crashed": found.crashed,
-                "reference_holds": holds,
-                "scenario": str(path),
-                "repeat": repeat,
-            }
-        )
+
+
+def _as_json(result: sim.ShrinkResult, path: Path, reference_holds: bool) -> dict[str, object]:
+    violated = result.judge.seen
+    return {
+        "invariant": violated.invariant,
+        "t": violated.t,
+        "node": violated.node,
+        "text": violated.text,
+        "before": dataclasses.asdict(result.before),
+        "after": dataclasses.asdict(result.after),
+        "ended": result.shrunk.ended,
+        "runs": result.shrunk.tried,
+        "crashed": result.shrunk.crashed,
+        "reference_holds": reference_holds,
+        "scenario": str(path),
+        "repeat": result.command(path),
+    }
+
+
+def _show(prepared: Prepared, result: sim.ShrinkResult, screen: Screen, *, verbose: bool) -> None:
+    shrunk = result.shrunk
+    violated = result.judge.seen
+    if shrunk.ended in STOPPED:
+        screen.say(f"{STOPPED[shrunk.ended]}: this is the smallest run so far", "bold")
+    what = symptom(violated.invariant, prepared.protocol.invariants)
+    evidence = violated.text
+    if not verbose:
+        evidence = violated.evidence.plain(result.names, pulls=prepared.pulls)
+    screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {evidence}")
+    screen.say(result.changes if verbose else _sizes(result))
+    if shrunk.crashed:
+        crashed = plural(shrunk.crashed, "smaller run")
+        screen.say(f"{crashed} crashed the simulator and did not count", "yellow")
+
+
+def _show_reference(holds: bool, screen: Screen) -> None:
+    if holds:
+        screen.say("every invariant holds under reference")
     else:
-        if found.ended in STOPPED:
-            screen.say(f"{STOPPED[found.ended]}: this is the smallest run so far", "bold")
-        what = symptom(violated.invariant, prepared.protocol.invariants)
-        seen = violated.text
-        if not arguments.verbose:
-            seen = violated.evidence.plain(result.names, pulls=prepared.pulls)
-        screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {seen}")
-        screen.say(result.changes if arguments.verbose else _sizes(result))
-        if found.crashed:
-            screen.say(
-                f"{plural(found.crashed, 'smaller run')} crashed the simulator and did not count",
-                "yellow",
-            )
-        if judge.profile.name != REFERENCE:
-            screen.say(
-                "every invariant holds under reference"
-                if holds
-                else "the file has no expectation for reference"
-            )
-        screen.say(f"written to {path} after {plural(found.tried, 'run')}")
-        screen.command(repeat)
-    return INTERRUPTED if found.ended == BY_CTRL_C else HOLDS
+        screen.say("the file has no expectation for reference")
 
 
 def _sizes(result: sim.ShrinkResult) -> str:
@@ -131,31 +141,26 @@ def _sizes(result: sim.ShrinkResult) -> str:
     return f"shrunk to {', '.join(parts)}"
 
 
-def _given(arguments: argparse.Namespace) -> argparse.Namespace:
-    """The options of the run: those of this command, of a quoted line, or of the line in
-    a trace.
-    """
+def _run_options(arguments: argparse.Namespace) -> argparse.Namespace:
+    """Return the run's options: this command's, or those of a quoted command or a trace."""
     what = arguments.scenario
     if what.split()[:2] == ["kvpoll", "run"]:
-        found = parse_line(what, "shrink")
+        options = parse_line(what, "shrink")
     elif _is_trace(Path(what)):
-        found = parse_recorded(recorded_line(Path(what)), what, arguments)
+        options = parse_recorded(recorded_line(Path(what)), what, arguments)
     else:
         return arguments
-    for name in vars(found):
-        is_same_code = name in ("checks", "hooks") and sorted(getattr(arguments, name)) == sorted(
-            getattr(found, name)
+    for name, quoted in vars(options).items():
+        own = getattr(arguments, name)
+        if name == "scenario" or own == arguments.parser.get_default(name):
+            continue
+        if name in ("checks", "hooks") and sorted(own) == sorted(quoted):
+            continue  # The user must name these Python files again, to allow them to run.
+        flag = FLAGS.get(name, f"--{name.replace('_', '-')}")
+        raise BadInput(
+            f"{flag} cannot be combined with a quoted command or a trace, which sets all options"
         )
-        is_repeated = name == "scenario" or is_same_code
-        if not is_repeated and getattr(arguments, name) != arguments.parser.get_default(name):
-            option = {"changes": "set", "checks": "check", "defects": "defect"}.get(
-                name, name.replace("_", "-")
-            )
-            raise BadInput(
-                f"--{option} cannot be combined with a quoted command or a trace, "
-                "which sets all options"
-            )
-    return found
+    return options
 
 
 def _is_trace(path: Path) -> bool:
@@ -170,24 +175,30 @@ def _is_trace(path: Path) -> bool:
 def _shrink(
     prepared: Prepared, seed: int, arguments: argparse.Namespace, screen: Screen
 ) -> sim.ShrinkResult:
-    with screen.status("looking for the violation") as tell:
+    with screen.status("looking for the violation") as show_status:
 
         def progress(what: str, tried: int, best: Document) -> None:
-            faults, requests = len(best.get("fault", ())), len(best["workload"]["requests"])
+            faults = len(best.get("fault", ()))
+            requests = len(best["workload"]["requests"])
             left = f"{plural(faults, 'fault')}, {plural(requests, 'request')} left"
-            tell(f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far")
+            show_status(
+                f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far"
+            )
 
-        wanted, budget_s = arguments.invariant, arguments.budget
+        wanted = arguments.invariant
+        budget_s = arguments.budget
         return sim.shrink(
             prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress
         )
 
 
 def _save(result: sim.ShrinkResult, path: Path) -> bool:
-    """Write the shrunk scenario and check that it still breaks. Returns whether the reference holds
-    in it.
+    """Write the shrunk scenario and check that it still breaks.
+
+    Returns whether the reference holds in it.
     """
-    holds, invariant = result.save(path), result.violation.invariant
+    holds = result.save(path)
+    invariant = result.violation.invariant
     outcome = prepare(result.plan(path)).run(0)()
     if invariant not in outcome.violations and not outcome.interrupted:
         raise RuntimeError(f"{path} was written, but {invariant} does not break in it")

@@ -1,12 +1,10 @@
-"""``kvpoll up``: runs a scenario on real processes, shows them live, and injects faults
-into them.
-"""
+"""``kvpoll up``: runs a scenario on real processes, shows them live, and injects faults."""
 
 from __future__ import annotations
 
 import argparse
 import shlex
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from kvpoll.commands.options import (
@@ -32,24 +30,39 @@ FOR_S: Final = {"kill": 2.0, "stop": 3.0, "restart": 0.2}
 SIDES: Final = {"prefill": "P", "decode": "D", "bootstrap": "B"}
 
 
-class _Does(argparse.Action):
-    """Parses ``--kill NAME --at S --for S``, where ``--at`` and ``--for`` apply to the fault before
-    them.
-    """
+ACTIONS: Final = {
+    "kill": "SIGKILL the process and its whole engine, and restart it after --for (default: 2 s)",
+    "stop": "pause the process with SIGSTOP, and resume it after --for (default: 3 s)",
+    "restart": "kill the process and restart it at once, at the same address",
+}
+
+
+@dataclass
+class _Injection:
+    """A fault of the command line. ``times_s`` has the values of "at" and "for" that were given."""
+
+    action: str
+    process: str
+    times_s: dict[str, float] = field(default_factory=dict)
+
+
+class _AddInjection(argparse.Action):
+    """Parses ``--kill NAME --at S --for S``. The two times apply to the fault before them."""
 
     def __call__(
         self, parser: Any, namespace: Any, values: Any, option_string: str | None = None
     ) -> None:
-        namespace.deeds = deeds = list(namespace.deeds)
+        injections: list[_Injection] = namespace.injections
         word = (option_string or "").lstrip("-")
-        if word in FOR_S:
-            deeds.append({"what": word, "name": values})
-        elif not deeds or word in deeds[-1]:
+        if word in ACTIONS:
+            # The list is replaced, because at first it is the parser's own default.
+            namespace.injections = [*injections, _Injection(word, values)]
+        elif injections and word not in injections[-1].times_s:
+            injections[-1].times_s[word] = values
+        else:
             raise BadInput(
                 f"--{word} {values}: must follow a --kill, --stop or --restart, at most once each"
             )
-        else:
-            deeds[-1] = {**deeds[-1], word: values}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -59,11 +72,17 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--for apply to the fault before them. Ctrl-C stops the load and prints the result; "
         "a second Ctrl-C exits at once."
     )
-    parser.set_defaults(deeds=[], speed=1.0, faults="scenario")
-    says = (
-        f"scenario that defines the cluster and load (default: {CLUSTER}, two engines on each side)"
+    parser.set_defaults(injections=[], speed=1.0, faults="scenario")
+    parser.add_argument(
+        "scenario",
+        nargs="?",
+        default=CLUSTER,
+        metavar="SCENARIO",
+        help=(
+            "scenario that defines the cluster and load "
+            f"(default: {CLUSTER}, two engines on each side)"
+        ),
     )
-    parser.add_argument("scenario", nargs="?", default=CLUSTER, metavar="SCENARIO", help=says)
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_seed(parser)
@@ -79,39 +98,46 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--record", metavar="FILE", help="write the merged trace, for `kvpoll validate`"
     )
-    says = "serve Prometheus metrics on this loopback port; 0 picks a free one"
-    parser.add_argument("--metrics", metavar="PORT", type=whole, help=says)
-    says = "write the table as SVG, one second after the last kill or else at the end of the load"
-    parser.add_argument("--picture", metavar="FILE", help=says)
-    deeds = parser.add_argument_group("fault injection")
-    for word, told in (
-        (
-            "kill",
-            "SIGKILL the process and its whole engine, and restart it after --for (default: 2 s)",
+    parser.add_argument(
+        "--metrics",
+        metavar="PORT",
+        type=whole,
+        help="serve Prometheus metrics on this loopback port; 0 picks a free one",
+    )
+    parser.add_argument(
+        "--picture",
+        metavar="FILE",
+        help=(
+            "write the table as SVG, one second after the last kill or else at the end of the load"
         ),
-        ("stop", "pause the process with SIGSTOP, and resume it after --for (default: 3 s)"),
-        ("restart", "kill the process and restart it at once, at the same address"),
-    ):
-        deeds.add_argument(f"--{word}", metavar="NAME", action=_Does, help=told)
-    deeds.add_argument(
+    )
+    _add_fault_options(parser)
+
+
+def _add_fault_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("fault injection")
+    for action, help_text in ACTIONS.items():
+        group.add_argument(f"--{action}", metavar="NAME", action=_AddInjection, help=help_text)
+    group.add_argument(
         "--at",
         metavar="S",
-        action=_Does,
+        action=_AddInjection,
         type=lasting,
         help=f"seconds from the start until the fault (default: {AT_S:g})",
     )
-    deeds.add_argument(
+    group.add_argument(
         "--for",
         metavar="S",
-        action=_Does,
+        action=_AddInjection,
         type=lasting,
         help="seconds for which the process stays down or paused",
     )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run the cluster and check it. The runtime is imported only after all input has been
-    validated.
+    """Run the cluster and check it.
+
+    The runtime is imported only after all input has been validated.
     """
     prepared = wanted(arguments)
     screen.warn(*doubts(prepared))
@@ -121,65 +147,64 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def wanted(arguments: argparse.Namespace) -> Prepared:
-    """The scenario with the faults of the command line added. Raises BadInput before anything is
-    started.
+    """The scenario with the faults of the command line added.
+
+    Raises BadInput before anything is started.
     """
     prepared = prepare(plan_of(arguments))
-    arguments.profile, scenario = prepared.plan.profile, prepared.scenario
-    deeds = [_fault(number, deed, scenario.topology) for number, deed in enumerate(arguments.deeds)]
-    for fault in deeds:
-        if fault.at_s >= scenario.timing.hostile_s:
-            told = (
-                f"the load ends at {scenario.timing.hostile_s:g} s; give an earlier time, "
-                "or more --minutes"
-            )
-            raise BadInput(f"--at {fault.at_s:g}: {told}")
-    return replace(
-        prepared, scenario=replace(scenario, faults=(*scenario.schedule(arguments.seed), *deeds))
-    )
+    scenario = prepared.scenario
+    arguments.profile = prepared.plan.profile  # For the command that repeats the run.
+    added = [
+        _fault(number, injection, scenario.topology)
+        for number, injection in enumerate(arguments.injections)
+    ]
+    end_s = scenario.timing.hostile_s
+    for fault in added:
+        if fault.at_s >= end_s:
+            problem = f"--at {fault.at_s:g}: the load ends at {end_s:g} s"
+            raise BadInput(f"{problem}; give an earlier time, or more --minutes")
+    faults = (*scenario.schedule(arguments.seed), *added)
+    return replace(prepared, scenario=replace(scenario, faults=faults))
 
 
-def _fault(number: int, deed: dict[str, Any], topology: Topology) -> Fault:
+def _fault(number: int, injection: _Injection, topology: Topology) -> Fault:
     """Convert a fault of the command line for the injector."""
-    target, what = node_of(deed["name"], topology), deed["what"]
-    if what == "stop":
+    target = node_of(injection.process, topology)
+    action = injection.action
+    if action == "stop":
         kind = kinds()["pause"]
     elif NodeName.parse(target).is_bootstrap:
         kind = kinds()["bootstrap_amnesia"]
     else:
         kind = kinds()["rank_crash"]
-    times = deed.get("at", AT_S), deed.get("for", FOR_S[what])
-    return Fault(f"{what}-{number}", kind, target, *times, dict(kind.parameters))
+    at_s = injection.times_s.get("at", AT_S)
+    for_s = injection.times_s.get("for", FOR_S[action])
+    return Fault(f"{action}-{number}", kind, target, at_s, for_s, dict(kind.parameters))
 
 
 def node_of(name: str, topology: Topology) -> str:
     """The node that a user's name means: decode0 is D0. Raises BadInput with the nearest name."""
     nodes = topology.processes - {"R"}
-    spoken = {
+    aliases = {
         f"{side}{node[1:]}": node
         for side, letter in SIDES.items()
         for node in nodes
         if node[0] == letter
     }
-    node = spoken.get(name, name)
+    node = aliases.get(name, name)
     if node not in nodes:
-        raise BadInput(f"unknown process {name!r}{nearest(name, [*spoken, *nodes])}")
+        raise BadInput(f"unknown process {name!r}{nearest(name, [*aliases, *nodes])}")
     return node
 
 
 def line(arguments: argparse.Namespace) -> str:
-    """The command that repeats the run, with the same load and faults but not the same
-    interleaving.
-    """
+    """Return the command that repeats the load and the faults, though not the interleaving."""
     words = repeated(
         arguments, "scenario", "profile", "adapter", "defects", "changes", "minutes", "transport"
     )
-    for deed in arguments.deeds:
-        words += [f"--{deed['what']}", deed["name"]]
-        words += [
-            word
-            for name in ("at", "for")
-            if name in deed
-            for word in (f"--{name}", f"{deed[name]:g}")
-        ]
+    for injection in arguments.injections:
+        words += [f"--{injection.action}", injection.process]
+        for name in ("at", "for"):
+            if name in injection.times_s:
+                words += [f"--{name}", f"{injection.times_s[name]:g}"]
     return shlex.join(["kvpoll", "up", *words, *repeated(arguments, "seed")])

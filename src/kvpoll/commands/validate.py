@@ -1,6 +1,4 @@
-"""``kvpoll validate``: is there anything in this trace that the profile cannot explain, or that
-breaks an invariant?
-"""
+"""``kvpoll validate``: does the profile explain a trace, and does every invariant hold in it?"""
 
 from __future__ import annotations
 
@@ -32,79 +30,117 @@ SHOWN: Final = 4
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll validate``."""
-    says = (
-        "a trace of kvpoll or SGLang (may be .gz), - for standard input, "
-        "or several endpoint traces of one machine"
+    parser.add_argument(
+        "traces",
+        metavar="TRACE",
+        nargs="+",
+        help=(
+            "a trace of kvpoll or SGLang (may be .gz), - for standard input, "
+            "or several endpoint traces of one machine"
+        ),
     )
-    parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
     add_require_checked(parser)
     add_verbose(parser, "also show exact rooms and table names, and what each invariant checked")
-    says = "require this kind of trace (default: detect it)"
-    parser.add_argument("--format", choices=("auto", "kvpoll", "sglang"), default="auto", help=says)
+    parser.add_argument(
+        "--format",
+        choices=("auto", "kvpoll", "sglang"),
+        default="auto",
+        help="require this kind of trace (default: detect it)",
+    )
     which = parser.add_mutually_exclusive_group()
-    says = "check only this invariant (repeatable)"
-    which.add_argument("--invariant", metavar="ID", action="append", dest="only", help=says)
-    says = "check only that the profile explains the trace"
-    which.add_argument("--no-invariants", action="store_const", const=[], dest="only", help=says)
-    says = "the trace leaves out steps that change no state: check only the invariants"
-    parser.add_argument("--news-only", action="store_true", help=says)
-    says = "the trace covers only some ranks: skip the invariants that compare ranks"
-    parser.add_argument("--part", action="store_true", help=says)
+    which.add_argument(
+        "--invariant",
+        metavar="ID",
+        action="append",
+        dest="only",
+        help="check only this invariant (repeatable)",
+    )
+    which.add_argument(
+        "--no-invariants",
+        action="store_const",
+        const=[],
+        dest="only",
+        help="check only that the profile explains the trace",
+    )
+    parser.add_argument(
+        "--news-only",
+        action="store_true",
+        help="the trace leaves out steps that change no state: check only the invariants",
+    )
+    parser.add_argument(
+        "--part",
+        action="store_true",
+        help="the trace covers only some ranks: skip the invariants that compare ranks",
+    )
     parser.add_argument("--max-violations", metavar="N", type=counted, help="stop after N findings")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Validate the trace and print the verdict."""
-    traces, protocol = [Trace(path) for path in arguments.traces], load()
-    trace = traces[0] if len(traces) == 1 else Traces(traces)
-    if arguments.format not in ("auto", trace.format):
-        raise BadInput(
-            f"{trace.name}:1: this is a trace of {trace.format}; "
-            f"leave out --format {arguments.format}"
-        )
+    trace = _open(arguments)
     for name in arguments.only or ():
         if name not in INVARIANTS:
-            raise BadInput(
-                f"--invariant: unknown invariant {name!r}{nearest(name.upper(), INVARIANTS)}"
-            )
-    trace.header |= ({"part": True} if arguments.part else {}) | (
-        {"steps": "news"} if arguments.news_only else {}
-    )
+            suggestion = nearest(name.upper(), INVARIANTS)
+            raise BadInput(f"--invariant: unknown invariant {name!r}{suggestion}")
+    protocol = load()
     profile = _profile(protocol, trace, arguments)
     with screen.progress(f"validating {trace.name}", " bytes") as advance:
         verdict = judge(
             trace, protocol, profile, advance, None, arguments.only, arguments.max_violations
         )
-    files = [
-        word
-        for defect in arguments.defects
-        if defect.endswith(".toml")
-        for word in ("--defect", defect)
-    ]
-    line = shlex.join(["kvpoll", "validate", *arguments.traces, "--profile", profile.name, *files])
-    scope = (
-        ["--no-invariants"]
-        if arguments.only == []
-        else [f"--invariant {name}" for name in arguments.only or ()]
-    )
-    whole = " ".join(
-        [line, *scope, *["--part"] * arguments.part, *["--news-only"] * arguments.news_only]
-    )
+
+    command = _command(arguments, profile)
+    repeat = " ".join([command, *_scope_flags(arguments)])
     if arguments.json:
-        screen.json(as_object(trace, verdict, whole))
+        screen.json(as_object(trace, verdict, repeat))
     else:
         show(trace, verdict, screen, verbose=arguments.verbose, pulls=profile["transfer"] == "pull")
         if not verdict.holds:
-            show_view_command(line, screen)
-        screen.command(whole)
+            show_view_command(command, screen)
+        screen.command(repeat)
     if verdict.interrupted:
         return INTERRUPTED
     if not verdict.holds:
         return VIOLATED
     untested = _untested(trace.name, verdict, arguments.only or [])
     return report_untested(untested, screen, is_error=arguments.require_checked)
+
+
+def _open(arguments: argparse.Namespace) -> Trace | Traces:
+    """Open the traces as one. --part and --news-only state what its header does not."""
+    traces = [Trace(path) for path in arguments.traces]
+    trace = traces[0] if len(traces) == 1 else Traces(traces)
+    if arguments.format not in ("auto", trace.format):
+        problem = f"{trace.name}:1: this is a trace of {trace.format}"
+        raise BadInput(f"{problem}; leave out --format {arguments.format}")
+    if arguments.part:
+        trace.header["part"] = True
+    if arguments.news_only:
+        trace.header["steps"] = "news"
+    return trace
+
+
+def _command(arguments: argparse.Namespace, profile: Profile) -> str:
+    """Return the command for these traces and this profile, whose label names bundled defects."""
+    words = ["kvpoll", "validate", *arguments.traces, "--profile", profile.name]
+    for defect in arguments.defects:
+        if defect.endswith(".toml"):
+            words += ["--defect", defect]
+    return shlex.join(words)
+
+
+def _scope_flags(arguments: argparse.Namespace) -> list[str]:
+    """Return the flags that limit what is checked. `kvpoll view` does not have them."""
+    flags = [f"--invariant {name}" for name in arguments.only or ()]
+    if arguments.only == []:
+        flags.append("--no-invariants")
+    if arguments.part:
+        flags.append("--part")
+    if arguments.news_only:
+        flags.append("--news-only")
+    return flags
 
 
 def _untested(name: str, verdict: Verdict, selected: list[str]) -> list[str]:
@@ -142,48 +178,49 @@ def show(
     pulls: bool = False,
 ) -> None:
     """Print the first unexplained event, then every violated invariant and a summary."""
-    found = verdict.first
-    if found is not None:
-        screen.say(f"{verdict.trace}:{verdict.line}: {found.event}", "red")
-        screen.say(f"  before: {found.before}")
-        screen.say(f"  why: {found.why}")
-        for text in found.allowed:
+    finding = verdict.first
+    if finding is not None:
+        screen.say(f"{verdict.trace}:{verdict.line}: {finding.event}", "red")
+        screen.say(f"  before: {finding.before}")
+        screen.say(f"  why: {finding.why}")
+        for text in finding.allowed:
             screen.say(f"  allowed: {text}")
-        names = found.explained_by[:SHOWN] + ("...",) * (len(found.explained_by) > SHOWN)
+        names = list(finding.explained_by[:SHOWN])
+        if len(finding.explained_by) > SHOWN:
+            names.append("...")
         screen.say(f"  explained by: {', '.join(names) or 'no profile'}")
     for invariant, (line, violated, name) in sorted(
         verdict.broken.items(), key=lambda item: item[1].line
     ):
         times = verdict.counts[invariant]
         more = "" if times == 1 else f" ({times:,} in all)"
-        seen = violated.text if verbose else violated.evidence.plain(verdict.names, pulls=pulls)
-        screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {seen}{more}", "red")
+        evidence = violated.text if verbose else violated.evidence.plain(verdict.names, pulls=pulls)
+        screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {evidence}{more}", "red")
         screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
     for note in verdict.notes:
         screen.say(f"note: {note}")
-    told = f"explained by {verdict.profile}"
-    if found is not None:
-        told = f"not explained by {verdict.profile}: {plural(verdict.unexplained, 'event')}"
+    explanation = f"explained by {verdict.profile}"
+    if finding is not None:
+        explanation = f"not explained by {verdict.profile}: {plural(verdict.unexplained, 'event')}"
     broke = (
         f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
     )
-    judged = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
-    screen.say(f"{told}; {broke} ({judged})", "green" if verdict.holds else "red")
+    extent = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
+    screen.say(f"{explanation}; {broke} ({extent})", "green" if verdict.holds else "red")
     if verdict.holds or verbose:
         show_checked(verdict.coverage, "on this trace", screen, verbose=verbose)
 
 
 def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, Any]:
     """A verdict as one JSON object."""
-    first = {name: found.violated for name, found in verdict.broken.items()}
-    broken = [
-        {
-            **each,
-            "trace": verdict.broken[each["invariant"]].trace,
-            "line": verdict.broken[each["invariant"]].line,
-        }
-        for each in violation_objects(first, verdict.counts)
-    ]
+    first = {name: broken.violated for name, broken in verdict.broken.items()}
+    violations = []
+    for violation in violation_objects(first, verdict.counts):
+        broken = verdict.broken[violation["invariant"]]
+        violations.append({**violation, "trace": broken.trace, "line": broken.line})
+    finding = None
+    if verdict.first is not None:
+        finding = {"line": verdict.line, **verdict.first._asdict()}
     return {
         "format": trace.format,
         "trace": trace.name,
@@ -193,10 +230,8 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
         "lines": verdict.lines,
         "steps": verdict.steps,
         "unexplained": verdict.unexplained,
-        "first": None
-        if verdict.first is None
-        else {"line": verdict.line, **verdict.first._asdict()},
-        "violations": broken,
+        "first": finding,
+        "violations": violations,
         **coverage_json(verdict.coverage),
         "notes": verdict.notes,
         "repeat": line,

@@ -17,7 +17,7 @@ import sys
 import traceback
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any, Final
+from typing import Final, Protocol, cast
 
 from kvpoll import __version__
 from kvpoll.commands.encoding import escape_unprintable
@@ -123,13 +123,23 @@ EPILOG: Final = (
 )
 
 
+class Subcommand(Protocol):
+    """What the module of a subcommand defines."""
+
+    def add(self, parser: argparse.ArgumentParser) -> None:
+        """Declare its options."""
+
+    def act(self, arguments: argparse.Namespace, screen: Screen) -> int:
+        """Run it, and return the exit status."""
+
+
 def perform(words: list[str]) -> int:
     """Execute a command line and return the exit status. Only KeyboardInterrupt is passed on."""
     escape_unprintable()
     try:
         return _interruptibly(words)
     except BadInput as error:
-        return _complain(_one_line(error), BAD_INPUT)
+        return _fail(_one_line(error), BAD_INPUT)
     except BrokenPipeError:
         # The reader (head, less) has seen enough. Python would complain again when it flushes at
         # exit.
@@ -138,33 +148,35 @@ def perform(words: list[str]) -> int:
     except MemoryError as error:
         # The frames hold what has filled the memory, and printing needs some.
         traceback.clear_frames(error.__traceback__)
-        return _complain(OUT_OF_MEMORY, BAD_INPUT)
+        return _fail(OUT_OF_MEMORY, BAD_INPUT)
     except Exception as error:
-        if (
-            isinstance(error, ModuleNotFoundError)
-            and (error.name or "kvpoll").partition(".")[0] != "kvpoll"
-        ):
-            told = f"`kvpoll {words[0]}` needs {error.name}, which is not installed"
-            return _complain(f"{told}: {how_to_install(error.name)}", BAD_INPUT)
-        if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
-            return _complain(
-                f"cannot write: {error.strerror}; free some disk space and retry", BAD_INPUT
-            )
-        if isinstance(error, UnicodeEncodeError) and error.encoding != "utf-8":
-            told = f"{error.object[:200]!r} cannot be encoded in this locale ({error.encoding})"
-            return _complain(f"{told}; set PYTHONUTF8=1", BAD_INPUT)
+        if problem := _environment_problem(error, words):
+            return _fail(problem, BAD_INPUT)
         if os.environ.get("KVPOLL_DEBUG"):
             traceback.print_exc()
         if blamed := blame_of(error):
-            return _complain(f"{blamed}; KVPOLL_DEBUG=1 shows the traceback", DEFECT)
-        told = f"internal error: {type(error).__name__}: {_one_line(error)}"
-        return _complain(f"{told}; please report it with the output of KVPOLL_DEBUG=1", DEFECT)
+            return _fail(f"{blamed}; KVPOLL_DEBUG=1 shows the traceback", DEFECT)
+        problem = f"internal error: {type(error).__name__}: {_one_line(error)}"
+        return _fail(f"{problem}; please report it with the output of KVPOLL_DEBUG=1", DEFECT)
+
+
+def _environment_problem(error: Exception, words: list[str]) -> str | None:
+    """Describe an error that the user can fix: a missing package, a full disk, or the locale."""
+    if isinstance(error, ModuleNotFoundError):
+        package = (error.name or "kvpoll").partition(".")[0]
+        if package != "kvpoll":
+            problem = f"`kvpoll {words[0]}` needs {error.name}, which is not installed"
+            return f"{problem}: {how_to_install(error.name)}"
+    if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
+        return f"cannot write: {error.strerror}; free some disk space and retry"
+    if isinstance(error, UnicodeEncodeError) and error.encoding != "utf-8":
+        problem = f"{error.object[:200]!r} cannot be encoded in this locale ({error.encoding})"
+        return f"{problem}; set PYTHONUTF8=1"
+    return None
 
 
 def _interruptibly(words: list[str]) -> int:
-    """Ctrl-C can break the cleanup of the code that it interrupts. That error is no
-    internal error.
-    """
+    """Execute a command line. An error in the cleanup after Ctrl-C counts as that interruption."""
     try:
         return _act(words)
     except Exception as error:
@@ -178,10 +190,10 @@ def _interruptibly(words: list[str]) -> int:
 
 def _act(words: list[str]) -> int:
     if not words:
-        _top().print_help(sys.stderr)
+        _main_parser().print_help(sys.stderr)
         return BAD_INPUT
     if words[0].startswith("-"):
-        _top().parse_args(words)
+        _main_parser().parse_args(words)
     arguments = read(words)
     overridden = arguments.parser.overridden
     if overridden and getattr(arguments, "require_checked", False):
@@ -191,9 +203,9 @@ def _act(words: list[str]) -> int:
     return int(arguments.act(arguments, screen))
 
 
-def _top() -> Parser:
+def _main_parser() -> Parser:
     """The parser of ``kvpoll`` itself; ``read`` looks up the subcommand."""
-    verbs = "\n".join(f"  {name:<10} {says}" for name, says in VERBS.items())
+    verbs = "\n".join(f"  {name:<10} {summary}" for name, summary in VERBS.items())
     parser = Parser(
         prog="kvpoll",
         usage="kvpoll SUBCOMMAND ...",
@@ -210,8 +222,9 @@ def _top() -> Parser:
 
 
 def parser_of(verb: str) -> Parser:
-    """The parser of one subcommand. Raises BadInput for an unknown one, with the nearest valid
-    name.
+    """The parser of one subcommand.
+
+    Raises BadInput for an unknown one, with the nearest valid name.
     """
     if verb not in VERBS and verb not in RELEASED_VERBS:
         raise BadInput(f"unknown subcommand {verb!r}{nearest(verb, VERBS)}")
@@ -227,21 +240,19 @@ def parser_of(verb: str) -> Parser:
     parser.set_defaults(act=module.act, parser=parser)
     module.add(parser)
     parser.notes = parser.epilog or ""
-    examples = "\n".join(f"  {line}" for line in EXAMPLES.get(verb, ()))
-    statuses = "" if "Exit status" in parser.notes else EPILOG
-    parser.epilog = "\n\n".join(
-        filter(None, [parser.notes, examples and f"example:\n{examples}", statuses])
-    )
+    paragraphs = [parser.notes] if parser.notes else []
+    if verb in EXAMPLES:
+        paragraphs.append("\n  ".join(["example:", *EXAMPLES[verb]]))
+    if "Exit status" not in parser.notes:  # Otherwise the subcommand explains its own.
+        paragraphs.append(EPILOG)
+    parser.epilog = "\n\n".join(paragraphs)
     return parser
 
 
-def _implementation(verb: str) -> Any:
-    """The module or namespace that provides a subcommand's ``add`` and ``act``."""
+def _implementation(verb: str) -> Subcommand:
     if verb in VERBS:
-        return import_module(f"kvpoll.commands.{verb}")
-    if verb in ("campaign", "convert"):
-        return import_module(f"kvpoll.commands.released.{verb}")
-    return getattr(import_module("kvpoll.commands.released.verbs"), verb)
+        return cast(Subcommand, import_module(f"kvpoll.commands.{verb}"))
+    return cast(Subcommand, import_module(f"kvpoll.commands.released.{verb}"))
 
 
 def read(words: Sequence[str]) -> argparse.Namespace:
@@ -267,6 +278,6 @@ def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split())
 
 
-def _complain(message: str, status: int) -> int:
+def _fail(message: str, status: int) -> int:
     print(f"kvpoll: {message}", file=sys.stderr)
     return status

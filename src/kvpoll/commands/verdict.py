@@ -22,13 +22,15 @@ def show_violations(
     known: Mapping[str, Invariant] = INVARIANTS,
 ) -> None:
     """Print each broken invariant in words, with the evidence of its first violation below it."""
-    for name, found in by_first_violation(first):
+    for name, violation in by_first_violation(first):
         screen.wrap(
             f"{name:<3} {in_words(name, known)} ({plural(counts.get(name, 1), 'time')})",
             indent,
             indent + 4,
         )
-        screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
+        screen.say(
+            f"{' ' * indent}    first at {seconds(violation.t)}, {violation.node}: {violation.text}"
+        )
 
 
 def show_reason(
@@ -41,12 +43,15 @@ def show_reason(
     known: Mapping[str, Invariant] = INVARIANTS,
 ) -> None:
     """Print what went wrong when an invariant first broke, in the user's terms."""
-    found = outcome.violations[invariant]
-    seen = found.evidence.plain(outcome.names, pulls=pulls)
-    name = outcome.names.get(found.pair) if found.pair else None
-    request = f", request {name}" if name and name not in seen.replace(",", " ").split() else ""
+    violation = outcome.violations[invariant]
+    evidence = violation.evidence.plain(outcome.names, pulls=pulls)
+    name = outcome.names.get(violation.pair) if violation.pair else None
+    is_named_in_evidence = name in evidence.replace(",", " ").split()
+    request = f", request {name}" if name and not is_named_in_evidence else ""
     screen.wrap(f"- {symptom(invariant, known)}", indent, indent + 2)
-    screen.wrap(f"at {seconds(found.t)}{request}, {found.node}: {seen}", indent + 4, indent + 4)
+    screen.wrap(
+        f"at {seconds(violation.t)}{request}, {violation.node}: {evidence}", indent + 4, indent + 4
+    )
 
 
 def show_checked(
@@ -55,7 +60,7 @@ def show_checked(
     """Print how many invariants checked something ``scope``, such as "on 5 requests"."""
     if not coverage:
         return
-    idle = [name for name, each in coverage.items() if not each.checked]
+    idle = [name for name, counts in coverage.items() if not counts.checked]
     line = f"checked {len(coverage) - len(idle)} of {plural(len(coverage), 'invariant')} {scope}"
     screen.wrap(f"{line}; not exercised: {', '.join(idle)}" if idle else line, 0, 2)
     if verbose:
@@ -73,47 +78,44 @@ def report_untested(messages: Sequence[str], screen: Screen, *, is_error: bool) 
 
 
 def show_coverage(coverage: Mapping[str, Coverage], screen: Screen) -> None:
-    """Print how much each invariant checked: one line for each that applied an exemption, and the
-    others by count.
+    """Print how much each invariant checked.
+
+    One that applied an exemption gets a line of its own. The others are grouped by their count.
     """
-    plain: dict[tuple[int, str], list[str]] = {}
+    names_by_count: dict[tuple[int, str], list[str]] = {}
     lines = []
-    for name, each in coverage.items():
-        applied = [
-            f"{effect}: "
-            + ", ".join(
-                f"{exemption} {count:,}" for exemption, count in by_count(dict(counts)).items()
-            )
-            for effect, counts in (("exempted", each.exempted), ("relaxed", each.relaxed))
-            if counts
-        ]
-        if applied:
-            lines.append(
-                "; ".join(
-                    [f"{_named([name])}: checked {plural(each.checked, each.unit[:-1])}", *applied]
-                )
-            )
-        elif each.checked:
-            plain.setdefault((each.checked, each.unit), []).append(name)
-    for (count, unit), names in sorted(plain.items(), reverse=True):
-        screen.wrap(f"checked {plural(count, unit[:-1])}: {_named(names)}", 0, 2)
+    for name, counts in coverage.items():
+        if exemptions := _exemptions(counts):
+            checked = plural(counts.checked, counts.unit.removesuffix("s"))
+            lines.append("; ".join([f"{_named([name])}: checked {checked}", *exemptions]))
+        elif counts.checked:
+            names_by_count.setdefault((counts.checked, counts.unit), []).append(name)
+    for (count, unit), names in sorted(names_by_count.items(), reverse=True):
+        screen.wrap(f"checked {plural(count, unit.removesuffix('s'))}: {_named(names)}", 0, 2)
     for line in lines:
         screen.wrap(line, 0, 2)
 
 
+def _exemptions(coverage: Coverage) -> list[str]:
+    return [
+        f"{effect}: {most_frequent_first(dict(counts))}"
+        for effect, counts in (("exempted", coverage.exempted), ("relaxed", coverage.relaxed))
+        if counts
+    ]
+
+
+def most_frequent_first(counts: dict[str, int]) -> str:
+    """Format names with their counts, as in "timeout 12, aborted 3"."""
+    return ", ".join(f"{name} {count:,}" for name, count in by_count(counts).items())
+
+
 def warn_of_unchecked(coverage: Mapping[str, Coverage], screen: Screen) -> None:
     """Print the invariants that checked nothing, about which the verdict therefore says nothing."""
-    for is_exempt, text in (
-        (True, "every request was exempt from"),
-        (False, "nothing to check for"),
-    ):
-        names = [
-            name
-            for name, each in coverage.items()
-            if not each.checked and bool(each.exempted) == is_exempt
-        ]
-        if names:
-            screen.wrap(f"warning: {text} {_named(names)}", 0, 2)
+    idle = [name for name, counts in coverage.items() if not counts.checked]
+    if exempt := [name for name in idle if coverage[name].exempted]:
+        screen.wrap(f"warning: every request was exempt from {_named(exempt)}", 0, 2)
+    if unused := [name for name in idle if not coverage[name].exempted]:
+        screen.wrap(f"warning: nothing to check for {_named(unused)}", 0, 2)
 
 
 def _named(invariants: Sequence[str]) -> str:
@@ -123,10 +125,9 @@ def _named(invariants: Sequence[str]) -> str:
 
 
 def show_view_command(command: str, screen: Screen) -> None:
-    """Print the `kvpoll view` command with the same arguments as this `kvpoll run` or `kvpoll
-    validate` command.
-    """
-    screen.say(f"to see it: kvpoll view {command.split(' ', 2)[2]}")
+    """Print `kvpoll view` with the arguments of this `kvpoll run` or `kvpoll validate` command."""
+    _program, _subcommand, arguments = command.split(" ", 2)
+    screen.say(f"to see it: kvpoll view {arguments}")
 
 
 def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen) -> None:
@@ -134,11 +135,8 @@ def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen
     if causes:
         rows = [[cause, f"{count:,}"] for cause, count in by_count(causes).items()]
         screen.table(["first cause of failure", "requests"], rows, right=["requests"])
-    found = percentiles(ttft_s)
-    screen.say(
-        "time to first token: "
-        + ", ".join(f"{name} {seconds(value)}" for name, value in found.items())
-    )
+    figures = [f"{name} {seconds(value)}" for name, value in percentiles(ttft_s).items()]
+    screen.say(f"time to first token: {', '.join(figures)}")
 
 
 __getattr__ = forward(__name__)

@@ -22,14 +22,16 @@ FIGURES: Final = (".png", ".svg", ".pdf")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the options of ``kvpoll view``: those that determine a run, and those of
-    the output.
-    """
+    """Declare the options of ``kvpoll view``: those of a run, and those of the output."""
     add_arguments(parser)
-    inputs, profile = (
-        action for action in parser._actions if action.dest in ("scenario", "profile")
-    )
-    inputs.dest, inputs.metavar, inputs.nargs, inputs.required = "inputs", "INPUT", "+", True
+    actions = {action.dest: action for action in parser._actions}
+    profile = actions["profile"]
+    # The scenario of `kvpoll run` becomes a list of inputs.
+    inputs = actions["scenario"]
+    inputs.dest = "inputs"
+    inputs.metavar = "INPUT"
+    inputs.nargs = "+"
+    inputs.required = True
     inputs.help = (
         "a race, scenario or counterexample; or recorded traces of one machine, as files, "
         "a folder or -"
@@ -37,21 +39,37 @@ def add(parser: argparse.ArgumentParser) -> None:
     profile.help = (
         "profile to show (default: the trace's or scenario's; for a race, one that has the bug)"
     )
-    says = "the file to write: an .html page, or a .png, .svg or .pdf figure (default: NAME.html)"
-    parser.add_argument("--out", metavar="FILE", help=says)
+    parser.add_argument(
+        "--out",
+        metavar="FILE",
+        help=(
+            "the file to write: an .html page, or a .png, .svg or .pdf figure (default: NAME.html)"
+        ),
+    )
     parser.add_argument(
         "--perfetto",
         metavar="FILE",
         help="write a Perfetto trace; without --out, write nothing else",
     )
-    says = (
-        "show this profile beside the first (default for a race without --profile: one that holds)"
+    parser.add_argument(
+        "--compare",
+        metavar="PROFILE",
+        help=(
+            "show this profile beside the first "
+            "(default for a race without --profile: one that holds)"
+        ),
     )
-    parser.add_argument("--compare", metavar="PROFILE", help=says)
-    says = "the request to show, by id or room number (default: that of the first violation)"
-    parser.add_argument("--request", metavar="ID", help=says)
-    says = "space the events by their order, with long waits widened (default), or by time"
-    parser.add_argument("--spacing", choices=("order", "time"), default="order", help=says)
+    parser.add_argument(
+        "--request",
+        metavar="ID",
+        help="the request to show, by id or room number (default: that of the first violation)",
+    )
+    parser.add_argument(
+        "--spacing",
+        choices=("order", "time"),
+        default="order",
+        help="space the events by their order, with long waits widened (default), or by time",
+    )
     parser.set_defaults(seed=None)
     parser.epilog = (
         "Exit status: 0 if the files were written, whether or not the run violates an invariant."
@@ -62,13 +80,14 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Simulate or read the runs, write the files, and print what they show."""
     traces = view_input.trace_files(arguments.inputs)
     _check_targets(arguments, [*traces, *arguments.inputs])
-    subject = (
-        view_input.recorded(traces, arguments, screen)
-        if traces
-        else view_input.simulated(arguments, screen)
-    )
-    request, line = _request(subject, arguments.request), _line(arguments)
-    by_order, written = arguments.spacing == "order", []
+    if traces:
+        subject = view_input.recorded(traces, arguments, screen)
+    else:
+        subject = view_input.simulated(arguments, screen)
+    request = _request(subject, arguments.request)
+    line = _repeat_command(arguments)
+    by_order = arguments.spacing == "order"
+    written = []
     if arguments.out or not arguments.perfetto:
         out = Path(arguments.out or f"{subject.name}.html")
         with screen.status(f"writing {out}"):
@@ -96,8 +115,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _check_targets(arguments: argparse.Namespace, inputs: list[str]) -> None:
-    """Refuse, before any work, a file that cannot be made or that would replace an input. Raises
-    BadInput.
+    """Refuse, before any work, a file that cannot be made or that would replace an input.
+
+    Raises BadInput.
     """
     suffix = Path(arguments.out).suffix if arguments.out else ".html"
     if suffix not in (".html", ".htm", *FIGURES):
@@ -133,7 +153,8 @@ def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> N
     from kvpoll.reports.drawing.spacetime import Panel, draw
 
     first = subject.runs[0].timeline
-    request = request or (first.names.get(first.focus) if first.focus else None)
+    if not request and first.focus:
+        request = first.names.get(first.focus)
     panels = []
     for shown in subject.runs:
         pair = next((pair for pair, name in shown.timeline.names.items() if name == request), None)
@@ -152,11 +173,15 @@ def _export(subject: Subject, out: Path) -> Path:
     return out
 
 
-def _line(arguments: argparse.Namespace) -> str:
-    outputs = ("help", "json", "out", "perfetto", "faults")
-    options = [action.dest for action in arguments.parser._actions if action.dest not in outputs]
-    faults = {None: [], SWARM: ["--swarm"]}.get(arguments.faults, ["--faults", arguments.faults])
-    return shlex.join(["kvpoll", "view", *repeated(arguments, *options), *faults])
+def _repeat_command(arguments: argparse.Namespace) -> str:
+    left_out = ("help", "json", "out", "perfetto", "faults")
+    options = [action.dest for action in arguments.parser._actions if action.dest not in left_out]
+    words = repeated(arguments, *options)
+    if arguments.faults == SWARM:
+        words.append("--swarm")
+    elif arguments.faults is not None:
+        words += ["--faults", arguments.faults]
+    return shlex.join(["kvpoll", "view", *words])
 
 
 def _report(

@@ -1,6 +1,4 @@
-"""Turns the arguments of ``kvpoll view`` into runs to show: it simulates a scenario, or reads
-recorded traces.
-"""
+"""Turns the arguments of ``kvpoll view`` into runs: simulates a scenario, or reads traces."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import Screen
-from kvpoll.judge import Traces, judge
+from kvpoll.judge import Traces, Verdict, judge
 from kvpoll.judge.excerpt import Excerpt, Salvaged
 from kvpoll.judge.rows_taken import rows_taken
 from kvpoll.reports.drawing.timeline import Timeline
@@ -55,6 +53,7 @@ class Subject(NamedTuple):
 
 def trace_files(inputs: list[str]) -> list[str]:
     """The traces that the arguments name, those in folders included; none if they name a scenario.
+
     Raises BadInput.
     """
     if len(inputs) == 1 and not _is_recorded(inputs[0]):
@@ -85,51 +84,49 @@ def simulated(arguments: argparse.Namespace, screen: Screen) -> Subject:
     """Run the scenario under one or two profiles. Raises BadInput."""
     (name,) = arguments.inputs
     plan = replace(plan_of(arguments), scenario=name)
-    first, other = prepare(plan), arguments.compare
+    first = prepare(plan)
     scenario = first.scenario
     screen.warn(*doubts(first))
-    breaking = [said.profile.name for said in scenario.expectations if said.violates]
-    holding = [said.profile.name for said in scenario.expectations if not said.violates]
-    if (
-        breaking
-        and scenario.profile == REFERENCE
-        and not (plan.profile or plan.defects or plan.changes or plan.hooks)
-    ):
+
+    expectations = scenario.expectations
+    breaking = [expected.profile.name for expected in expectations if expected.violates]
+    holding = [expected.profile.name for expected in expectations if not expected.violates]
+    is_customized = bool(plan.profile or plan.defects or plan.changes or plan.hooks)
+    shows_race = bool(breaking) and scenario.profile == REFERENCE and not is_customized
+    if shows_race:
         first = prepare(replace(plan, profile=breaking[0]))
-        other = other or (holding[0] if holding and not scenario.order else None)
-    elif plan.hooks and not (plan.profile or other or scenario.order):
-        other = holding[0] if holding else None
-    beside = replace(plan, profile=other, defects=(), changes=())
-    runs = [first] if other is None else [first, prepare_with_listed_hooks(beside)]
-    title = f"{scenario.name}: {scenario.title}"
-    return Subject(
-        scenario.name,
-        title,
-        scenario.story,
-        [_play(each, arguments.seed or 0, screen) for each in runs],
-    )
+
+    # A bug is shown beside a profile that holds, unless only the first can follow the order.
+    shows_bug = shows_race or (plan.hooks and not plan.profile)
+    other = arguments.compare
+    if not other and shows_bug and holding and not scenario.order:
+        other = holding[0]
+    runs = [first]
+    if other is not None:
+        beside = replace(plan, profile=other, defects=(), changes=())
+        runs.append(prepare_with_listed_hooks(beside))
+    shown = [_play(prepared, arguments.seed or 0, screen) for prepared in runs]
+    return Subject(scenario.name, f"{scenario.name}: {scenario.title}", scenario.story, shown)
 
 
 def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
     excerpt = Excerpt()
-    run, notices = (
-        prepared.run(seed, listen=lambda stream: stream.subscribe_all(excerpt.append)),
-        [],
-    )
-    with screen.progress(
-        f"{prepared.scenario.name}, {prepared.profile.name}", " simulated s"
-    ) as run.progress:
+    run = prepared.run(seed, listen=lambda stream: stream.subscribe_all(excerpt.append))
+    notices = []
+    label = f"{prepared.scenario.name}, {prepared.profile.name}"
+    with screen.progress(label, " simulated s") as run.progress:
         try:
-            if (outcome := run()).interrupted:
-                raise KeyboardInterrupt
-            screen.warn(
-                *prepared.hook_warnings(outcome.uncalled), *untested_in_run(prepared, outcome)
-            )
+            outcome = run()
         except Missing as error:
             notices.append(
                 "The run stops early, because this profile cannot follow the scenario's order: "
                 f"{error}"
             )
+        else:
+            if outcome.interrupted:
+                raise KeyboardInterrupt
+            screen.warn(*prepared.hook_warnings(outcome.uncalled))
+            screen.warn(*untested_in_run(prepared, outcome))
     return _shown(prepared.profile.name, excerpt, notices, prepared.protocol, prepared.profile)
 
 
@@ -143,11 +140,10 @@ def recorded(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
     if arguments.compare and "-" in paths:
         raise BadInput("--compare reads the trace twice; save standard input to a file first")
     header, shown = _read(paths, arguments.profile, arguments.defects, arguments.changes, screen)
-    runs = (
-        [shown, _read(paths, arguments.compare, [], [], screen)[1]]
-        if arguments.compare
-        else [shown]
-    )
+    runs = [shown]
+    if arguments.compare:
+        _, beside = _read(paths, arguments.compare, [], [], screen)
+        runs.append(beside)
     names = ["trace" if path == "-" else Path(path).name for path in paths]
     title = (
         f"{header.get('scenario', names[0])}: {header['title']}"
@@ -160,18 +156,23 @@ def recorded(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
 def _read(
     paths: list[str], label: str | None, defects: list[str], changes: list[str], screen: Screen
 ) -> tuple[dict[str, Any], Shown]:
-    files, protocol, excerpt = [Salvaged(path) for path in paths], load(), Excerpt()
+    """Read the traces under one profile. Return their header, and the run to show."""
+    files = [Salvaged(path) for path in paths]
     trace = files[0] if len(files) == 1 else Traces(files)
-    name, profile = label or recorded_profile(trace.header), None
-    # steps that were inferred or left out may fail to replay, but are not forbidden
-    has_forbidden_step = False
+    header = trace.header
+    protocol = load()
+    excerpt = Excerpt()
+    name = label or recorded_profile(header)
     try:
-        profile = chosen_profile(
-            protocol, name, defects, changes, adapter=str(trace.header.get("adapter", ""))
-        )
+        adapter = str(header.get("adapter", ""))
+        profile = chosen_profile(protocol, name, defects, changes, adapter=adapter)
     except BadInput:
         if label or defects or changes:
             raise
+        profile = None
+
+    # Steps that were inferred or left out may fail to replay, but are not forbidden.
+    has_forbidden_step = False
     if profile is None:
         notices = [
             f"Profile {name} is not known here: the violations are those recorded, "
@@ -184,44 +185,57 @@ def _read(
             verdict = judge(trace, protocol, profile, advance, excerpt.append)
         if verdict.interrupted:
             raise KeyboardInterrupt
-        name, notices = profile.name, [f"{note[0].upper()}{note[1:]}." for note in verdict.notes]
+        name = profile.name
+        notices = _verdict_notices(verdict, trace.format)
         has_forbidden_step = trace.format == "kvpoll" and verdict.first is not None
-        if verdict.first is not None and not has_forbidden_step:
-            notices.insert(
-                0, f"{name} does not explain line {verdict.line}: {verdict.first.event}."
-            )
-    damage = [
-        f"The trace is truncated or damaged, and is shown up to {file.damage}."
-        for file in files
-        if file.damage
-    ]
-    is_finished = excerpt.notices or any(isinstance(event, Surveyed) for event in excerpt.events)
-    if not damage and "workload" in trace.header and not is_finished:
-        damage = ["The trace is truncated: it ends before the run's final check for leaks."]
     if len(files) > 1:
         notices.append('"Process stops" also marks the end of each trace file.')
-    if "kvpoll_fuzz" in trace.header:  # no profile has run
-        name, profile = (
-            str(trace.header.get("tested") or trace.header.get("backend") or "the tested backend"),
-            None,
-        )
-        logged = trace.header.get("logged")
-        notices = (
-            [f"Logged in {where} by {text}" for where, text in logged.items()]
-            if isinstance(logged, dict)
-            else []
-        )
-    shown = _shown(name, excerpt, [*damage, *notices], protocol, profile)
-    if "kvpoll_fuzz" in trace.header:
-        leaked = trace.header.get("leaked_rooms")
-        shown = replace(shown, is_shrunk=True, leaked=leaked if isinstance(leaked, list) else ())
-    return trace.header, shown if has_forbidden_step else replace(shown, unexplained={})
+
+    damage = _damage_notices(files, header, excerpt)
+    if "kvpoll_fuzz" in header:
+        shown = _shown_finding(header, excerpt, damage, protocol)
+    else:
+        shown = _shown(name, excerpt, [*damage, *notices], protocol, profile)
+    return header, shown if has_forbidden_step else replace(shown, unexplained={})
+
+
+def _verdict_notices(verdict: Verdict, trace_format: str) -> list[str]:
+    notices = [f"{note[0].upper()}{note[1:]}." for note in verdict.notes]
+    if verdict.first is None or trace_format == "kvpoll":  # Its steps are marked one by one.
+        return notices
+    unexplained = f"{verdict.profile} does not explain line {verdict.line}: {verdict.first.event}."
+    return [unexplained, *notices]
+
+
+def _damage_notices(files: list[Salvaged], header: dict[str, Any], excerpt: Excerpt) -> list[str]:
+    damaged = [file.damage for file in files if file.damage]
+    if damaged:
+        return [f"The trace is truncated or damaged, and is shown up to {at}." for at in damaged]
+    # A scenario's run ends with a survey. An excerpt of a long one may have left that out.
+    is_finished = excerpt.notices or any(isinstance(event, Surveyed) for event in excerpt.events)
+    if "workload" in header and not is_finished:
+        return ["The trace is truncated: it ends before the run's final check for leaks."]
+    return []
+
+
+def _shown_finding(
+    header: dict[str, Any], excerpt: Excerpt, damage: list[str], protocol: Protocol
+) -> Shown:
+    """Prepare a finding of the fuzzer, in which an engine's code has run and no profile."""
+    name = str(header.get("tested") or header.get("backend") or "the tested backend")
+    notices = list(damage)
+    logged = header.get("logged")
+    if isinstance(logged, dict):
+        notices += [f"Logged in {where} by {text}" for where, text in logged.items()]
+    shown = _shown(name, excerpt, notices, protocol, profile=None)
+    leaked = header.get("leaked_rooms")
+    return replace(shown, is_shrunk=True, leaked=leaked if isinstance(leaked, list) else ())
 
 
 def _shown(
     name: str, excerpt: Excerpt, notices: list[str], protocol: Protocol, profile: Profile | None
 ) -> Shown:
-    # a missed deadline may be reported after its time
+    # A missed deadline may be reported after its time.
     events = sorted(excerpt.events, key=lambda event: event.t)
     rows, unexplained = rows_taken(events, protocol, profile) if profile else ({}, {})
     return Shown(

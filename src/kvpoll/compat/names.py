@@ -28,8 +28,10 @@ def find(name: str) -> Any:
         return [*HOMES, "judge", "load", "__version__"]
     if name in HOMES:
         return getattr(import_lazily(f"kvpoll.{HOMES[name]}"), name)
-    if name in ("judge", "load"):
-        return load if name == "load" else import_lazily("kvpoll.judge")
+    if name == "load":
+        return load
+    if name == "judge":
+        return import_lazily("kvpoll.judge")
     raise AttributeError(f"module 'kvpoll' has no attribute {name!r}")
 
 

@@ -52,39 +52,54 @@ PROSE: Final = ("title", "source", "defect", "transition", "joint")
 
 
 class Converted(NamedTuple):
-    """One profile of a spec file. label: today's profile with the changed rules. defect: the text
-    of a defect file with the changed rows, or "".
+    """One profile of a spec file.
+
+    * label: today's profile with the changed rules.
+    * defect: the text of a defect file with the changed rows, or "".
     """
 
     label: str
     defect: str
 
 
+class _Cell(NamedTuple):
+    """A cell of a role's table. ``other`` is a fact or, with ``is_pair``, a state of the lease."""
+
+    role: str
+    state: str
+    other: str
+    is_pair: bool
+
+
 def essence(data: Table) -> Table:
-    """What a spec file decides, without its prose: profiles, bounds, rows, and a digest of the rest
-    of each role.
+    """Return what a spec file decides, without its prose.
+
+    That is its profiles, bounds and rows, and a digest of the rest of each role.
     """
-    rows, rest = [], {}
+    rows = []
+    rest = {}
     for name, role in data["role"].items():
         lease = role.get("lease", {})
         for row in (*role["transition"], *lease.get("transition", ()), *lease.get("joint", ())):
-            rows.append(
-                {"role": name, **{key: value for key, value in row.items() if key not in PROSE}}
-            )
-        parts = [
-            {
-                key: sorted(value) if key == "facts" else value
-                for key, value in part.items()
-                if key not in (*PROSE, "lease")
-            }
-            for part in (role, lease)
-        ]
-        rest[name] = hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:12]
+            rows.append({"role": name, **_without(row, PROSE)})
+        rest[name] = _digest_of_rest(role, lease)
     profiles = {
-        name: {"base": each.get("base"), "rules": each.get("rules", {})}
-        for name, each in data["profile"].items()
+        name: {"base": profile.get("base"), "rules": profile.get("rules", {})}
+        for name, profile in data["profile"].items()
     }
     return {"bounds": data["bounds"], "rest": rest, "profiles": profiles, "rows": rows}
+
+
+def _without(table: Table, keys: tuple[str, ...]) -> Table:
+    return {key: value for key, value in table.items() if key not in keys}
+
+
+def _digest_of_rest(role: Table, lease: Table) -> str:
+    parts = [_without(part, (*PROSE, "lease")) for part in (role, lease)]
+    for part in parts:
+        if "facts" in part:
+            part["facts"] = sorted(part["facts"])
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:12]
 
 
 @functools.cache
@@ -96,12 +111,14 @@ def _released() -> Table:
 
 
 class SpecFile:
-    """One spec file. Raises BadInput if it is not one, or has an edit that today's protocol cannot
-    express.
+    """One spec file.
+
+    Raises BadInput if it is not one, or has an edit that today's protocol cannot express.
     """
 
     def __init__(self, path: Path | str) -> None:
-        self.source = source = Source(path)
+        source = Source(path)
+        self.source = source
         if source.data.get("version") != 1:
             raise source.error(
                 ("version",), "a spec file of the first release, with `version = 1`, was expected"
@@ -118,12 +135,12 @@ class SpecFile:
             ) from None
         for role in self._own["rest"].keys() | _released()["rest"].keys():
             if self._own["rest"].get(role) != _released()["rest"].get(role):
-                told = (
+                problem = (
                     f"the states, facts, or ignored, illegal or stale cells of {role!r} were edited"
                 )
                 raise source.error(
                     ("role", role),
-                    f"{told}, which is not converted; write that edit as a defect file",
+                    f"{problem}, which is not converted; write that edit as a defect file",
                 )
 
     @property
@@ -140,10 +157,9 @@ class SpecFile:
         return self.profiles[name]
 
     def protocol(self) -> Protocol:
-        """Today's protocol with the file's bounds, and the file's profiles under their
-        own names.
-        """
-        protocol, profiles = load(), dict[str, Profile]()
+        """Return today's protocol, with the file's bounds and its profiles under their names."""
+        protocol = load()
+        profiles = dict[str, Profile]()
         for name, (label, text) in self.profiles.items():
             defects = [protocol.read_defect(Source(self.source.name, text))] if text else []
             profiles[name] = dataclasses.replace(
@@ -154,36 +170,51 @@ class SpecFile:
         )
 
     def _convert(self, name: str) -> Converted:
+        """Express a profile as changes to its nearest ancestor that the release has."""
         base = name
         while base not in _released()["profiles"]:
             base = self._own["profiles"][base]["base"] or "reference"
-        rules, before = _rules(self._own, name), _rules(_released(), base)
-        label = labelled(
-            base, [f"{rule}={value}" for rule, value in rules.items() if before.get(rule) != value]
-        )
+        rules = _rules(self._own, name)
+        base_rules = _rules(_released(), base)
+        changes = [
+            f"{rule}={value}" for rule, value in rules.items() if base_rules.get(rule) != value
+        ]
+        label = labelled(base, changes)
         with self.source.blames(("profile", name)):
             today = load().profile(label)
-        old, new = _cells(_released(), rules), _cells(self._own, rules)
-        tables = defaultdict[str, defaultdict[str, list[str]]](lambda: defaultdict(list))
-        for cell in sorted(cell for cell in old.keys() | new.keys() if old[cell] != new[cell]):
-            role, state, other, is_pair = cell
-            rows = today.roles[role].cells.get((state, other), ())
-            where = f"{state} with {other}" if is_pair else state
-            edited = _edited(rows, old[cell], new[cell], is_pair)
-            lines = [*(f"- {where}{row}" for row in rows), *(f"+ {where}{row}" for row in edited)]
-            tables[role][PAIRS if is_pair else other] += lines
-        text = "".join(
-            f"\n[{role}]\n"
-            + "".join(
-                f"{heard} = {json.dumps(lines, indent=2)}\n" for heard, lines in table.items()
-            )
-            for role, table in tables.items()
+        return Converted(
+            label, _defect_text(today, _cells(_released(), rules), _cells(self._own, rules))
         )
-        causes = {row.cause for rows in new.values() for row in rows} - {
-            row.cause for rows in old.values() for row in rows
-        }
-        head = f'title = "the edited rows of a spec file"\ncauses = {json.dumps(sorted(causes))}\n'
-        return Converted(label, text and head + text)
+
+
+def _defect_text(
+    today: Profile, old: defaultdict[_Cell, list[Row]], new: defaultdict[_Cell, list[Row]]
+) -> str:
+    """Return a defect file that makes the edit from ``old`` to ``new``, or "" if there is none."""
+    lines_by_role: dict[str, dict[str, list[str]]] = {}
+    for cell in sorted(old.keys() | new.keys()):
+        if old[cell] == new[cell]:
+            continue
+        rows = today.roles[cell.role].cells.get((cell.state, cell.other), ())
+        where = f"{cell.state} with {cell.other}" if cell.is_pair else cell.state
+        key = PAIRS if cell.is_pair else cell.other
+        lines = lines_by_role.setdefault(cell.role, {}).setdefault(key, [])
+        lines += [f"- {where}{row}" for row in rows]
+        lines += [f"+ {where}{row}" for row in _edited(rows, old[cell], new[cell], cell.is_pair)]
+    if not lines_by_role:
+        return ""
+
+    new_causes = sorted(_causes(new) - _causes(old))
+    text = f'title = "the edited rows of a spec file"\ncauses = {json.dumps(new_causes)}\n'
+    for role, table in lines_by_role.items():
+        text += f"\n[{role}]\n"
+        for key, lines in table.items():
+            text += f"{key} = {json.dumps(lines, indent=2)}\n"
+    return text
+
+
+def _causes(cells: dict[_Cell, list[Row]]) -> set[str]:
+    return {row.cause for rows in cells.values() for row in rows}
 
 
 def _rules(spec: Table, name: str) -> Table:
@@ -192,28 +223,32 @@ def _rules(spec: Table, name: str) -> Table:
     return rules
 
 
-def _cells(spec: Table, rules: Table) -> defaultdict[tuple[str, str, str, bool], list[Row]]:
-    """(role, state, fact or lease, is it a lease?) -> the rows that exist under these rules, in
-    today's words.
-    """
-    cells = defaultdict[tuple[str, str, str, bool], list[Row]](list)
+def _cells(spec: Table, rules: Table) -> defaultdict[_Cell, list[Row]]:
+    """Return the rows of each cell that exist under these rules, with today's names."""
+    cells = defaultdict[_Cell, list[Row]](list)
     for entry in spec["rows"]:
-        conditions = entry.get("when", {}).items()
-        if all(
-            rules[rule] in (value if isinstance(value, list) else [value])
-            for rule, value in conditions
-        ):
-            is_pair = "poll" in entry
-            keys = (entry["poll"], entry["lease"]) if is_pair else (entry["from"], [entry["fact"]])
-            for state, other in itertools.product(*keys):
-                cells[entry["role"], state, other, is_pair].append(_row(entry))
+        if not _applies(entry, rules):
+            continue
+        is_pair = "poll" in entry
+        states = entry["poll"] if is_pair else entry["from"]
+        others = entry["lease"] if is_pair else [entry["fact"]]
+        for state, other in itertools.product(states, others):
+            cells[_Cell(entry["role"], state, other, is_pair)].append(_row(entry))
     return cells
 
 
+def _applies(entry: Table, rules: Table) -> bool:
+    """Return whether each rule in a row's ``when`` has the value, or one of the values, there."""
+    for rule, wanted in entry.get("when", {}).items():
+        values = wanted if isinstance(wanted, list) else [wanted]
+        if rules[rule] not in values:
+            return False
+    return True
+
+
 def _row(entry: Table) -> Row:
-    guards, updates = (
-        tuple(WORDS.get(word, word) for word in entry.get(key, ())) for key in ("guards", "update")
-    )
+    guards = tuple(WORDS.get(word, word) for word in entry.get("guards", ()))
+    updates = tuple(WORDS.get(word, word) for word in entry.get("update", ()))
     to = entry.get("to") or entry.get("to_lease") or entry.get("to_poll") or ""
     calls = [action.rstrip(")").partition("(") for action in entry.get("actions", ())]
     actions = tuple((name, (argument,) if argument else ()) for name, _, argument in calls)
@@ -221,17 +256,19 @@ def _row(entry: Table) -> Row:
 
 
 def _edited(today: tuple[Row, ...], old: list[Row], new: list[Row], is_pair: bool) -> Iterator[Row]:
-    """Today's rows of a cell with the edit from ``old`` to ``new`` applied. Rows are matched by
-    their guards.
+    """Today's rows of a cell with the edit from ``old`` to ``new`` applied.
+
+    Rows are matched by their guards.
     """
-    released, current = ({row.guards: row for row in reversed(rows)} for rows in (old, today))
-    # added since the release
-    later = [row for row in today if row.guards and row.guards not in released]
+    # Of several rows with the same guards, the first one counts.
+    released = {row.guards: row for row in reversed(old)}
+    current = {row.guards: row for row in reversed(today)}
+    added_since = [row for row in today if row.guards and row.guards not in released]
     edited = [_merged(current.get(row.guards), released.get(row.guards), row) for row in new]
-    otherwise = [row for row in today if row.end] or (
-        [] if is_pair else [Row((), "", IGNORED, "", (), ())]
-    )
-    for row in (*later, *edited, *otherwise):
+    otherwise = [row for row in today if row.end]
+    if not otherwise and not is_pair:
+        otherwise = [Row((), "", IGNORED, "", (), ())]
+    for row in (*added_since, *edited, *otherwise):
         yield row
         if not row.guards:
             return

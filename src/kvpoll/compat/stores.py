@@ -1,5 +1,4 @@
-"""The seed stores of the first release: ``campaign.sqlite`` and the ``results.jsonl`` of
-``kvpoll run --out``.
+"""The first release's seed stores: ``campaign.sqlite``, and ``results.jsonl`` of ``run --out``.
 
 Both are read and extended in their own format. Results of another simulator stay where they are,
 and are reported apart as sections, like those of today's store.
@@ -23,8 +22,9 @@ from kvpoll.sim.campaigns.seed_store import Section
 from kvpoll.spec.source import BadInput
 
 Opened = tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]
-"""As from ``seed_file.open_store``: this run's results, the other sections, and a function that
-appends a result.
+"""This run's results, the other sections, and a function that appends a result.
+
+``seed_file.open_store`` returns the same.
 """
 
 APPLICATION_ID: Final = 0x6B76706C
@@ -52,16 +52,15 @@ PRAGMA user_version = 1;
 
 
 def open_released_store(name: str | None, prepared: Prepared) -> Opened | None:
-    """Open a seed store of the first release: a SQLite file or an ``--out`` folder. Returns None
-    for anything else.
-    """
-    if name is not None and Path(name).is_dir() and (Path(name) / RESULTS).is_file():
-        return _open_folder(Path(name) / RESULTS, _key(prepared))
-    return (
-        Database(Path(name)).open_for(prepared)
-        if name is not None and _is_sqlite(Path(name))
-        else None
-    )
+    """Open a SQLite file or an ``--out`` folder as a store. Return None for anything else."""
+    if name is None:
+        return None
+    path = Path(name)
+    if path.is_dir() and (path / RESULTS).is_file():
+        return _open_folder(path / RESULTS, _key(prepared))
+    if _is_sqlite(path):
+        return Database(path).open_for(prepared)
+    return None
 
 
 def _is_sqlite(path: Path) -> bool:
@@ -81,31 +80,27 @@ class Database:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        with self._explained():
+        with self._errors_as_bad_input():
             path.parent.mkdir(parents=True, exist_ok=True)
             self._connection = sqlite3.connect(path, timeout=30, isolation_level=None)
             self._connection.row_factory = sqlite3.Row
             if not self._select("SELECT name FROM sqlite_master"):
                 self._connection.executescript(f"BEGIN IMMEDIATE; {TABLES} COMMIT;")
-            if self._select("SELECT * FROM pragma_application_id, pragma_user_version") != [
-                {"application_id": APPLICATION_ID, "user_version": 1}
-            ]:
+            marks = self._select("SELECT * FROM pragma_application_id, pragma_user_version")
+            if marks != [{"application_id": APPLICATION_ID, "user_version": 1}]:
                 raise sqlite3.DatabaseError("it belongs to another program")
 
     def campaigns(self) -> list[tuple[Record, list[Record]]]:
         """Each campaign's row, oldest first, with the rows of its seeds."""
-        with self._explained():
+        with self._errors_as_bad_input():
             runs = "SELECT * FROM runs WHERE campaign = ? ORDER BY seed"
-            return [
-                (each, self._select(runs, each["id"]))
-                for each in self._select("SELECT * FROM campaigns ORDER BY id")
-            ]
+            campaigns = self._select("SELECT * FROM campaigns ORDER BY id")
+            return [(row, self._select(runs, row["id"])) for row in campaigns]
 
     def open_for(self, prepared: Prepared) -> Opened:
-        """The results of this plan and simulator, those of all other campaigns, and a function that
-        adds a result.
-        """
-        identity, key = prepared.identity, _key(prepared)
+        """Open the campaign of this plan and simulator, and create it if there is none."""
+        identity = prepared.identity
+        key = _key(prepared)
         name, _, digest = identity["scenario"].rpartition(" ")
         self._insert(
             "campaigns",
@@ -123,20 +118,19 @@ class Database:
                 "plan": dataclasses.asdict(prepared.plan),
             },
         )
-        sections = {
-            row["key"]: (
-                row["id"],
-                Section(_identity(row), {run["seed"]: record_of_row(run) for run in runs}),
-            )
-            for row, runs in self.campaigns()
-        }
-        number, own = sections.pop(key)
+        sections = {}
+        ids = {}
+        for row, runs in self.campaigns():
+            results = {run["seed"]: record_of_row(run) for run in runs}
+            sections[row["key"]] = Section(_identity(row), results)
+            ids[row["key"]] = row["id"]
+        own = sections.pop(key)
 
         def add(record: Mapping[str, Any]) -> None:
             if record["verdict"] != CRASHED:
-                self._insert("runs", {"campaign": number, **row_of_record(record)})
+                self._insert("runs", {"campaign": ids[key], **row_of_record(record)})
 
-        return own.results, [section for _, section in sections.values()], add
+        return own.results, list(sections.values()), add
 
     def _select(self, query: str, *values: Any) -> list[Record]:
         rows = map(dict, self._connection.execute(query, values))
@@ -147,14 +141,14 @@ class Database:
 
     def _insert(self, table: str, row: Record) -> None:
         values = [json.dumps(value) if key in JSON_COLUMNS else value for key, value in row.items()]
-        with self._explained():
+        with self._errors_as_bad_input():
             marks = ", ".join("?" * len(row))
             self._connection.execute(
                 f"INSERT OR IGNORE INTO {table} ({', '.join(row)}) VALUES ({marks})", values
             )
 
     @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _errors_as_bad_input(self) -> Iterator[None]:
         try:
             yield
         except (OSError, sqlite3.Error, json.JSONDecodeError) as error:
@@ -177,20 +171,18 @@ def _identity(row: Record) -> Record:
 
 
 def record_of_row(row: Record) -> Record:
-    """A row of ``runs`` with the keys of today's records added. It has the evidence of its first
-    violation only.
+    """A row of ``runs`` with the keys of today's records added.
+
+    It has the evidence of its first violation only.
     """
-    first = {key: row[key] for key in ("t", "node", "text")}
-    names = sorted(row["counts"], key=lambda name: name != row["invariant"])
-    violations = [
-        {
-            "invariant": name,
-            **(first if name == row["invariant"] else dict.fromkeys(first)),
-            "times": row["counts"][name],
-        }
-        for name in names
-    ]
-    faults = [each | {"fired": each["kind"] in row["fired"]} for each in row["faults"]]
+    violations: list[Record] = []
+    for name, times in row["counts"].items():
+        violation = {"invariant": name, "t": None, "node": None, "text": None, "times": times}
+        if name == row["invariant"]:
+            violations.insert(0, violation | {key: row[key] for key in ("t", "node", "text")})
+        else:
+            violations.append(violation)
+    faults = [fault | {"fired": fault["kind"] in row["fired"]} for fault in row["faults"]]
     return row | {
         "violations": violations,
         "faults": faults,
@@ -201,8 +193,10 @@ def record_of_row(row: Record) -> Record:
 
 def row_of_record(record: Mapping[str, Any]) -> Record:
     """Today's record as a row of ``runs``."""
-    violations, faults = record.get("violations", []), record.get("faults", [])
-    first, marks = violations[0] if violations else record, record.get("marks", {})
+    violations = record.get("violations", [])
+    faults = record.get("faults", [])
+    first = violations[0] if violations else record
+    marks = record.get("marks", {})
     fired = {
         each["kind"]: marks.get(f"fault:{each['kind']}", 1) for each in faults if each["fired"]
     }
@@ -223,12 +217,14 @@ def row_of_record(record: Mapping[str, Any]) -> Record:
 
 
 def _open_folder(path: Path, key: str) -> Opened:
-    """The ``results.jsonl`` of a folder. Each line names its run by one digest, which is all that
-    labels a section.
+    """The ``results.jsonl`` of a folder.
+
+    Each line names its run by one digest, which is all that labels a section.
     """
     text, write = append_to(str(path))
     sections: dict[str, Section] = {}
-    for number, line in enumerate(text[: text.rfind(b"\n") + 1].splitlines(), 1):
+    complete_lines = text[: text.rfind(b"\n") + 1].splitlines()
+    for number, line in enumerate(complete_lines, 1):
         try:
             entry = json.loads(line)
             section = sections.setdefault(entry["run"], Section({"run": entry["run"]}))
@@ -263,9 +259,8 @@ def _record_of_line(entry: Record) -> Record:
 
 
 def _line_of_record(record: Mapping[str, Any], key: str) -> Record:
-    fired, unfired = (
-        [each["kind"] for each in record["faults"] if each["fired"] is did] for did in (True, False)
-    )
+    fired = [fault["kind"] for fault in record["faults"] if fault["fired"]]
+    unfired = [fault["kind"] for fault in record["faults"] if not fault["fired"]]
     draw = hashlib.sha256(json.dumps(record["faults"]).encode()).hexdigest()[:8]
     violations = {each["invariant"]: each for each in record["violations"]}
     released = {

@@ -1,6 +1,4 @@
-"""``kvpoll campaign``: ``kvpoll run --seeds N --swarm`` with the options, store and JSON keys of
-the first release.
-"""
+"""``kvpoll campaign``: ``run --seeds N --swarm`` with the first release's options and formats."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ from typing import Any
 from kvpoll.commands import run, seeds
 from kvpoll.commands.options import counted
 from kvpoll.commands.plan import plan_of
-from kvpoll.commands.screen import DEFECT, HOLDS, VIOLATED, Screen
+from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.compat.stores import Database, record_of_row, row_of_record
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, summary
 from kvpoll.sim.campaigns.plan import SWARM, simulator_digest
@@ -28,8 +26,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--seeds", metavar="N", type=counted, default=100, help="number of seeds (default: 100)"
     )
-    says = "SQLite file of results (default: campaign.sqlite)"
-    parser.add_argument("--store", metavar="FILE", default="campaign.sqlite", help=says)
+    parser.add_argument(
+        "--store",
+        metavar="FILE",
+        default="campaign.sqlite",
+        help="SQLite file of results (default: campaign.sqlite)",
+    )
     parser.add_argument(
         "--workers",
         metavar="N",
@@ -57,7 +59,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 f"{path}: there is no campaign store; run `kvpoll campaign --store {path}` first"
             )
         return _summarize(path, arguments.json, screen)
-    Database(path)
+    Database(path)  # Once the file exists, ``seeds`` recognizes its format.
     arguments.faults = arguments.faults or SWARM
     return seeds.act(plan_of(arguments), arguments, _ReleasedKeys())
 
@@ -66,67 +68,61 @@ class _ReleasedKeys(Screen):
     """A screen that adds the keys of the first release to a campaign's JSON."""
 
     def json(self, value: Any) -> None:
-        found = (
-            value
-            | _released_summary(value["runs"])
-            | {"runs": list(map(row_of_record, value["runs"]))}
-        )
-        unstored = coverage_json({})  # the SQLite format has no place for these counts
-        super().json({key: each for key, each in found.items() if key not in unstored})
+        records = value["runs"]
+        merged = value | _released_summary(records)
+        merged["runs"] = [row_of_record(record) for record in records]
+        for key in coverage_json({}):  # The SQLite format has no place for these counts.
+            merged.pop(key, None)
+        super().json(merged)
 
 
 def _released_summary(records: Sequence[Record]) -> Record:
-    found, rows = summary(records), list(map(row_of_record, records))
-    for each in found["by_invariant"]:
-        first_seed = next(row["seed"] for row in rows if each["invariant"] in row["counts"])
-        each |= {"runs": each["seeds"], "first_seed": first_seed}
-    for each in found["by_first_cause"]:
-        each["runs"] = each["seeds"]
-    never_drawn = [
-        kind for kind in kinds() if all(each["kind"] != kind for each in found["by_fault"])
-    ]
-    absent = {"drawn": 0, "fired": 0, "broken_with": 0, "broken_without": found["broken"]}
+    """Return a campaign's summary, with the keys of the first release added."""
+    totals = summary(records)
+    rows = [row_of_record(record) for record in records]
+    for entry in totals["by_invariant"]:
+        first_seed = next(row["seed"] for row in rows if entry["invariant"] in row["counts"])
+        entry |= {"runs": entry["seeds"], "first_seed": first_seed}
+    for entry in totals["by_first_cause"]:
+        entry["runs"] = entry["seeds"]
+
+    drawn = totals["by_fault"]
+    drawn_kinds = {entry["kind"] for entry in drawn}
+    never_drawn = [kind for kind in kinds() if kind not in drawn_kinds]
+    zeros = {"drawn": 0, "fired": 0, "broken_with": 0, "broken_without": totals["broken"]}
     crashed = [row for row in rows if row["verdict"] == CRASHED]
-    return found | {
-        "by_fault": [*found["by_fault"], *({"kind": kind, **absent} for kind in never_drawn)],
+    totals |= {
+        "by_fault": [*drawn, *({"kind": kind, **zeros} for kind in never_drawn)],
         "crashes": [{key: row[key] for key in ("seed", "text", "repeat")} for row in crashed],
-        "never_fired": [each["kind"] for each in found["by_fault"] if not each["fired"]],
+        "never_fired": [entry["kind"] for entry in drawn if not entry["fired"]],
         "never_drawn": never_drawn,
         "seconds": round(sum(row["seconds"] for row in rows), 3),
-        **{
-            key: sum(row[key] for row in rows)
-            for key in ("requests", "succeeded", "events", "simulated_s")
-        },
     }
+    for key in ("requests", "succeeded", "events", "simulated_s"):
+        totals[key] = sum(row[key] for row in rows)
+    return totals
 
 
 def _summarize(path: Path, as_json: bool, screen: Screen) -> int:
-    line, campaigns = shlex.join(["kvpoll", "campaign", "--summary", "--store", str(path)]), []
+    """Print every campaign of a store, and return the worst exit status."""
+    campaigns = []
     for row, runs in Database(path).campaigns():
-        records, is_current = (
-            list(map(record_of_row, runs)),
-            row["code_digest"] == simulator_digest(),
-        )
-        campaigns.append(
-            row | {"swarm": bool(row["swarm"]), "current": is_current} | _released_summary(records)
-        )
-        if not as_json:
-            screen.say(
-                f"campaign {row['id']}: {row['scenario']}, profile {row['profile']}, "
-                f"{row['minutes']:g} minutes",
-                "bold",
-            )
-            screen.say(
-                f"simulator {row['code_digest']} "
-                f"({'this version' if is_current else 'another version'})"
-            )
-            seeds.show_summary(summary(records), screen)
-            screen.say()
-    screen.json({"campaigns": campaigns, "repeat": line}) if as_json else screen.say(line)
-    return max(
-        (
-            DEFECT if each["crashed"] else VIOLATED if each["broken"] else HOLDS
-            for each in campaigns
-        ),
-        default=HOLDS,
-    )
+        records = [record_of_row(run) for run in runs]
+        is_current = row["code_digest"] == simulator_digest()
+        described = row | {"swarm": bool(row["swarm"]), "current": is_current}
+        campaigns.append(described | _released_summary(records))
+        if as_json:
+            continue
+        setting = f"{row['scenario']}, profile {row['profile']}, {row['minutes']:g} minutes"
+        screen.say(f"campaign {row['id']}: {setting}", "bold")
+        version = "this version" if is_current else "another version"
+        screen.say(f"simulator {row['code_digest']} ({version})")
+        seeds.show_summary(summary(records), screen)
+        screen.say()
+
+    line = shlex.join(["kvpoll", "campaign", "--summary", "--store", str(path)])
+    if as_json:
+        screen.json({"campaigns": campaigns, "repeat": line})
+    else:
+        screen.say(line)
+    return max(map(seeds.status_of, campaigns), default=HOLDS)

@@ -1,6 +1,4 @@
-"""``kvpoll convert``: copies a model, scenario or spec file of the first release into today's
-formats.
-"""
+"""``kvpoll convert``: writes a model, scenario or spec of the first release in today's formats."""
 
 from __future__ import annotations
 
@@ -31,40 +29,40 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Convert, and print the command or options that use the result."""
-    path, folder = arguments.file, Path(arguments.out)
-    found = _spec(path, folder) if "role" in Source(path).data else _scenario(path, folder)
+    path = arguments.file
+    folder = Path(arguments.out)
+    replacements = _spec(path, folder) if "role" in Source(path).data else _scenario(path, folder)
     if arguments.json:
-        screen.json(found)
+        screen.json(replacements)
     else:
-        screen.table(["first release", "today"], list(found.items()))
+        screen.table(["first release", "today"], list(replacements.items()))
     return HOLDS
 
 
 def _scenario(path: Path, folder: Path) -> dict[str, str]:
-    scenario = load_scenario(path, load())
-    written = _write(
-        folder / path.name, write(scenario.source.data, [f"Converted from {path.name}."])
-    )
-    return {
-        str(path): (
-            f"kvpoll {'explore' if 'faults' in scenario.source.data else 'run'} "
-            f"{shlex.quote(written)}"
-        )
-    }
+    """Convert a scenario. Return its path with the command that runs the result."""
+    data = load_scenario(path, load()).source.data
+    written = _write(folder / path.name, write(data, [f"Converted from {path.name}."]))
+    subcommand = "explore" if "faults" in data else "run"
+    return {str(path): f"kvpoll {subcommand} {shlex.quote(written)}"}
 
 
 def _spec(path: Path, folder: Path) -> dict[str, str]:
-    spec, files, found = SpecFile(path), dict[str, str](), {}
-    spec.protocol()  # checks the converted rows
+    """Convert a spec file. Return each of its profiles with the options that replace it."""
+    spec = SpecFile(path)
+    spec.protocol()  # This checks the converted rows.
+    files: dict[str, str] = {}  # By their text, since profiles can have the same edits.
+    replacements = {}
     for name, (label, defect) in spec.profiles.items():
-        if defect and defect not in files:
-            files[defect] = _write(folder / f"rows-of-{name}.toml", defect)
-        found[f"--profile {name}"] = shlex.join(
-            ["--profile", label, *(["--defect", files[defect]] if defect else [])]
-        )
-    return found | (
-        {"[bounds]": "in Python only: kvpoll.load(FILE)"} if spec.changes_bounds else {}
-    )
+        words = ["--profile", label]
+        if defect:
+            if defect not in files:
+                files[defect] = _write(folder / f"rows-of-{name}.toml", defect)
+            words += ["--defect", files[defect]]
+        replacements[f"--profile {name}"] = shlex.join(words)
+    if spec.changes_bounds:
+        replacements["[bounds]"] = "in Python only: kvpoll.load(FILE)"
+    return replacements
 
 
 def _write(path: Path, text: str) -> str:

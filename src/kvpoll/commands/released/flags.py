@@ -1,11 +1,11 @@
-"""Rewrites the first release's flags and arguments that are now spelled differently. They stay out
-of --help.
+"""Rewrites the first release's flags and arguments that are now spelled differently.
+
+They stay out of --help.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,7 @@ ARGUMENTS: Final = {
         "runtime": ["transfers", "handshakes", "watching", "costs"],
     },
 }  # fmt: skip
+"""Subcommand -> an old positional argument -> the words that replace it."""
 
 TAKE_DEFECTS: Final = (
     "run",
@@ -39,16 +40,25 @@ TAKE_SPEC: Final = (*TAKE_DEFECTS, "reproduce", "serve")
 
 
 def rewritten(verb: str, words: Sequence[str]) -> list[str]:
-    """Translate a subcommand's arguments from the first release for the current parser. Raises
-    BadInput.
+    """Translate a subcommand's arguments from the first release for the current parser.
+
+    Raises BadInput.
     """
     rest = [_renamed(verb, word) for word in words]
     if verb in TAKE_SPEC:
         rest = _spec(verb, rest)
     if verb == "up":
-        rest = import_module("kvpoll.commands.released.up").rewritten(rest)
-    rest = {"run": _run, "explore": _explore, "bench": _bench}.get(verb, list)(rest)
-    return [new for word in rest for new in ARGUMENTS.get(verb, {}).get(word, [word])]
+        from kvpoll.commands.released import up
+
+        rest = up.rewritten(rest)
+    elif verb == "run":
+        rest = _run(rest)
+    elif verb == "explore":
+        rest = _explore(rest)
+    elif verb == "bench":
+        rest = _bench(rest)
+    replacements = ARGUMENTS.get(verb, {})
+    return [new for word in rest for new in replacements.get(word, [word])]
 
 
 def _renamed(verb: str, word: str) -> str:
@@ -69,7 +79,9 @@ def _spec(verb: str, words: list[str]) -> list[str]:
     paths, rest = _take(verb, words, "--spec")
     if not paths:
         return words
-    spec = import_module("kvpoll.compat.spec_files").SpecFile(paths[-1])
+    from kvpoll.compat.spec_files import SpecFile
+
+    spec = SpecFile(paths[-1])
     if spec.changes_bounds:
         fix = (
             "use `kvpoll.load(FILE)` in Python, "
@@ -79,18 +91,15 @@ def _spec(verb: str, words: list[str]) -> list[str]:
             ("bounds",), f"the command line cannot change the bounds of invariants; {fix}"
         )
     if all(converted == (name, "") for name, converted in spec.profiles.items()):
-        return rest
+        return rest  # The file has no edits.
     names, rest = _take(verb, rest, "--profile")
     given = names[-1] if names else "reference"
     name = base_of(given)
     changes = ",".join(changes_of(given))
     label, defect = spec.profile(name)
-    if (
-        verb == "reproduce"
-        or len(names) > 1
-        or (verb == "validate" and not names)
-        or (defect and verb == "serve")
-    ):
+    # The edits are translated for one profile, which must be known now.
+    is_profile_unknown = verb == "reproduce" or len(names) > 1 or (verb == "validate" and not names)
+    if is_profile_unknown or (defect and verb not in TAKE_DEFECTS):
         fix = (
             "`kvpoll convert` prints the options that replace it, "
             "and `kvpoll run` takes --spec with one --profile"
@@ -98,8 +107,13 @@ def _spec(verb: str, words: list[str]) -> list[str]:
         raise BadInput(
             f"--spec {paths[-1]}: an edited spec does not work with this command line; {fix}"
         )
-    label += f"{',' if '+' in label else '+'}{changes}" if changes else ""
-    return [*rest, "--profile", label, *(["--defect", saved("spec", defect)] if defect else [])]
+    if changes:
+        separator = "," if "+" in label else "+"
+        label += separator + changes
+    rest += ["--profile", label]
+    if defect:
+        rest += ["--defect", saved("spec", defect)]
+    return rest
 
 
 def _run(words: list[str]) -> list[str]:
@@ -120,22 +134,20 @@ def _run(words: list[str]) -> list[str]:
 
 
 def _explore(words: list[str]) -> list[str]:
-    """The search has one thread and no symmetry reduction, so --workers and --no-symmetry change
-    nothing.
-    """
-    if _take("explore", words, "--checkpoint")[0]:
-        told = (
-            "a checkpoint holds states of the hand-written models, which are gone, "
-            "so a search cannot be resumed"
-        )
+    """Drop --workers and --no-symmetry. The search has one thread and no symmetry reduction."""
+    checkpoints, _ = _take("explore", words, "--checkpoint")
+    if checkpoints:
         raise BadInput(
-            f"--checkpoint: {told}; run it again with a higher --states or --memory. "
+            "--checkpoint: a checkpoint holds states of the hand-written models, which are gone, "
+            "so a search cannot be resumed; run it again with a higher --states or --memory. "
             "Your file is untouched"
         )
-    return [word for word in _take("explore", words, "--workers")[1] if word != "--no-symmetry"]
+    _, rest = _take("explore", words, "--workers")
+    return [word for word in rest if word != "--no-symmetry"]
 
 
 def _bench(words: list[str]) -> list[str]:
+    """Translate --only PART to a positional argument, and --docs [FILE] to --save."""
     parts, rest = _take("bench", words, "--only")
     if "--docs" in rest:
         place = rest.index("--docs")
@@ -145,5 +157,7 @@ def _bench(words: list[str]) -> list[str]:
                 "--docs rewrites docs/benchmarks.md only; "
                 "use --out FILE to keep the figures elsewhere"
             )
-        rest[place : place + 1 + has_file] = ["--save"]
+        rest[place] = "--save"
+        if has_file:
+            del rest[place + 1]
     return [*parts, *rest]

@@ -1,5 +1,6 @@
-"""Files that stand in for a flag of the first release. They are kept for the command that repeats a
-run.
+"""Files that stand in for a flag of the first release.
+
+They are kept for the command that repeats a run.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Translates the cluster and load flags of ``kvpoll up`` in the first release to a generated
-scenario file.
-"""
+"""Translates the first release's cluster and load flags of ``kvpoll up`` to a scenario file."""
 
 from __future__ import annotations
 
 import argparse
 import random
+from itertools import pairwise
 from typing import Any, Final
 
 from kvpoll.commands.options import Parser, counted, lasting, whole
@@ -36,9 +35,11 @@ def rewritten(words: list[str]) -> list[str]:
     given, rest = parser.parse_known_args(words)
     if all(value is None for value in vars(given).values()):
         return words
+    # These two shape the load, but stay on the command line.
     parser.add_argument("--minutes", type=lasting)
     parser.add_argument("--seed", type=whole, default=0)
-    return [saved("up", write(_scenario(parser.parse_known_args(words)[0]))), *rest]
+    given, _ = parser.parse_known_args(words)
+    return [saved("up", write(_scenario(given))), *rest]
 
 
 def _without_restart(words: list[str]) -> list[str]:
@@ -46,22 +47,29 @@ def _without_restart(words: list[str]) -> list[str]:
     starts = [
         place for place, word in enumerate(words) if word in ("--kill", "--stop", "--restart")
     ]
-    for start, end in reversed(list(zip(starts, [*starts[1:], len(words)], strict=False))):
+    # From the end, so that an insertion does not move the places that are still to come.
+    for start, end in reversed(list(pairwise([*starts, len(words)]))):
         if words[start] == "--kill" and "--for" not in words[start:end]:
             words[start + 2 : start + 2] = ["--for", f"{FOR_EVER_S:g}"]
     return words
 
 
 def _scenario(given: argparse.Namespace) -> dict[str, Any]:
-    document: dict[str, Any] = Source(find("two-pairs")).data | {
-        "title": "the cluster and load of the command line"
-    }
+    document: dict[str, Any] = dict(Source(find("two-pairs")).data)
+    document["title"] = "the cluster and load of the command line"
     del document["story"], document["expect"]
     for flag, (side, key) in SIZES.items():
-        document["topology"][side] |= {key: vars(given)[flag]} if vars(given)[flag] else {}
-        document["topology"][side] |= {"kv_pages": given.pages} if given.pages else {}
-    rate, is_counted = given.rate or 4.0, given.requests is not None and given.minutes is None
-    lasts_s = 2 * given.requests / rate + 30 if is_counted else 60 * (given.minutes or 1 / 3)
+        shape = document["topology"][side]
+        if vars(given)[flag]:
+            shape[key] = vars(given)[flag]
+        if given.pages:
+            shape["kv_pages"] = given.pages
+
+    rate = given.rate or 4.0
+    is_counted = given.requests is not None and given.minutes is None
+    minutes = given.minutes or 1 / 3
+    # For a given count, arrivals are drawn for long enough that there are surely as many.
+    lasts_s = 2 * given.requests / rate + 30 if is_counted else 60 * minutes
     lengths = read_model(WORKLOADS / "conversation.toml").lengths
     arrivals = poisson(random.Random(f"{given.seed}/up"), rate, lasts_s, lengths)[: given.requests]
     if not arrivals:
@@ -73,9 +81,7 @@ def _scenario(given: argparse.Namespace) -> dict[str, Any]:
         {"at_s": t, "input_tokens": prompt, "output_tokens": output}
         for t, prompt, output, *_ in arrivals
     ]
-    leaving = (
-        [{"kind": "client_abort", "share": given.abort_share, "after_s": 0.2}]
-        if given.abort_share
-        else []
-    )
-    return document | {"workload": {"kind": "requests", "requests": listed}, "fault": leaving}
+    faults = []
+    if given.abort_share:
+        faults.append({"kind": "client_abort", "share": given.abort_share, "after_s": 0.2})
+    return document | {"workload": {"kind": "requests", "requests": listed}, "fault": faults}

@@ -68,8 +68,8 @@ class Journal:
 class FaultyBootstrapServer(BootstrapServer):
     """Applies the active faults to each request.
 
-    slow_s: the delay of a request, in wall-clock seconds.
-    error_share: the share of requests that get status 500.
+    * slow_s: the delay of a request, in wall-clock seconds.
+    * error_share: the share of requests that get status 500.
     """
 
     def __init__(

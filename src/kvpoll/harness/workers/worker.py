@@ -31,11 +31,11 @@ class CallFailed(RuntimeError):
 class Place(NamedTuple):
     """Where a worker runs.
 
-    namespace: the pid of a process whose user and network namespaces it enters; None stays in the
-        parent's.
-    environment: all of its environment variables; None copies the parent's at each start.
-    folder: its working directory; None is the parent's.
-    log: the file to which its output is appended; None keeps the fork server's streams.
+    * namespace: the pid of a process whose user and network namespaces it enters; None stays in the
+      parent's.
+    * environment: all of its environment variables; None copies the parent's at each start.
+    * folder: its working directory; None is the parent's.
+    * log: the file to which its output is appended; None keeps the fork server's streams.
     """
 
     namespace: int | None = None
