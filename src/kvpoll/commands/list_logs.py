@@ -74,7 +74,7 @@ def is_description(text: str, diagnosis: Diagnosis) -> bool:
 
 def exists(word: str) -> bool:
     """Whether a word names a file, a folder or standard input."""
-    with contextlib.suppress(OSError):  # too long for a name
+    with contextlib.suppress(OSError):  # The word may be too long for a file name.
         return word == "-" or bool(word and Path(word).exists())
     return False
 
@@ -226,7 +226,7 @@ def _show_candidates(candidates: Sequence[Candidate], screen: Screen) -> None:
 
 
 def _next_step(firsts: list[Sighting], leads: list[Group], extent: str) -> str:
-    """What to do if no cause is named. leads: the groups that are not consequences."""
+    """Return what to do if no cause is named. ``leads`` are the groups that are no consequences."""
     if any(lead.message.cause and (firsts or not lead.is_hint) for lead in leads):
         return ""
     has_symptom = any(lead.message.is_symptom for lead in leads)

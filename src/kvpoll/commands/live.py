@@ -44,7 +44,7 @@ ZERO: Final = "\u00b7" if (sys.stdout.encoding or "utf").lower().startswith("utf
 
 STATES: Final = {"up": "green", "starting": "yellow", "stopped": "yellow", "down": "bold red"}
 POLLS: Final = sorted(POLL_NUMBERS, key=lambda poll: POLL_NUMBERS[poll] or len(POLL_NUMBERS))
-"""The poll states in the order of a request's life. Failed, whose number is 0, comes last."""
+"""The poll states in the order in which they occur. Failed, whose number is 0, comes last."""
 COLUMNS: Final = (
     "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok",
     "0\nfail", "\nMB", "pages\nfree", "\nheld", "quaran-\ntined",
@@ -210,11 +210,12 @@ def _observers(
         ]
         moment_s = max(kills_s, default=prepared.scenario.timing.hostile_s)
 
-        def photograph(watched: Watched) -> None:
-            if not file.tell() and (watched.launcher.now >= moment_s or watched.is_ending):
+        def write_picture(watched: Watched) -> None:
+            is_written = file.tell() > 0
+            if not is_written and (watched.launcher.now >= moment_s or watched.is_ending):
                 file.write(as_svg(watched.picture()))
 
-        observers.append(photograph)
+        observers.append(write_picture)
     return observers
 
 

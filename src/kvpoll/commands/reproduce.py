@@ -210,9 +210,8 @@ def show_table(rows: Sequence[Row], screen: Screen) -> None:
     """Print one table row for each run."""
     cells = [_cells(row) for row in rows]
     columns = list(cells[0]) if cells else []
-    screen.table(
-        columns, [list(each.values()) for each in cells], right=["first at"], line="command"
-    )
+    table_rows = [list(by_column.values()) for by_column in cells]
+    screen.table(columns, table_rows, right=["first at"], line="command")
 
 
 def show_surprises(rows: Sequence[Row], screen: Screen) -> None:

@@ -43,7 +43,7 @@ SIMULATION_ONLY: Final = {
 
 
 class Subject(NamedTuple):
-    """What is viewed. name: the default name of the output file, without a suffix."""
+    """What is viewed. ``name`` is the default name of the output file, without a suffix."""
 
     name: str
     title: str
@@ -145,11 +145,9 @@ def recorded(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
         _, beside = _read(paths, arguments.compare, [], [], screen)
         runs.append(beside)
     names = ["trace" if path == "-" else Path(path).name for path in paths]
-    title = (
-        f"{header.get('scenario', names[0])}: {header['title']}"
-        if "title" in header
-        else ", ".join(names)
-    )
+    title = ", ".join(names)
+    if "title" in header:
+        title = f"{header.get('scenario', names[0])}: {header['title']}"
     return Subject(names[0].partition(".")[0] or "trace", title, "", runs)
 
 

@@ -198,15 +198,15 @@ def row_of_record(record: Mapping[str, Any]) -> Record:
     first = violations[0] if violations else record
     marks = record.get("marks", {})
     fired = {
-        each["kind"]: marks.get(f"fault:{each['kind']}", 1) for each in faults if each["fired"]
+        fault["kind"]: marks.get(f"fault:{fault['kind']}", 1) for fault in faults if fault["fired"]
     }
     return {
         "seed": record["seed"],
         "digest": record.get("digest"),
         "verdict": record["verdict"],
         **{key: first.get(key) for key in ("invariant", "node", "t", "text")},
-        "counts": {each["invariant"]: each["times"] for each in violations},
-        "draw": record.get("draw") or ", ".join(dict.fromkeys(each["kind"] for each in faults)),
+        "counts": {violation["invariant"]: violation["times"] for violation in violations},
+        "draw": record.get("draw") or ", ".join(dict.fromkeys(fault["kind"] for fault in faults)),
         "faults": faults,
         "fired": record.get("fired", fired),
         "causes": record.get("failed_by_first_cause", {}),
@@ -262,7 +262,7 @@ def _line_of_record(record: Mapping[str, Any], key: str) -> Record:
     fired = [fault["kind"] for fault in record["faults"] if fault["fired"]]
     unfired = [fault["kind"] for fault in record["faults"] if not fault["fired"]]
     draw = hashlib.sha256(json.dumps(record["faults"]).encode()).hexdigest()[:8]
-    violations = {each["invariant"]: each for each in record["violations"]}
+    violations = {violation["invariant"]: violation for violation in record["violations"]}
     released = {
         "holds": not violations,
         "violations": violations,

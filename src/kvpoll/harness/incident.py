@@ -106,7 +106,9 @@ class FaultyEngine:
 
     def start(self) -> None:
         """Restart the server."""
-        setattr(self.incident.pair, SIDES[self.name], self.incident.pair.start(SIDES[self.name]))
+        pair = self.incident.pair
+        side = SIDES[self.name]
+        setattr(pair, side, pair.start(side))
         self.up = True
 
 
@@ -311,6 +313,7 @@ class Incident:
             await self.pair.answer(prompt(*PROBE), 1)
 
     def _size(self, arrival: Arrival) -> tuple[int, int]:
+        """Return the prompt and output tokens of a request, cut to what these servers can take."""
         return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, ANSWER_TOKENS)
 
     def _rid(self, rid: str) -> str:
@@ -404,7 +407,8 @@ class Incident:
                 f"fault {fault} ended after {lasted_s:g} s, with the last request or at hostile_s; "
                 "lower its for_s, or add a later request"
             )
-        if any(self._size(each) != (each.input_tokens, each.output_tokens) for each in arrivals):
+        sizes = [(arrival.input_tokens, arrival.output_tokens) for arrival in arrivals]
+        if sizes != [self._size(arrival) for arrival in arrivals]:
             yield (
                 f"--engine cut prompts to {self._longest:,} tokens and answers to {ANSWER_TOKENS}; "
                 "use shorter requests"

@@ -208,11 +208,9 @@ class PeerCheck:
             for rank in self._silent.values():
                 self._plane.is_refused(_endpoint(rank))
                 if self._plane.is_rejected(_endpoint(rank)):
-                    advice = (
-                        "give both sides the same one"
-                        if self.secret
-                        else "give the cluster's with --secret-file"
-                    )
+                    advice = "give the cluster's with --secret-file"
+                    if self.secret:
+                        advice = "give both sides the same one"
                     raise Failed(f"{rank.rank_name} rejects this secret; {advice}")
             self._listen(LOOK_S, self._note_answer)
         return "not rejected" if self._silent else "accepted"

@@ -43,7 +43,7 @@ class Tail:
     """
 
     def __init__(self, path: Path, origin: float = 0.0) -> None:
-        """origin: seconds to add to every time in this trace."""
+        """``origin`` is added to every time in the trace, in seconds."""
         self.path = path
         self._origin = origin
         self._offset = 0
@@ -194,7 +194,7 @@ class LiveJudge:
         self._now = float("-inf")
 
     def follow(self, path: Path, origin: float = 0.0) -> None:
-        """Add a trace file. origin: seconds to add to its times."""
+        """Add a trace file. ``origin`` is added to its times, in seconds."""
         self._tails.setdefault(path, Tail(path, origin))
 
     def add(self, event: Any) -> None:

@@ -411,11 +411,9 @@ class SglangChecker:
             return self._unexplained(node, entry, put, why), None
         way = next(iter(ways.values()))
         facts = ", ".join(step.fact.kind for step in way.steps)
-        why = (
-            f"the profile handles {facts} differently"
-            if facts
-            else "the profile keeps the room in another state"
-        )
+        why = "the profile keeps the room in another state"
+        if facts:
+            why = f"the profile handles {facts} differently"
         return self._unexplained(node, entry, put, why)._replace(explained_by=tuple(ways)), way
 
     def _accept(self, node: Node, pairing: Pairing, entry: Entry, put: Put, way: Way) -> None:

@@ -186,13 +186,12 @@ class Pairings(OrderedDict[int, Pairing]):
     LIMIT: Final = 16_384
 
     def of(self, room: int) -> Pairing:
-        """The pairing of a room number, created on first use."""
-        pairing = self.get(room)
-        if pairing is None:
+        """Return the pairing of a room number, which is created on first use."""
+        if room not in self:
             if len(self) >= self.LIMIT:
                 self.popitem(last=False)
-            pairing = self[room] = Pairing()
-        return pairing
+            self[room] = Pairing()
+        return self[room]
 
 
 def fits(local: Local, shown: str | None) -> bool:

@@ -90,7 +90,7 @@ class Received(NamedTuple):
 
 
 class Called(NamedTuple):
-    """A method of the manager was called. room: None where the method concerns none."""
+    """A method of the manager was called. ``room`` is None if the method concerns none."""
 
     seq: int
     t: float

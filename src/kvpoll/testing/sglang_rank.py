@@ -78,7 +78,7 @@ NONE_ARGS: Final = ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_c
 
 
 class Place(NamedTuple):
-    """Where a rank is in its engine, which uses DP attention. tp_size: of one DP rank."""
+    """Where a rank is in its engine, which uses DP attention. ``tp_size`` is per DP rank."""
 
     tp: int = 0
     tp_size: int = 1

@@ -137,7 +137,7 @@ def scenarios(
             cluster, kinds=kinds, max_faults=max_faults, duration_s=duration_s, longest_s=longest_s
         )
     )
-    ends_s = [min(longest_s, each["at_s"] + each["for_s"]) for each in drawn]
+    ends_s = [min(longest_s, fault["at_s"] + fault["for_s"]) for fault in drawn]
     return {
         "topology": cluster,
         "workload": traffic,

@@ -175,7 +175,7 @@ class ServerNode(Member):
         return self.pid is not None
 
     def start(self, amnesia: bool = True) -> None:
-        """Start a process, unless one is running. amnesia: it begins with empty tables."""
+        """Start a process, unless one is running. With ``amnesia``, its tables are empty."""
         if self.up:
             return
         journal = self.launcher.plan.folder / f"{self.name}.journal"
@@ -253,7 +253,10 @@ class EngineProcess:
         self.process.begin(launcher.log, run_engine, configs)
 
     def crash(self, alive_t: float | None = None) -> None:
-        """SIGKILL the engine, and notify the router. alive_t: when it last ran, if not now."""
+        """SIGKILL the engine, and notify the router.
+
+        ``alive_t`` is when it last ran, if not now.
+        """
         if self.up:
             alive_t = self.launcher.now if alive_t is None else alive_t
             self.up = False

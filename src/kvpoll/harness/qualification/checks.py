@@ -89,7 +89,7 @@ class Checks:
         prefill = self._prefill("facts")
         decode = self._decode("facts")
         ends = " to ".join(
-            f"{each['address']} ({each['memory']} memory)" for each in (prefill, decode)
+            f"{rank['address']} ({rank['memory']} memory)" for rank in (prefill, decode)
         )
         try:
             self._transfer()
@@ -120,12 +120,9 @@ class Checks:
             raise Skipped(
                 f"{route} over {taken}, since the library's own link is unusable: {reason}"
             )
-        how = (
-            f"{PROTECTIONS[protection]} ({reason})"
-            if protection
-            else "decode receives, and can refuse late bytes"
-        )
-        return f"{route}; {how}"
+        if not protection:
+            return f"{route}; decode receives, and can refuse late bytes"
+        return f"{route}; {PROTECTIONS[protection]} ({reason})"
 
     def _traffic_shares(self, side: Call, before: dict[str, int]) -> dict[str, float]:
         """Return the bytes that each NIC has moved since ``before``, as a share of a request."""
@@ -279,12 +276,9 @@ class Checks:
                 "do not serve on this path"
             )
         if not outcome.is_free:
-            has_no_fence = self.figures.get("protection") == "grants"
-            advice = (
-                "this path has no fence: leave out the options fence and reads"
-                if has_no_fence
-                else "see the logs in the report"
-            )
+            advice = "see the logs in the report"
+            if self.figures.get("protection") == "grants":
+                advice = "this path has no fence: leave out the options fence and reads"
             raise Failed(
                 f"decode's pages are still held {self._limit_s:g} s after its failure "
                 f"({outcome.failure}); {advice}"

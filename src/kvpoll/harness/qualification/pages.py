@@ -33,21 +33,21 @@ SHIFTS: Final = 4093
 class Pages:
     """A pool, and the scattered pages in it that every request uses. No byte of a request is zero.
 
-    Raises BadInput.
-
-    * device: "cpu" or "cuda:N".
-    * count: pages of a request.
-    * seed: for their order.
-    * allocate: returns the planes of a shape on the GPU, which is selected.
-    * addresses: of the planes.
+    * device: "cpu" or "cuda:N". Raises BadInput if there is no such GPU.
+    * count: the number of pages in a request.
+    * seed: chooses those pages and their order.
+    * allocate: takes torch and a shape, and returns the planes on the selected GPU.
+    * addresses: where each plane begins.
     """
 
     def __init__(
         self, device: str, count: int, seed: int, allocate: Callable[[Any, Any], list[Any]]
     ) -> None:
-        shape = PLANES, count + count // 4 + 1, PAGE_BYTES
+        # The spare pages show whether a write has strayed.
+        pool_pages = count + count // 4 + 1
+        shape = (PLANES, pool_pages, PAGE_BYTES)
         layers = tuple(range(PLANES // 2))
-        layout = Layout(layers, shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4)
+        layout = Layout(layers, pool_pages, 64, heads=8, head_dim=128, dtype="uint8", rows=4)
         order = np.random.default_rng(seed).permutation(layout.pages)
         # A hash gives the same bytes on both hosts, whatever their versions of numpy.
         noise = hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS)

@@ -33,9 +33,10 @@ PORTS: Final = ("link", "bootstrap", "prefill", "decode", "socket")
 class Setup:
     """What a host's own command line decides.
 
+    * role: "prefill" or "decode".
     * host: its address in ``--hosts``.
-    * first_port: of ``PORTS``, or 0 for any.
-    * limit_s: of each wait.
+    * first_port: the first of ``PORTS``, or 0 if any free ports will do.
+    * limit_s: the longest that any one wait may take.
     * memory: one of ``allocators.KINDS``, or None for the engine's default.
     """
 

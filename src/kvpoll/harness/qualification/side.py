@@ -34,7 +34,7 @@ Call = Callable[..., Any]
 
 
 class Side:
-    """A ``Call`` on this host. folder: for the log of its test processes."""
+    """A ``Call`` on this host. The log of its test processes goes into ``folder``."""
 
     def __init__(self, setup: Setup, folder: Path) -> None:
         self._setup = setup

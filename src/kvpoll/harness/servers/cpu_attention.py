@@ -45,7 +45,7 @@ def install(is_sparse: bool) -> None:
     from sglang.srt.layers.attention.attention_registry import ATTENTION_BACKENDS
     from sglang.srt.layers.attention.intel_amx_backend import IntelAMXAttnBackend as Backend
 
-    ATTENTION_BACKENDS["torch_native"] = ATTENTION_BACKENDS["intel_amx"] = Backend
+    ATTENTION_BACKENDS.update(torch_native=Backend, intel_amx=Backend)
     for name, operator in (("extend", _extend), ("decode", _decode)):
         setattr(torch.ops.sgl_kernel, f"{name}_attention_cpu", None)
         forward = getattr(Backend, f"forward_{name}")
@@ -111,8 +111,8 @@ def _over_cp_ranks(forward: Any) -> Any:
         if not is_cp_active(forward_batch):
             return forward(backend, q, k, v, layer, forward_batch, *rest, **more)
         whole = [
-            get_cp_strategy().gather_kv_cache(each.contiguous(), forward_batch)
-            for each in (q, k, v)
+            get_cp_strategy().gather_kv_cache(tensor.contiguous(), forward_batch)
+            for tensor in (q, k, v)
         ]
         out = forward(backend, *whole, layer, forward_batch, *rest, **more)
         return get_cp_strategy().shard_hidden_states(out, forward_batch)
@@ -165,7 +165,7 @@ def _attend(layer: _Layer, q: Any, slots: Any, selected: Any) -> Any:
     if has_window:
         is_visible &= positions > queries - layer.window
     if selected is not None:
-        is_visible &= torch.stack([torch.isin(positions, each) for each in selected])
+        is_visible &= torch.stack([torch.isin(positions, chosen) for chosen in selected])
     grouped = q.unflatten(1, (layer.keys.shape[1], -1))
     k = layer.keys[slots[oldest:].long()].to(q.dtype)
     v = layer.values[slots[oldest:].long()].to(q.dtype)

@@ -56,11 +56,22 @@ def install_scheduling() -> None:
 
 
 class _Event:
-    """A CPU has finished its work when the call returns."""
+    """Stands in for a CUDA event. A CPU has finished its work when the call returns."""
 
-    def __init__(self, *_: Any, **__: Any) -> None:
-        self.record = self.synchronize = self.wait = lambda *_: None
-        self.query = lambda: True
+    def __init__(self, *_: object, **__: object) -> None:
+        pass
+
+    def record(self, *_: object) -> None:
+        pass
+
+    def synchronize(self, *_: object) -> None:
+        pass
+
+    def wait(self, *_: object) -> None:
+        pass
+
+    def query(self) -> bool:
+        return True
 
 
 def ignore_pinning() -> None:

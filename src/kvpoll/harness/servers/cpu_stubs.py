@@ -76,7 +76,7 @@ def _allow_model_types_again() -> None:
 
 
 def _is_old_sglang() -> bool:
-    releases = (each.version for each in distributions(name="sglang"))
+    releases = (package.version for package in distributions(name="sglang"))
     return re.match(r"0\.5\.1\d\b", next(releases, "")) is not None
 
 

@@ -162,7 +162,9 @@ class SGLang(Server):
     """One SGLang server.
 
     * name: "prefill", "decode", or "single" for one that does both.
-    * more: arguments.
+    * more: further arguments of SGLang.
+    * options: kvpoll's options.
+    * mistake: a module that the server imports, to inject a defect.
     * variables: added to its environment.
     * has_tokenizer: whether it takes text as well as tokens.
     """
@@ -206,7 +208,7 @@ class SGLang(Server):
         self.start(serve, arguments, environment, mistake)
 
     def read_held(self, text: str) -> int:
-        return sum(int(each["num_used_tokens"]) for each in json.loads(text)["loads"])
+        return sum(int(load["num_used_tokens"]) for load in json.loads(text)["loads"])
 
     async def complete(self, prompt: Tokens, count: int, **more: Any) -> dict[str, Any]:
         """POST to ``/generate``, and return the response. Raises Refused."""
@@ -289,7 +291,7 @@ class SGLangPair(Pair):
         return [self.third, *super().servers] if self.has_single else super().servers
 
     def start(self, name: str, *more: str) -> SGLang:
-        """Start one server. more: further arguments of SGLang."""
+        """Start one server. ``more`` are further arguments of SGLang."""
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
         arguments = [*self.backend, *self.arguments.get(name, ()), *more]

@@ -57,7 +57,8 @@ IMPORTED: Final = [
 """The modules that the fork server imports, in this order."""
 
 os.environ.update(QUIET)  # Before vLLM is imported.
-logging.getLogger("vllm").addHandler(logging.NullHandler())  # silence its import-time logs
+# This silences what vLLM logs while it is imported.
+logging.getLogger("vllm").addHandler(logging.NullHandler())
 IMPORTER.set_forkserver_preload(IMPORTED)
 
 ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}

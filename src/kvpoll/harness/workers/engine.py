@@ -128,7 +128,7 @@ class Pages:
 
 @dataclass
 class Request:
-    """One request on this side. pages: those that it owns now."""
+    """One request on this side. ``pages`` are those that it owns now."""
 
     transfer: Any
     script: Script
@@ -173,7 +173,7 @@ class Engine:
             transfer.abort(ABORT_CAUSE)
 
     def abort_request(self, pair: Pair, *cause: str) -> None:
-        """Abort a request, unless it is over. cause: as for ``Transfer.abort``."""
+        """Abort a request, unless it is over. ``cause`` is passed to ``Transfer.abort``."""
         if pair in self.requests:
             self.requests[pair].transfer.abort(*cause)
 
