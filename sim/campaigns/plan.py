@@ -198,7 +198,7 @@ class Prepared:
         return tuple(draw_faults(rng, self.scenario.topology, self.scenario.timing.hostile_s))
 
     @property
-    def says(self) -> str:
+    def profile_description(self) -> str:
         """A description of the profile, with the scenario's own defects that it leaves out."""
         unused = [
             defect.name for defect in self.scenario.defects if defect not in self.profile.defects

@@ -20,12 +20,12 @@ FIELD: Final = "field"
 class Row(NamedTuple):
     """The outcome of one scenario under one profile.
 
-    * said: the scenario's expectation for that profile.
+    * expectation: what the scenario expects of that profile.
     * simulated: for a run on real processes, the invariants that its simulation violates.
     """
 
     race: str
-    said: Expectation
+    expectation: Expectation
     outcome: Outcome
     simulated: list[str] | None = None
     title: str = ""
@@ -33,7 +33,7 @@ class Row(NamedTuple):
     @property
     def deviations(self) -> list[str]:
         """How the outcome differs from the expectation."""
-        return deviations(self.outcome, self.said)
+        return deviations(self.outcome, self.expectation)
 
 
 def race_names(protocol: Protocol) -> list[str]:

@@ -53,7 +53,7 @@ class Judge:
     * wanted: the invariant to preserve. None selects the first one violated, which must then stay
       the first.
     * document: the original run, as the data of a scenario file.
-    * seen: the violation in the latest failing run.
+    * violation: the one in the latest failing run.
     * unfired: the ids of the faults that had no effect before that violation.
     """
 
@@ -69,15 +69,15 @@ class Judge:
                 f"nothing to shrink: {what} in `{run.line}`; "
                 "give a run that breaks it (`kvpoll run --seeds` finds some)"
             )
-        self.seen = failure.violation
+        self.violation = failure.violation
         self.unfired = failure.unfired
 
     def __call__(self, document: Document, collect: list[Any] | None = None) -> bool:
         """Run a candidate, and return whether it fails too. ``collect`` receives its events."""
         failure = self._run(document, collect)
-        if failure is None or failure.violation.invariant != self.seen.invariant:
+        if failure is None or failure.violation.invariant != self.violation.invariant:
             return False
-        self.seen = failure.violation
+        self.violation = failure.violation
         self.unfired = failure.unfired
         return True
 
@@ -133,7 +133,7 @@ def size_of(document: Document, judge: Judge) -> Size:
     assert has_failed, "a run repeats exactly"
     scenario = read(document, judge.protocol)
     steps = [event for event in events if type(event) is Stepped]
-    involved = {judge.seen.pair} if judge.seen.pair else _unfinished(steps)
+    involved = {judge.violation.pair} if judge.violation.pair else _unfinished(steps)
     story = [
         step
         for step in steps
@@ -229,10 +229,10 @@ class Shrunk:
 
 
 def shrink(
-    judge: Judge, tell: Tell = lambda what, tried, best: None, budget_s: float = math.inf
+    judge: Judge, report_progress: Tell = lambda what, tried, best: None, budget_s: float = math.inf
 ) -> Shrunk:
     """Minimize the failing run until no smaller one fails, or for at most ``budget_s`` seconds."""
-    shrinker = _Shrinker(judge, tell, deadline_s=time.monotonic() + budget_s)
+    shrinker = _Shrinker(judge, report_progress, deadline_s=time.monotonic() + budget_s)
     ended = DONE
     try:
         while shrinker.try_all_edits():
@@ -282,7 +282,7 @@ class _Shrinker:
         return self._best_complexity < before
 
     def _until_violation(self, document: Document) -> Iterable[Document]:
-        return edits.until_violation(document, self._judge.seen.t, self._judge.unfired)
+        return edits.until_violation(document, self._judge.violation.t, self._judge.unfired)
 
     def _try(self, candidate: Document) -> bool:
         """Make a candidate the best one if it is simpler and still fails. Returns whether it is."""

@@ -299,9 +299,9 @@ class ShrinkResult:
     @property
     def violation(self) -> Violation:
         """The violation in the minimized run."""
-        seen = self.judge.seen
+        found = self.judge.violation
         return Violation.of(
-            self.prepared.protocol.invariants, seen.invariant, seen.evidence, seen.t, seen.node
+            self.prepared.protocol.invariants, found.invariant, found.evidence, found.t, found.node
         )
 
     @property

@@ -18,7 +18,7 @@ def shrunk_text(judge: Judge, document: Document, remarks: Iterable[str]) -> tup
     invariant holds and every fault fires under that.
     """
     protocol = judge.protocol
-    violation = judge.seen
+    violation = judge.violation
     invariant = protocol.invariants[violation.invariant]
     scenario = read(document, protocol)
     failing = Run(protocol, scenario, judge.profile)()

@@ -93,7 +93,7 @@ def cases() -> Iterator[tuple[str, Scenario, str, contextlib.AbstractContextMana
     for label in sorted(set(distinct.values()) - {"reference"}):
         yield f"a pair, {label}", scenario_of("a pair"), label, contextlib.nullcontext()
     for mutant in MUTANTS:
-        yield f"a pair, {mutant.says}", scenario_of("a pair"), "reference", made(mutant)
+        yield f"a pair, {mutant.description}", scenario_of("a pair"), "reference", made(mutant)
 
 
 def main(words: list[str]) -> int:

@@ -73,7 +73,7 @@ def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
     "says", ["messages do not say why", "a failed write keeps its aux row for ever"]
 )
 def test_a_proof_fails_for_a_mutant_wherever_the_plain_search_does(says: str) -> None:
-    with made(next(each for each in MUTANTS if each.says == says)):
+    with made(next(each for each in MUTANTS if each.description == says)):
         plain, deep, _ = compared(scenario_of("a pair"), "reference")
     assert plain == deep and plain
 

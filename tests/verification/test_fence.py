@@ -83,7 +83,7 @@ def test_a_late_read_harms_nobody_and_all_pages_come_back(fault, more, proof):
 @pytest.mark.parametrize(
     "mutant",
     [each for each in mutants.MUTANTS if " read" in each.scenario],
-    ids=lambda each: each.says,
+    ids=lambda each: each.description,
 )
 def test_a_mistake_in_the_read_path_is_found(mutant):
     with mutants.made(mutant):

@@ -43,7 +43,7 @@ def test_a_cell_has_its_committed_counts_and_verdicts(task):
 def test_a_change_of_the_code_that_leaves_the_tables_alone_changes_a_cell():
     task = Task("explored", "dp-plain-replicas", "reference")
     [mutant] = [
-        each for each in MUTANTS if each.says == "a finished transfer keeps its source pages"
+        each for each in MUTANTS if each.description == "a finished transfer keeps its source pages"
     ]
     with made(mutant):
         assert counts_and_verdicts(matrix.perform(task)) != recorded(task)

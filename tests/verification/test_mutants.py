@@ -22,9 +22,11 @@ def table() -> Iterator[list[str]]:
 
 def as_case(mutant: Mutant):
     """One mutant needs thousands of requests. Its invariant has a second mutant, which is quick."""
-    is_slow = mutant.says == "aborted rooms keep their quota"
+    is_slow = mutant.description == "aborted rooms keep their quota"
     return pytest.param(
-        mutant, id=f"{mutant.invariant}: {mutant.says}", marks=[pytest.mark.slow] if is_slow else []
+        mutant,
+        id=f"{mutant.invariant}: {mutant.description}",
+        marks=[pytest.mark.slow] if is_slow else [],
     )
 
 
@@ -35,7 +37,7 @@ def test_a_mutant_is_caught(mutant: Mutant, table: list[str]) -> None:
     found = caught_by(mutant)
     assert found is not None
     table.append(
-        f"{mutant.invariant:4} {mutant.says:62} {found.t:7.1f} s  {found.node}: {found.text}"
+        f"{mutant.invariant:4} {mutant.description:62} {found.t:7.1f} s  {found.node}: {found.text}"
     )
 
 

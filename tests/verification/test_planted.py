@@ -180,7 +180,7 @@ def elsewhere(until_s):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "mutant", MUTANTS, ids=[f"{mutant.invariant}: {mutant.says}" for mutant in MUTANTS]
+    "mutant", MUTANTS, ids=[f"{mutant.invariant}: {mutant.description}" for mutant in MUTANTS]
 )
 def test_faults_elsewhere_neither_hide_nor_delay_a_mutant(mutant):
     events, protocol = [], load()

@@ -243,7 +243,8 @@ def _show(
     explored = result.explored
     scenario = result.prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
-    screen.prose(f"{result.prepared.says}, {_fault_budget(scenario.budget, verbose=verbose)}")
+    budget = _fault_budget(scenario.budget, verbose=verbose)
+    screen.prose(f"{result.prepared.profile_description}, {budget}")
     screen.say()
     if explored.stopped:
         screen.say(STOPPED[explored.stopped], "bold")

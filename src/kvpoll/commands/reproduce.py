@@ -170,7 +170,7 @@ def by_scenario(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 def headline(row: Row) -> list[str]:
     """Return the broken invariants that the race is about, or else all that broke."""
-    shown, following = in_order(row.outcome, row.said)
+    shown, following = in_order(row.outcome, row.expectation)
     return shown or following
 
 
@@ -180,20 +180,20 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
     for row in rows:
         if not row.outcome.holds:
             _show_broken_run(row, verbose, screen)
-    if holding := [row.said.profile.name for row in rows if row.outcome.holds]:
+    if holding := [row.expectation.profile.name for row in rows if row.outcome.holds]:
         screen.wrap(f"holds under {', '.join(holding)}", 2, 4, "green")
     for row in rows:
         if row.simulated is not None:
             simulated = (
                 f"breaks {with_names(', '.join(row.simulated))}" if row.simulated else "holds"
             )
-            screen.wrap(f"in the simulator, {row.said.profile.name} {simulated}", 2, 4)
+            screen.wrap(f"in the simulator, {row.expectation.profile.name} {simulated}", 2, 4)
     screen.say()
 
 
 def _show_broken_run(row: Row, verbose: bool, screen: Screen) -> None:
     outcome = row.outcome
-    profile = row.said.profile
+    profile = row.expectation.profile
     screen.wrap(f"{outcome.verdict} under {profile.name}", 2, 4, "red")
     if verbose:
         show_violations(outcome.violations, outcome.counts, screen, 4)
@@ -218,12 +218,9 @@ def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
     """Print how runs differ from what their scenarios expect, and the total."""
     surprises = [row for row in rows if row.deviations]
     for row in surprises:
+        run = f"{row.outcome.scenario} under {row.expectation.profile.name}"
         for deviation in row.deviations:
-            screen.wrap(
-                f"{row.outcome.scenario} under {row.said.profile.name}: {with_names(deviation)}",
-                0,
-                2,
-            )
+            screen.wrap(f"{run}: {with_names(deviation)}", 0, 2)
     if rows and rows[-1].outcome.interrupted:
         screen.say("interrupted: the last run is incomplete, and the remaining ones were skipped")
     elif surprises:
@@ -235,10 +232,10 @@ def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
 def _cells(row: Row) -> dict[str, str]:
     """The table cells of one run, by column heading."""
     outcome = row.outcome
-    shown, following = in_order(outcome, row.said)
+    shown, following = in_order(outcome, row.expectation)
     names = [*shown, f"(+{' '.join(following)})"] if following else shown
     first_t = min((violated.t for violated in outcome.violations.values()), default=None)
-    cells = {"race": row.race, "profile": row.said.profile.name}
+    cells = {"race": row.race, "profile": row.expectation.profile.name}
     if row.simulated is not None:
         cells["simulated"] = " ".join(row.simulated) or "holds"
     return cells | {
@@ -255,9 +252,9 @@ def as_row(row: Row) -> dict[str, Any]:
     simulated = {} if row.simulated is None else {"simulated": row.simulated}
     return {
         "race": row.race,
-        "label": row.said.label or row.said.profile.name,
+        "label": row.expectation.label or row.expectation.profile.name,
         **simulated,
-        **as_object(row.outcome, row.said),
+        **as_object(row.outcome, row.expectation),
     }
 
 

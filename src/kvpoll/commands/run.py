@@ -226,7 +226,7 @@ def show(
     scenario = prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
     duration = f"{scenario.timing.hostile_s:g} s of requests and faults"
-    screen.say(f"{prepared.says}, seed {outcome.seed}, {duration}")
+    screen.say(f"{prepared.profile_description}, seed {outcome.seed}, {duration}")
     if prepared.played is not None:
         screen.prose(str(prepared.played))
     if prepared.plan.fault_mode == SWARM:

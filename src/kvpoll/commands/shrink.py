@@ -58,7 +58,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     screen.warn(*doubts(prepared))
     _check_output(arguments.out, prepared)
     result = _shrink(prepared, given.seed, arguments, screen)
-    invariant = result.judge.seen.invariant
+    invariant = result.judge.violation.invariant
     default_name = f"shrunk-{prepared.scenario.name}-seed{given.seed}-{invariant}.toml"
     path = Path(arguments.out or default_name)
     reference_holds = _save(result, path)
@@ -85,7 +85,7 @@ def _check_output(out: str | None, prepared: Prepared) -> None:
 
 
 def _as_json(result: sim.ShrinkResult, path: Path, reference_holds: bool) -> dict[str, object]:
-    violated = result.judge.seen
+    violated = result.judge.violation
     return {
         "invariant": violated.invariant,
         "t": violated.t,
@@ -104,7 +104,7 @@ def _as_json(result: sim.ShrinkResult, path: Path, reference_holds: bool) -> dic
 
 def _show(prepared: Prepared, result: sim.ShrinkResult, screen: Screen, *, verbose: bool) -> None:
     shrunk = result.shrunk
-    violated = result.judge.seen
+    violated = result.judge.violation
     if shrunk.ended in STOPPED:
         screen.say(f"{STOPPED[shrunk.ended]}: this is the smallest run so far", "bold")
     what = symptom(violated.invariant, prepared.protocol.invariants)

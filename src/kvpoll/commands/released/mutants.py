@@ -88,7 +88,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             rows.append(
                 {
                     "invariant": mutant.invariant,
-                    "mutant": mutant.says,
+                    "mutant": mutant.description,
                     "caught": caught_by(mutant) is not None,
                 }
             )

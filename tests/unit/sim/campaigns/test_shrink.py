@@ -43,7 +43,7 @@ class Question:
 
     def __init__(self, document: Document, fails: Callable[[Document], bool]) -> None:
         self.document = {"title": "x", "workload": {"kind": "requests", "requests": []}, **document}
-        self.protocol, self.seen = PROTOCOL, Violated(20.0, "R", "S1", None, "")
+        self.protocol, self.violation = PROTOCOL, Violated(20.0, "R", "S1", None, "")
         self.unfired: set[str] = set()
         self.fails = fails
         self.asked: list[str] = []
