@@ -24,19 +24,22 @@ import zmq
 from kvpoll.fuzzing.system.rebinding import rebind
 
 SLOTS: Final = 512
+"""How many processes can have an alarm. Each has a slot in shared memory."""
+
+NO_ALARM: Final = 0.0
+
+Function = Callable[..., Any]
 
 _REAL: Final[dict[str, Any]] = {
     name: getattr(time, name)
     for name in ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "sleep")
 }
 _alarms: Alarms | None = None
-"""Set only in the forked processes of a virtual clock. Elsewhere the replaced functions call the
-real ones.
-"""
+"""Set only in the forks of a virtual clock. Elsewhere the replacements call the real functions."""
 
 
 class Clock:
-    """The real clock. now: seconds since the case began."""
+    """The real clock, and the interface of the virtual one."""
 
     is_virtual = False
 
@@ -53,14 +56,14 @@ class Clock:
         time.sleep(by_s)
 
     def due(self, slot: int) -> float:
-        """When the process with this number wants to be woken."""
+        """Return when the process with this number wants to be woken."""
         return math.inf
 
     def reset(self, slot: int) -> None:
         """Forget the alarms of an earlier process with this number."""
 
     def adopt(self, slot: int) -> Callable[[], None]:
-        """Put the calling process on this clock. Returns what it must call when it is woken."""
+        """Put the calling process on this clock. Return what it must call when it is woken."""
         return lambda: None
 
 
@@ -70,6 +73,7 @@ class VirtualClock(Clock):
     is_virtual = True
 
     def __init__(self) -> None:
+        # Doubles: the present time, and then the earliest alarm of each slot.
         self._shared = memoryview(mmap.mmap(-1, 8 * (1 + SLOTS))).cast("d")
         self._origins = {"time": math.ceil(time.time()), "monotonic": math.ceil(time.monotonic())}
 
@@ -81,10 +85,11 @@ class VirtualClock(Clock):
         self._shared[0] = round(self.now + by_s, 6)
 
     def due(self, slot: int) -> float:
-        return self._shared[1 + slot] or math.inf
+        alarm_t = self._shared[1 + slot]
+        return math.inf if alarm_t == NO_ALARM else alarm_t
 
     def reset(self, slot: int) -> None:
-        self._shared[1 + slot] = 0.0
+        self._shared[1 + slot] = NO_ALARM
 
     def adopt(self, slot: int) -> Callable[[], None]:
         global _alarms
@@ -93,98 +98,106 @@ class VirtualClock(Clock):
 
 
 class Alarms:
-    """The timed waits of one process. The earliest deadline is published in shared memory."""
+    """The timed waits of one process. The earliest deadline is published at ``shared[index]``."""
 
-    def __init__(self, shared: Any, slot: int, origins: dict[str, int]) -> None:
-        self._shared, self._slot, self._origins = shared, slot, origins
+    def __init__(self, shared: memoryview[float], index: int, origins: dict[str, int]) -> None:
+        self._shared = shared
+        self._index = index
+        self._origins = origins
         self._lock = threading.RLock()
-        self._waiting: dict[Callable[[], Any], float] = {}
+        self._deadlines: dict[Callable[[], object], float] = {}
 
     def read(self, clock: str) -> float:
-        """The value of ``time.time`` or ``time.monotonic``."""
-        return float(self._origins[clock] + self._shared[0])
+        """Return the value of the clock "time" or "monotonic"."""
+        return self._origins[clock] + self._now()
 
     @contextlib.contextmanager
-    def after(self, delay_s: float, wake: Callable[[], Any]) -> Iterator[None]:
+    def after(self, delay_s: float, wake: Callable[[], object]) -> Iterator[None]:
         """Call ``wake`` if the block lasts for ``delay_s``."""
         with self._lock:
-            self._waiting[wake] = self._shared[0] + max(delay_s, 1e-6)
+            self._deadlines[wake] = self._now() + max(delay_s, 1e-6)
             self._publish()
         try:
             yield
         finally:
             with self._lock:
-                self._waiting.pop(wake, None)
+                self._deadlines.pop(wake, None)
                 self._publish()
 
     @contextlib.contextmanager
     def readable_after(self, delay_s: float) -> Iterator[int]:
-        """A file descriptor that becomes readable after ``delay_s``."""
-        bell = os.eventfd(0)
+        """Provide a file descriptor that becomes readable after ``delay_s``."""
+        timer = os.eventfd(0)
         try:
-            with self.after(delay_s, lambda: os.eventfd_write(bell, 1)):
-                yield bell
+            with self.after(delay_s, lambda: os.eventfd_write(timer, 1)):
+                yield timer
         finally:
-            os.close(bell)
+            os.close(timer)
 
     def ring(self) -> None:
         """End the waits whose time has come."""
         with self._lock:
-            for wake in [wake for wake, due in self._waiting.items() if due <= self._shared[0]]:
-                del self._waiting[wake]
+            expired = [wake for wake, due_t in self._deadlines.items() if due_t <= self._now()]
+            for wake in expired:
+                del self._deadlines[wake]
                 wake()
             self._publish()
 
+    def _now(self) -> float:
+        return self._shared[0]
+
     def _publish(self) -> None:
-        self._shared[self._slot] = min(self._waiting.values(), default=0.0)
+        self._shared[self._index] = min(self._deadlines.values(), default=NO_ALARM)
 
 
 def install() -> None:
-    """Replace Python's clocks and timed waits in this process, also where a module has imported
-    them by name.
-    """
+    """Replace Python's clocks and timed waits, also where a module has imported them by name."""
     if time.sleep is _sleep:
         return
-    replacements = {name: _reader(name) for name in _REAL} | {"sleep": _sleep}
+    replacements = {name: _clock_reader(name) for name in _REAL} | {"sleep": _sleep}
     rebind([(real, replacements[name]) for name, real in _REAL.items()], spared=[_REAL])
-    for owner, name, replacement in (
-        (threading.Condition, "wait", _wait),
-        (selectors.EpollSelector, "select", _select),
-        (zmq.Poller, "poll", _poll),
-        (socket.socket, "recv", _receive),
-        (socket.socket, "recv_into", _receive),
+    for owner, name, wrap in (
+        (threading.Condition, "wait", _wrap_condition_wait),
+        (selectors.EpollSelector, "select", _wrap_select),
+        (zmq.Poller, "poll", _wrap_zmq_poll),
+        (socket.socket, "recv", _wrap_receive),
+        (socket.socket, "recv_into", _wrap_receive),
     ):
-        setattr(owner, name, replacement(getattr(owner, name)))
+        setattr(owner, name, wrap(getattr(owner, name)))
 
 
-def _reader(name: str) -> Callable[[], Any]:
-    """A ``staticmethod``, because a class may store it: like a built-in function, it must not
-    become a method.
-    """
+def _clock_reader(name: str) -> Function:
+    """Return the replacement for a function of ``time`` that reads a clock."""
     clock = "time" if name.startswith("time") else "monotonic"
-    if name.endswith("_ns"):
-        return staticmethod(
-            lambda: _REAL[name]() if _alarms is None else int(_alarms.read(clock) * 1e9)
-        )
-    return staticmethod(lambda: _REAL[name]() if _alarms is None else _alarms.read(clock))
+    is_in_ns = name.endswith("_ns")
+
+    def read() -> Any:
+        if _alarms is None:
+            return _REAL[name]()
+        seconds = _alarms.read(clock)
+        return int(seconds * 1e9) if is_in_ns else seconds
+
+    # A class may store it. Like a built-in function, it must not become a method then.
+    return staticmethod(read)
 
 
 def _sleep(delay_s: float) -> None:
     if _alarms is None or delay_s <= 0:
         _REAL["sleep"](delay_s)
         return
-    with _alarms.readable_after(delay_s) as bell:
-        os.eventfd_read(bell)
+    with _alarms.readable_after(delay_s) as timer:
+        os.eventfd_read(timer)
 
 
-def _wait(real: Any) -> Any:
-    def wait(condition: Any, timeout: float | None = None) -> Any:
+def _wrap_condition_wait(real: Function) -> Function:
+    def wait(condition: Any, timeout: float | None = None) -> object:
+        """Act as ``Condition.wait``, with an alarm in place of the lock's timeout."""
         if _alarms is None or timeout is None or timeout <= 0:
             return real(condition, timeout)
         waiter = threading.Lock()
 
         def expire() -> None:
-            with contextlib.suppress(RuntimeError):  # it was notified at the same moment
+            with contextlib.suppress(RuntimeError):  # It was notified at the same moment.
                 waiter.release()
 
         waiter.acquire()
@@ -195,24 +208,25 @@ def _wait(real: Any) -> Any:
                 waiter.acquire()
         finally:
             condition._acquire_restore(saved)
-        if waiter in condition._waiters:
+        was_notified = waiter not in condition._waiters
+        if not was_notified:
             condition._waiters.remove(waiter)
-            return False
-        return True
+        return was_notified
 
     return wait
 
 
 def _until_readable(alarms: Alarms, file: int, timeout_s: float) -> bool:
-    with alarms.readable_after(timeout_s) as bell:
+    """Wait for a descriptor on the virtual clock, and return whether it is readable."""
+    with alarms.readable_after(timeout_s) as timer:
         poller = select.poll()
         poller.register(file, select.POLLIN)
-        poller.register(bell, select.POLLIN)
+        poller.register(timer, select.POLLIN)
         return file in dict(poller.poll())
 
 
-def _select(real: Any) -> Any:
-    def select_(selector: Any, timeout: float | None = None) -> Any:
+def _wrap_select(real: Function) -> Function:
+    def select_(selector: selectors.EpollSelector, timeout: float | None = None) -> object:
         if _alarms is None or timeout is None or timeout <= 0:
             return real(selector, timeout)
         _until_readable(_alarms, selector.fileno(), timeout)
@@ -221,26 +235,24 @@ def _select(real: Any) -> Any:
     return select_
 
 
-def _poll(real: Any) -> Any:
-    def poll(poller: Any, timeout: float | None = None) -> Any:
+def _wrap_zmq_poll(real: Function) -> Function:
+    def poll(poller: zmq.Poller, timeout: float | None = None) -> object:
         if _alarms is None or timeout is None or timeout <= 0:
             return real(poller, timeout)
-        with _alarms.readable_after(timeout / 1000) as bell:
-            ready = zmq.zmq_poll([*poller.sockets, (bell, zmq.POLLIN)], -1)
-        return [each for each in ready if each[0] != bell]
+        with _alarms.readable_after(timeout / 1000) as timer:
+            ready = zmq.zmq_poll([*poller.sockets, (timer, zmq.POLLIN)], -1)
+        return [(file, events) for file, events in ready if file != timer]
 
     return poll
 
 
-def _receive(real: Any) -> Any:
-    def receive(connection: socket.socket, *arguments: Any) -> Any:
+def _wrap_receive(real: Function) -> Function:
+    def receive(connection: socket.socket, *args: object) -> object:
         timeout_s = connection.gettimeout()
-        if (
-            _alarms is not None
-            and timeout_s
-            and not _until_readable(_alarms, connection.fileno(), timeout_s)
-        ):
+        if _alarms is None or not timeout_s:
+            return real(connection, *args)
+        if not _until_readable(_alarms, connection.fileno(), timeout_s):
             raise TimeoutError("timed out")
-        return real(connection, *arguments)
+        return real(connection, *args)
 
     return receive

@@ -16,33 +16,41 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-CLONE_NEWNS, MS_BIND, MS_REC, MS_PRIVATE, MNT_DETACH = 0x20000, 0x1000, 0x4000, 0x40000, 2
+# From <sched.h> and <sys/mount.h>.
+CLONE_NEWNS: Final = 0x20000
+MS_BIND: Final = 0x1000
+MS_REC: Final = 0x4000
+MS_PRIVATE: Final = 0x40000
+MNT_DETACH: Final = 2
+
 USUAL: Final = ("/tmp", "/var/tmp", "/dev/shm", "~/.cache", ".")
+"""The folders that any connector may write to."""
+
+OPEN_FILES: Final = Path("/proc/self/fd")
+
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Disk:
-    """The overlays of this process and its forks. If the kernel allows none, the disk is shared,
-    with a warning.
+    """The overlays of this process and its forks.
+
+    If the kernel allows no overlay, the disk is shared, with a warning.
 
     named: the paths that the tested code may write to, besides the ``USUAL`` ones. They need not
     exist.
     """
 
     def __init__(self, named: Iterable[str] = ()) -> None:
-        self._store = Path(tempfile.mkdtemp(prefix="disk-"))
+        self._store = Path(tempfile.mkdtemp(prefix="disk-"))  # Where the layers are mounted.
         self._folders = _outermost([*USUAL, tempfile.gettempdir(), *named])
-        self._covered: list[Path] = []
-        self._depth = 0
-        # logs
-        self._inherited = {
-            int(each.name) for each in list(Path("/proc/self/fd").iterdir()) if each.is_file()
-        }
+        self._covered: list[Path] = []  # The folders that have an overlay now.
+        self._depth = 0  # How many layers each overlay has above the real folder.
+        # Files that are already open, such as logs, stay shared.
+        self._inherited = {int(link.name) for link in list(OPEN_FILES.iterdir()) if link.is_file()}
         with self.scratch():
-            self._folders, is_private = (
-                list(self._covered),
-                any(map(self._store.is_relative_to, self._covered)),
-            )
+            # A trial shows which folders can have an overlay.
+            self._folders = list(self._covered)
+            is_private = self._is_covered(self._store)
         if not is_private:
             print(
                 "kvpoll: cannot mount an overlay here, so cases share the files that they write",
@@ -50,48 +58,45 @@ class Disk:
             )
 
     def branch(self, kept: str = "") -> None:
-        """From now on, no other process sees what this one writes. It still sees what it or its
-        parent has written.
+        """Hide from other processes what this one writes from now on.
 
-        kept: a folder that stays shared.
+        It still sees what it or its parent has written. kept: a folder that stays shared.
         """
-        if (
-            not self._folders
-            or _libc.unshare(CLONE_NEWNS)
-            or not _mount("none", "/", "", MS_REC | MS_PRIVATE)
-        ):
+        if not self._folders or not _enter_mount_namespace():
             return
-        here, files = Path.cwd(), list(self._written_files())
-        self._uncover()  # the kernel stacks only two overlays, and a container's root is one
+        working_folder = Path.cwd()
+        written_files = list(self._written_files())
+        # The kernel stacks only two overlays, and a container's root is one. So replace ours by
+        # one with more layers.
+        self._uncover()
         if not self._depth and not _mount("tmpfs", self._store, "tmpfs"):
             return
         self._depth += 1
-        (layer := self._store / str(self._depth)).mkdir(exist_ok=True)
+        layer = self._store / str(self._depth)
+        layer.mkdir(exist_ok=True)
         _mount("tmpfs", layer, "tmpfs")
-        os.chdir(self._store)  # an overlay is about to hide this path
+        # An overlay is about to hide the store's path, so the paths below are relative to it.
+        os.chdir(self._store)
         if kept:
             Path("kept").mkdir()
-            _mount(kept, "kept", "", MS_BIND)
+            _mount(kept, "kept", flags=MS_BIND)
         for number, folder in enumerate(self._folders):
-            upper, *lower = (f"{depth}/{number}" for depth in range(self._depth, 0, -1))
-            Path(upper).mkdir()
-            Path(f"{upper}-work").mkdir()
-            layers = ":".join([*lower, str(folder)])
-            options = f"lowerdir={layers},upperdir={upper},workdir={upper}-work,userxattr"
-            if _mount("overlay", folder, "overlay", 0, options):
-                self._covered.append(folder)
+            self._cover(number, folder)
         if kept:
-            _mount("kept", kept, "", MS_BIND)
-        os.chdir(here)
-        for descriptor, path in files:
+            _mount("kept", kept, flags=MS_BIND)
+        os.chdir(working_folder)
+        for descriptor, path in written_files:
             _reopen(descriptor, path)
 
     @contextlib.contextmanager
     def scratch(self) -> Iterator[None]:
-        """Discard what this block writes, except in a new temporary folder, whose files cached
-        objects may need.
+        """Discard what this block writes, except in a new temporary folder.
+
+        Objects that the block caches may need the files in that folder later.
         """
-        before, here, kept = tempfile.tempdir, Path.cwd(), tempfile.mkdtemp()
+        former_tempdir = tempfile.tempdir
+        working_folder = Path.cwd()
+        kept = tempfile.mkdtemp()
         try:
             self.branch(kept)
             tempfile.tempdir = kept
@@ -100,39 +105,72 @@ class Disk:
             self._uncover()
             if self._depth:
                 _libc.umount2(bytes(self._store), MNT_DETACH)
-            tempfile.tempdir, self._depth = before, 0
-            os.chdir(here)
+            self._depth = 0
+            tempfile.tempdir = former_tempdir
+            os.chdir(working_folder)
+
+    def _cover(self, number: int, folder: Path) -> None:
+        """Mount an overlay that writes to the newest layer, and reads the earlier ones too."""
+        upper, *earlier = [f"{depth}/{number}" for depth in range(self._depth, 0, -1)]
+        work = f"{upper}-work"
+        Path(upper).mkdir()
+        Path(work).mkdir()
+        lower = ":".join([*earlier, str(folder)])
+        options = f"lowerdir={lower},upperdir={upper},workdir={work},userxattr"
+        if _mount("overlay", folder, "overlay", options=options):
+            self._covered.append(folder)
 
     def _uncover(self) -> None:
         while self._covered:
             _libc.umount2(bytes(self._covered.pop()), MNT_DETACH)
 
+    def _is_covered(self, path: Path) -> bool:
+        return any(path.is_relative_to(folder) for folder in self._covered)
+
     def _written_files(self) -> Iterator[tuple[int, Path]]:
-        """The files that have been opened for writing under the present overlays."""
-        for link in list(Path("/proc/self/fd").iterdir()) if self._covered else ():
-            with contextlib.suppress(OSError):
-                path, descriptor = link.readlink(), int(link.name)
-                is_covered = path.is_file() and any(map(path.is_relative_to, self._covered))
-                is_written = is_covered and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
-                if is_written and descriptor not in self._inherited:
+        """Yield the files that have been opened for writing under the present overlays."""
+        if not self._covered:
+            return
+        for link in list(OPEN_FILES.iterdir()):
+            descriptor = int(link.name)
+            with contextlib.suppress(OSError):  # The listing's own descriptor is closed by now.
+                path = link.readlink()
+                if descriptor in self._inherited or not (path.is_file() and self._is_covered(path)):
+                    continue
+                access_mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+                if access_mode != os.O_RDONLY:
                     yield descriptor, path
 
 
 def _outermost(paths: Iterable[str]) -> list[Path]:
-    """Existing folders that contain these paths. None contains another, or a mount, which an
-    overlay would hide.
-    """
-    mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace").splitlines()
-    resolved = [Path(os.path.expanduser(each)).resolve() for each in paths]  # noqa: PTH111  # there may be no home
-    found = {next(filter(os.path.isdir, (each, *each.parents))) for each in resolved}
-    found -= {parent for line in mounts for parent in Path(line.split()[1]).parents}
-    return sorted(each for each in found if found.isdisjoint(each.parents))
+    """Return existing folders that contain these paths, and of which none contains another."""
+    folders = {_nearest_folder(path) for path in paths}
+    # An overlay would hide the mounts inside its folder.
+    mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace")
+    for line in mounts.splitlines():
+        mount_point = Path(line.split()[1])
+        folders.difference_update(mount_point.parents)
+    return sorted(folder for folder in folders if folders.isdisjoint(folder.parents))
 
 
-def _mount(source: str, target: Path | str, kind: str, flags: int = 0, options: str = "") -> bool:
-    return not _libc.mount(
-        *map(os.fsencode, (source, target, kind)), ctypes.c_ulong(flags), os.fsencode(options)
-    )
+def _nearest_folder(path: str) -> Path:
+    # ``Path.expanduser`` would raise if there is no home.
+    resolved = Path(os.path.expanduser(path)).resolve()  # noqa: PTH111
+    return next(filter(os.path.isdir, (resolved, *resolved.parents)))
+
+
+def _enter_mount_namespace() -> bool:
+    """Give this process mounts of its own, and return whether that has worked."""
+    return _libc.unshare(CLONE_NEWNS) == 0 and _mount("none", "/", flags=MS_REC | MS_PRIVATE)
+
+
+def _mount(
+    source: str, target: Path | str, kind: str = "", flags: int = 0, options: str = ""
+) -> bool:
+    """Call mount(2), and return whether it has succeeded."""
+    names = map(os.fsencode, (source, target, kind))
+    status: int = _libc.mount(*names, ctypes.c_ulong(flags), os.fsencode(options))
+    return status == 0
 
 
 def _reopen(descriptor: int, path: Path) -> None:

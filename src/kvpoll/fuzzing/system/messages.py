@@ -1,6 +1,4 @@
-"""Delays or drops what a process sends: ZeroMQ messages, and a server's HTTP responses. KV bytes
-are not affected.
-"""
+"""Delays or drops the ZeroMQ messages and HTTP responses of a process, but not its KV bytes."""
 
 from __future__ import annotations
 
@@ -11,77 +9,102 @@ from typing import Any, Final
 
 import zmq
 
-PASS, DELAY, DROP = b"p", b"h", b"x"
+# The modes of an outbox. Each is one byte, because it reaches a process through a pipe.
+PASS: Final = b"p"
+DELAY: Final = b"h"
+DROP: Final = b"x"
 SPARE: Final = b"s"
 """Lets one more message pass before the delay or loss that follows takes effect."""
 
 BETWEEN_PROCESSES: Final = (zmq.PUSH, zmq.DEALER, zmq.ROUTER, zmq.PUB)
+"""The types of the sockets that faults act on."""
 
 
 class Outbox:
-    """Takes over ``zmq.Socket.send`` and ``socket.send`` in this process. The frames of one message
-    share one fate.
+    """Takes over ``zmq.Socket.send`` and ``socket.send`` in this process.
 
-    An HTTP response is lost by closing its connection. It is never delayed: pausing the server does
-    that.
+    A message's first frame decides whether it passes, so that it is never torn apart. An HTTP
+    response is lost by closing its connection. It is never delayed: pausing the server does that.
     """
 
     def __init__(self) -> None:
-        self._mode, self._spared, self._send = PASS, 0, zmq.Socket.send
         self._lock = threading.RLock()
-        self._frames: dict[Any, list[bytes]] = {}
-        self._held: list[tuple[Any, list[bytes]]] = []
-        self._passing: set[Any] = set()
+        self._mode = PASS
+        self._spared = 0
+        # The sockets that are in the middle of a message: those that pass, and the others' frames.
+        self._passing: set[zmq.Socket[bytes]] = set()
+        self._collected: dict[zmq.Socket[bytes], list[bytes]] = {}
+        self._delayed: list[tuple[zmq.Socket[bytes], list[bytes]]] = []
+
+        self._send_frame = zmq.Socket.send
         send_bytes = socket.socket.send
 
-        def send(sender: Any, data: Any, flags: int = 0, *rest: Any, **options: Any) -> Any:
+        def send(
+            sender: zmq.Socket[bytes], data: bytes, flags: int = 0, *args: Any, **kwargs: Any
+        ) -> object:
             if self._intercepts(sender, data, flags):
                 return None
-            return self._send(sender, data, flags, *rest, **options)
+            return self._send_frame(sender, data, flags, *args, **kwargs)
 
-        def respond(connection: Any, data: Any, *flags: int) -> int:
-            if self._mode == DROP and bytes(data[:5]) == b"HTTP/" and not self._spares():
+        def respond(connection: socket.socket, data: bytes, *flags: int) -> int:
+            if self._mode == DROP and bytes(data[:5]) == b"HTTP/" and not self._use_spare():
                 connection.shutdown(socket.SHUT_RDWR)
             return send_bytes(connection, data, *flags)
 
         zmq.Socket.send = send  # type: ignore[method-assign, assignment]
-        socket.socket.send = respond  # type: ignore[method-assign]
-
-    def _spares(self) -> bool:
-        with self._lock:
-            self._spared, had = max(self._spared - 1, 0), self._spared
-            return had > 0
-
-    def _intercepts(self, sender: Any, data: Any, flags: int) -> bool:
-        has_more = flags & zmq.SNDMORE
-        with self._lock:
-            is_exempt = (
-                self._mode == PASS
-                or sender in self._passing
-                or sender.type not in BETWEEN_PROCESSES
-            )
-            if sender not in self._frames and (is_exempt or (not self._held and self._spares())):
-                (self._passing.add if has_more else self._passing.discard)(sender)
-                return False
-            self._frames.setdefault(sender, []).append(bytes(data))
-            if not has_more:
-                frames = self._frames.pop(sender)
-                self._held += [(sender, frames)] * (self._mode != DROP)
-                self.switch(self._mode)
-            return True
+        socket.socket.send = respond  # type: ignore[method-assign, assignment]
 
     def switch(self, mode: bytes) -> None:
-        """Pass, delay or drop messages from now on. With ``PASS``, the delayed ones are
-        sent first.
-        """
+        """Pass, delay or drop messages from now on. ``PASS`` first sends the delayed ones."""
         with self._lock:
             if mode == SPARE:
                 self._spared += 1
                 return
-            self._mode, self._spared = mode, 0 if mode == PASS else self._spared
-            while self._held and mode == PASS:
-                sender, frames = self._held.pop(0)
-                # the socket was closed, or its queue is full
-                with contextlib.suppress(zmq.ZMQError):
-                    for left, frame in enumerate(frames, 1 - len(frames)):
-                        self._send(sender, frame, zmq.DONTWAIT | (zmq.SNDMORE if left else 0))
+            self._mode = mode
+            if mode == PASS:
+                self._spared = 0
+                self._send_delayed()
+
+    def _use_spare(self) -> bool:
+        with self._lock:
+            if not self._spared:
+                return False
+            self._spared -= 1
+            return True
+
+    def _intercepts(self, sender: zmq.Socket[bytes], data: bytes, flags: int) -> bool:
+        """Keep a frame unless its message passes, and return whether it was kept."""
+        has_more = flags & zmq.SNDMORE
+        with self._lock:
+            if self._passes(sender):
+                if has_more:
+                    self._passing.add(sender)
+                else:
+                    self._passing.discard(sender)
+                return False
+            self._collected.setdefault(sender, []).append(bytes(data))
+            if not has_more:
+                frames = self._collected.pop(sender)
+                if self._mode != DROP:
+                    self._delayed.append((sender, frames))
+                # The fault may have ended since the first frame, and then this sends the message.
+                self.switch(self._mode)
+            return True
+
+    def _passes(self, sender: zmq.Socket[bytes]) -> bool:
+        if sender in self._collected:
+            return False
+        if self._mode == PASS or sender in self._passing or sender.type not in BETWEEN_PROCESSES:
+            return True
+        # A spared message must not overtake a delayed one.
+        return not self._delayed and self._use_spare()
+
+    def _send_delayed(self) -> None:
+        while self._delayed:
+            sender, frames = self._delayed.pop(0)
+            *leading, last = frames
+            # The socket may have been closed, or its queue may be full.
+            with contextlib.suppress(zmq.ZMQError):
+                for frame in leading:
+                    self._send_frame(sender, frame, zmq.DONTWAIT | zmq.SNDMORE)
+                self._send_frame(sender, last, zmq.DONTWAIT)

@@ -12,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from kvpoll.fuzzing.system.forks import Child
 from kvpoll.harness.workers.worker import WorkerEnded
@@ -27,9 +27,12 @@ def isolated(
     log: Path | None = None,
     tick: Callable[[], None] = lambda: None,
 ) -> Generator[Item, None, None]:
-    """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this
-    kills all its processes, and removes its temporary files. tick: called after each second without
-    an item.
+    """Yield what ``produce`` yields in the namespace.
+
+    Closing the generator kills all of its processes, and removes its temporary files.
+
+    * log: the file for its output.
+    * tick: called after each second without an item.
 
     Raises BadInput if no namespace can be made, a process is killed or ``produce`` raises it, and
     RuntimeError for its other exceptions.
@@ -38,14 +41,11 @@ def isolated(
         raise BadInput("the fuzzer needs Linux, for its network namespace")
     folder = tempfile.mkdtemp(prefix="kvpoll-fuzz-")
 
-    def serve(_: Any) -> Iterable[Item]:
+    def serve(requests: object) -> Iterable[Item]:
         tempfile.tempdir = folder
-        os.setpgid(0, 0)  # Ctrl-C is for the parent
+        os.setpgid(0, 0)  # Ctrl-C is for the parent.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        output = os.open(log or os.devnull, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        os.dup2(output, 1)
-        os.dup2(output, 2)
-        sys.stdout = sys.stderr = os.fdopen(output, "w", buffering=1, errors="replace")
+        _redirect_output(log)
         enter()
         return produce()
 
@@ -66,6 +66,15 @@ def isolated(
     finally:
         child.close()
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _redirect_output(log: Path | None) -> None:
+    """Send all output to a file or nowhere, also that of native code."""
+    output = os.open(log or os.devnull, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    sys.stdout = os.fdopen(output, "w", buffering=1, errors="replace")
+    sys.stderr = sys.stdout
 
 
 def enter() -> None:

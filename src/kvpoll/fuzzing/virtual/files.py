@@ -4,32 +4,44 @@ from __future__ import annotations
 
 import errno
 import itertools
+import math
 import os
 import select
 import selectors
 from collections.abc import Callable, Iterable
 from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT
-from typing import Any, Final
+from typing import Final, Protocol, TypeVar
 
-from kvpoll.fuzzing.virtual.kernel import SOON_S, Signal, current, running, wait
+from kvpoll.fuzzing.virtual.kernel import SOON_S, Process, Signal, current, running, wait
 
 FIRST: Final = 1 << 24
 """Virtual descriptors start here, above all real ones, and are never reused."""
 
 _numbers: Final = itertools.count(FIRST)
-_real_poll: Final = (select.poll,)  # in a tuple, where ``patches`` does not replace it
+_real_poll: Final = (select.poll,)  # In a tuple, where ``patches`` does not replace it.
+
+
+class HasFileno(Protocol):
+    """An object that ``select`` accepts in place of a descriptor."""
+
+    def fileno(self) -> int: ...
+
+
+FileT = TypeVar("FileT", bound=int | HasFileno)
 
 
 def error(number: int) -> OSError:
-    """The exception for an ``errno``."""
+    """Return the exception for an ``errno``."""
     return OSError(number, os.strerror(number))
 
 
 class File:
     """Something that a process has open. changed: notified when ``events`` may have changed."""
 
-    def __init__(self, process: Any = None) -> None:
-        self.process, self.number, self.changed = process or current(), next(_numbers), Signal()
+    def __init__(self, process: Process | None = None) -> None:
+        self.process = process or current()
+        self.number = next(_numbers)
+        self.changed = Signal()
         self.process.kernel.files[self.number] = self
         self.process.at_exit[self.discard] = None
 
@@ -38,7 +50,7 @@ class File:
         return self.number in self.process.kernel.files
 
     def events(self) -> int:
-        """What ``poll`` would report now."""
+        """Return what ``poll`` would report now."""
         raise NotImplementedError
 
     def discard(self) -> None:
@@ -48,20 +60,25 @@ class File:
         self.changed.notify()
 
 
+def event_mask(is_readable: object, is_writable: object) -> int:
+    """Return the events of ``poll`` for a file in this state."""
+    return (POLLIN if is_readable else 0) | (POLLOUT if is_writable else 0)
+
+
 class EventFile(File):
     """An ``eventfd``."""
 
     def __init__(self, count: int, flags: int) -> None:
         super().__init__()
-        self._count, self._flags = count, flags
+        self._count = count
+        self._flags = flags
 
     def events(self) -> int:
-        return POLLOUT | (POLLIN if self._count else 0)
+        return event_mask(is_readable=self._count, is_writable=True)
 
     def read(self) -> int:
-        if not wait(
-            lambda: self._count, (self.changed,), 0 if self._flags & os.EFD_NONBLOCK else None
-        ):
+        timeout_s = 0 if self._flags & os.EFD_NONBLOCK else None
+        if not wait(lambda: self._count, (self.changed,), timeout_s):
             raise error(errno.EAGAIN)
         taken = 1 if self._flags & os.EFD_SEMAPHORE else self._count
         self._count -= taken
@@ -73,63 +90,63 @@ class EventFile(File):
 
 
 def eventfd(initval: int, flags: int = 0) -> int:
-    """``os.eventfd``."""
+    """Stand in for ``os.eventfd``."""
     return EventFile(initval, flags).number
 
 
-def dispatching(real: Callable[..., Any], method: str) -> Callable[..., Any]:
-    """Wrap a function of ``os`` so that it calls a method of the file if the descriptor
-    is virtual.
-    """
-    kept = (real,)
+def dispatching(real: Callable[..., object], method: str) -> Callable[..., object]:
+    """Wrap a function of ``os``, so that for a virtual descriptor it calls the file's method."""
+    kept = (real,)  # ``rebind`` would replace it in this closure too, but leaves tuples alone.
 
-    def call(number: int, *arguments: Any) -> Any:
+    def call(number: int, *args: object) -> object:
         if number < FIRST:
-            return kept[0](number, *arguments)
+            return kept[0](number, *args)
         if running.kernel is None or number not in running.kernel.files:
             raise error(errno.EBADF)
-        return getattr(running.kernel.files[number], method)(*arguments)
+        return getattr(running.kernel.files[number], method)(*args)
 
     return staticmethod(call)
 
 
-def number_of(file: Any) -> int:
-    """The descriptor of a number, or of an object with ``fileno``."""
+def number_of(file: int | HasFileno) -> int:
+    """Return the descriptor of a number, or of an object with ``fileno``."""
     return int(file if isinstance(file, int) else file.fileno())
 
 
 def ready(wanted: dict[int, int], timeout_s: float | None) -> list[tuple[int, int]]:
-    """Wait for events of some descriptors. Real ones are checked each time the clock moves."""
-    files, clock = running.kernel.files, running.kernel.clock
+    """Wait for the wanted events of some descriptors, and return (descriptor, events) of each."""
+    files: dict[int, File] = running.kernel.files
 
-    def look() -> list[tuple[int, int]]:
-        return [
-            (number, found)
-            for number, mask in wanted.items()
-            if (
-                found := files[number].events() & (mask | POLLERR | POLLHUP)
-                if number in files
-                else _real(number, mask)
-            )
-        ]
+    def present_events() -> list[tuple[int, int]]:
+        found = []
+        for number, mask in wanted.items():
+            if number in files:
+                events = files[number].events() & (mask | POLLERR | POLLHUP)
+            else:
+                events = _real_events(number, mask)
+            if events:
+                found.append((number, events))
+        return found
 
     signals = [files[number].changed for number in wanted if number in files]
-    if len(signals) == len(wanted) or timeout_s == 0:
-        return list(wait(look, signals, timeout_s))
-    began_t = clock.now
-    while not (result := wait(look, signals, SOON_S)) and (
-        timeout_s is None or clock.now < began_t + timeout_s
-    ):
-        pass
-    return list(result)
+    are_all_virtual = len(signals) == len(wanted)
+    if are_all_virtual or timeout_s == 0:
+        return wait(present_events, signals, timeout_s)
+    # A real descriptor has no signal, so check it each time the clock moves.
+    clock = running.kernel.clock
+    due_t = math.inf if timeout_s is None else clock.now + timeout_s
+    while True:
+        found = wait(present_events, signals, SOON_S)
+        if found or clock.now >= due_t:
+            return found
 
 
-def _real(number: int, mask: int) -> int:
+def _real_events(number: int, mask: int) -> int:
     if number >= FIRST:
-        return POLLNVAL
-    poll = _real_poll[0]()
-    poll.register(number, mask)
-    return sum(found for _, found in poll.poll(0))
+        return POLLNVAL  # A virtual file that has been closed.
+    poller = _real_poll[0]()
+    poller.register(number, mask)
+    return sum(events for _, events in poller.poll(0))
 
 
 def seconds(timeout_ms: float | None) -> float | None:
@@ -138,17 +155,17 @@ def seconds(timeout_ms: float | None) -> float | None:
 
 
 class Poll:
-    """``select.poll``."""
+    """Stands in for ``select.poll``."""
 
     def __init__(self) -> None:
         self._wanted: dict[int, int] = {}
 
-    def register(self, file: Any, mask: int = POLLIN | POLLOUT) -> None:
+    def register(self, file: int | HasFileno, mask: int = POLLIN | POLLOUT) -> None:
         self._wanted[number_of(file)] = mask
 
     modify = register
 
-    def unregister(self, file: Any) -> None:
+    def unregister(self, file: int | HasFileno) -> None:
         del self._wanted[number_of(file)]
 
     def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
@@ -156,25 +173,27 @@ class Poll:
 
 
 class Selector(selectors.PollSelector):
-    """``selectors.DefaultSelector``, on which asyncio runs."""
+    """Stands in for ``selectors.DefaultSelector``, on which asyncio runs."""
 
     _selector_cls = Poll
 
 
 class RealSelector(selectors.PollSelector):
-    """For ``subprocess``, whose children run in real time."""
+    """The selector for ``subprocess``, whose children run in real time."""
 
     _selector_cls = staticmethod(lambda: _real_poll[0]())
 
 
 def select_(
-    reads: Iterable[Any], writes: Iterable[Any], _: Any, timeout_s: float | None = None
-) -> Any:
-    """``select.select``."""
-    lists, wanted = ((list(reads), POLLIN), (list(writes), POLLOUT)), dict[int, int]()
-    for files, mask in lists:
-        wanted |= {number: wanted.get(number, 0) | mask for number in map(number_of, files)}
-    found = dict(ready(wanted, timeout_s))
-    return *(
-        [each for each in files if found.get(number_of(each), 0) & mask] for files, mask in lists
-    ), []
+    reads: Iterable[FileT], writes: Iterable[FileT], errors: object, timeout_s: float | None = None
+) -> tuple[list[FileT], list[FileT], list[FileT]]:
+    """Stand in for ``select.select``. No file has an exceptional condition."""
+    reads = list(reads)
+    writes = list(writes)
+    wanted = dict.fromkeys(map(number_of, reads), POLLIN)
+    for number in map(number_of, writes):
+        wanted[number] = wanted.get(number, 0) | POLLOUT
+    events = dict(ready(wanted, timeout_s))
+    readable = [file for file in reads if events.get(number_of(file), 0) & POLLIN]
+    writable = [file for file in writes if events.get(number_of(file), 0) & POLLOUT]
+    return readable, writable, []

@@ -1,7 +1,8 @@
-"""Virtual processes, their threads and their clock. ``Kernel`` has the interface of
-``processes.Processes``.
+"""Virtual processes, their threads and their clock.
 
-The player runs outside all threads. It calls ``settle``, which runs threads until all of them wait.
+The player runs outside all threads. It calls ``Kernel.settle``, which runs threads until all of
+them wait. A thread gives up control only in ``wait`` and ``yield_to_others``, on which every lock,
+socket and sleep is built. ``Kernel`` has the interface of ``system.processes.Processes``.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ import random
 import threading
 import time
 import traceback
-from asyncio import events
-from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from asyncio import AbstractEventLoop, events
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any, Final, NamedTuple, TypeVar
 
 from greenlet import getcurrent, greenlet
 
@@ -23,21 +24,25 @@ from kvpoll.fuzzing.checks.sources import describe_error
 from kvpoll.fuzzing.system import messages
 from kvpoll.fuzzing.virtual import private
 
+ResultT = TypeVar("ResultT")
+
 SOON_S: Final = 1e-7
 """A wait of this length ends when the clock next moves."""
 
+ROUNDING_S: Final = 1e-9
+"""A deadline counts as reached this much early, because it is a sum of floats."""
+
 POLLS_MAX: Final = 50
-"""A thread that polls in vain so often without waiting is spinning, and sleeps until the clock
-moves.
-"""
+"""A thread that polls in vain this often in a row is spinning, and sleeps until the clock moves."""
 
 RUNS_MAX: Final = 2000
-"""The same for a thread that is woken so often at one time."""
+"""The same for a thread that is woken this often while the clock stands at one time."""
 
-SWITCH, DELAY = 0.1, 0.02
-"""At a switch point of a seeded case: the chance that other threads run first, and that a scheduler
-step does too.
-"""
+SWITCH_CHANCE: Final = 0.1
+"""In a case with an interleaving, the chance that other threads run first at a switch point."""
+
+DELAY_CHANCE: Final = 0.02
+"""The part of that chance in which a scheduler step runs first too."""
 
 
 class _RealTime(NamedTuple):
@@ -50,15 +55,11 @@ class _RealTime(NamedTuple):
 REAL: Final = _RealTime(time.monotonic, time.sleep)
 _idents: Final = itertools.count(1)
 _unfinished: Final[set[Task]] = set()
-"""Keeps the threads of killed processes. If they were collected, their ``finally`` blocks would
-run.
-"""
+"""Keeps the threads of killed processes alive. Collecting one would run its ``finally`` blocks."""
 
 
 class Running:
-    """The kernel of the present case, and the thread that it runs. task: None while the player
-    runs.
-    """
+    """The kernel of the present case, and the thread that it runs (None while the player runs)."""
 
     __slots__ = ("kernel", "task")
 
@@ -70,45 +71,57 @@ class Running:
 running: Final = Running()
 
 
-class Signal(dict[Callable[[], Any], None]):
-    """The callbacks of those who wait for something to change."""
+class Signal(dict[Callable[[], object], None]):
+    """The callbacks of those who wait for something to change, as an ordered set."""
 
     __slots__ = ()
 
     def notify(self) -> None:
-        """Make them check again."""
+        """Call each callback. It may remove itself or others meanwhile."""
         for wake in tuple(self):
             wake()
 
 
 class Task:
-    """One thread. due: when its timed wait ends. is_main: it is the first of its process.
-    is_resting: see ``rest``.
+    """One thread, which is ready to run once it is created.
+
+    * is_main: it is the first thread of its process, or counts as that.
+    * due: when its timed wait ends.
+    * is_ready: it is in the kernel's queue, or parked.
+    * is_resting, rests: whether it is in ``rest`` now, and how often it has been.
+    * polls: how many polls have found nothing since it last waited.
+    * runs: how often it has run since the clock last moved. total_runs: since it began.
+    * event_loop: its running asyncio loop, while it waits.
     """
 
     def __init__(self, process: Process, thread: threading.Thread, is_main: bool = False) -> None:
-        self.process, self.thread, self.is_main, self.ident = (
-            process,
-            thread,
-            is_main,
-            next(_idents),
-        )
-        self.due, self.is_ready, self.is_done, self.ended = math.inf, False, False, Signal()
-        self.polls = self.runs = self.rests = 0
-        # Unlike ``runs``, this is never reset, so it shows whether the thread has run since.
-        self.total_runs = 0
+        self.process = process
+        self.thread = thread
+        self.is_main = is_main
+        self.ident = next(_idents)
+        self.due = math.inf
+        self.is_ready = False
+        self.is_done = False
+        self.ended = Signal()
         self.is_resting = False
-        self.event_loop: Any = None
+        self.rests = 0
+        self.polls = 0
+        self.runs = 0
+        self.total_runs = 0
+        self.event_loop: AbstractEventLoop | None = None
         self.greenlet = greenlet(self._run, process.kernel.player)
+
+        # What ``threading`` would do in a new native thread.
         vars(thread).update(_ident=self.ident, _native_id=self.ident, _virtual_task=self)
         vars(thread)["_started"].set()
         vars(threading)["_active"][self.ident] = thread
+
         process.tasks.append(self)
         _unfinished.add(self)
         self.wake()
 
     def wake(self) -> None:
-        """Let it run."""
+        """Queue it to run."""
         if not self.is_ready:
             self.is_ready = True
             self.process.kernel.ready.append(self)
@@ -117,11 +130,11 @@ class Task:
         try:
             self.thread.run()
         except BaseException as error:
+            # As in Python, a background thread may end itself with SystemExit.
             if self.is_main or not isinstance(error, SystemExit):
                 traceback.print_exception(error)
-                self.process.errors.append(
-                    ("scheduler" if self.is_main else "background", describe_error(error))
-                )
+                role = "scheduler" if self.is_main else "background"
+                self.process.errors.append((role, describe_error(error)))
         self.is_done = True
         self.process.tasks.remove(self)
         _unfinished.discard(self)
@@ -139,25 +152,36 @@ class Message(NamedTuple):
     arrived_t: float | None
 
 
-class Process:
-    """One virtual process. Its main thread calls ``make``, and then what that returns, unless it is
-    None.
+Make = Callable[[], Callable[[], object] | None]
+"""Starts the code of a process, and returns the loop of its main thread if that has one."""
 
-    errors: (thread, exception) for what has ended a thread. at_exit: called when it is killed.
-    is_starved: only its main thread runs.
+
+class Process:
+    """One virtual process.
+
+    * is_ready: its ``make`` has returned.
+    * is_starved: only its main thread runs.
+    * errors: (thread, exception) for what has ended a thread.
+    * parked: the threads that would run if it were not paused or starved.
+    * at_exit: notified when it is killed.
     """
 
-    def __init__(
-        self, kernel: Kernel, name: str, make: Callable[[], Callable[[], Any] | None]
-    ) -> None:
-        self.kernel, self.name, self.variables = kernel, name, private.Values()
-        self.is_ready = self.is_paused = self.is_dead = self.is_starved = False
+    def __init__(self, kernel: Kernel, name: str, make: Make) -> None:
+        self.kernel = kernel
+        self.name = name
+        self.variables = private.Values()
+        self.is_ready = False
+        self.is_paused = False
+        self.is_starved = False
+        self.is_dead = False
         self.errors: list[tuple[str, str]] = []
         self.tasks: list[Task] = []
         self.parked: list[Task] = []
         self.at_exit = Signal()
-        self._mode, self._spared = messages.PASS, 0
-        self._held: list[Callable[[], None]] = []
+
+        self._message_mode = messages.PASS
+        self._spared = 0  # How many more messages pass in spite of that mode.
+        self._delayed: list[Callable[[], None]] = []
 
         def main() -> None:
             loop = make()
@@ -165,56 +189,59 @@ class Process:
             if loop is not None:
                 loop()
 
-        self.main = Task(
-            self, threading.Thread(target=main, name="MainThread", daemon=False), is_main=True
-        )
+        thread = threading.Thread(target=main, name="MainThread", daemon=False)
+        self.main = Task(self, thread, is_main=True)
 
     def pause(self, is_paused: bool) -> None:
-        """As SIGSTOP or SIGCONT."""
+        """Act as SIGSTOP or SIGCONT."""
         self.is_paused = is_paused
-        self.starve(self.is_starved)
+        self._requeue_parked()
 
     def starve(self, is_starved: bool) -> None:
         """Pause or resume its background threads."""
         self.is_starved = is_starved
-        self.kernel.ready += self.parked
+        self._requeue_parked()
+
+    def _requeue_parked(self) -> None:
+        """The kernel parks those again that still may not run."""
+        self.kernel.ready.extend(self.parked)
         self.parked = []
 
     def signal(self, modes: bytes) -> None:
         """Pass, delay or drop its messages from now on, as ``messages.Outbox.switch`` does."""
         self._spared += modes.count(messages.SPARE)
-        self._mode = modes.replace(messages.SPARE, b"") or self._mode
+        if mode := modes.replace(messages.SPARE, b""):
+            self._message_mode = mode
         if modes == messages.PASS:
             self._spared = 0
-            while self._held:
-                self._held.pop(0)()
+            while self._delayed:
+                deliver = self._delayed.pop(0)
+                deliver()
 
     def send(
         self, deliver: Callable[[], None], *, may_drop: bool = True, may_delay: bool = True
     ) -> bool:
-        """Call ``deliver`` now, or when a delay of its messages ends. Returns False if the message
-        is lost.
-        """
-        is_dropped = may_drop and self._mode == messages.DROP
-        is_delayed = may_delay and (self._mode == messages.DELAY or bool(self._held))
-        if (is_dropped or is_delayed) and self._spared and not self._held:
+        """Call ``deliver`` now, or when a delay ends. Return False if the message is lost."""
+        is_dropped = may_drop and self._message_mode == messages.DROP
+        # No message may overtake a delayed one.
+        is_delayed = may_delay and (self._message_mode == messages.DELAY or bool(self._delayed))
+        if (is_dropped or is_delayed) and self._spared and not self._delayed:
             self._spared -= 1
         elif is_dropped:
             return False
         elif is_delayed:
-            self._held.append(deliver)
+            self._delayed.append(deliver)
             return True
         deliver()
         return True
 
 
 class Time:
-    """The clock. It moves in steps, each of which takes as long in reality
-    unless ``is_virtual``.
-    """
+    """The clock, which moves in steps. Unless it is virtual, each takes as long in reality."""
 
     def __init__(self, is_virtual: bool) -> None:
-        self.now, self.is_virtual = 0.0, is_virtual
+        self.now = 0.0
+        self.is_virtual = is_virtual
 
     def advance(self, by_s: float) -> None:
         """Let time pass."""
@@ -223,63 +250,75 @@ class Time:
             REAL.sleep(by_s)
 
 
-class Kernel(dict[str, Process]):
-    """The running processes by node name. Creating one makes it the present kernel.
+class _Timer(NamedTuple):
+    """A call of ``Kernel.later``. Its number keeps timers with one deadline in order."""
 
-    order: chooses among the threads that can run; with None they run in the order in which they
-        were woken.
-    is_busy: the clock moves in small steps now, so a thread can be delayed by one without causing a
-        timeout.
-    files: by descriptor. listeners: by port or address. dialling: ZeroMQ connections that wait for
-        a listener.
+    due: float
+    number: int
+    action: Callable[[], object]
+
+
+class Kernel(dict[str, Process]):
+    """The running processes, by node name. Creating a kernel makes it the present one.
+
+    * order: chooses among the threads that can run. With None, they run as they were woken.
+    * is_busy: the clock moves in small steps now, so delaying a thread by one causes no timeout.
+    * entropy: the source of ``os.urandom``.
+    * files: by descriptor.
+    * listeners: the listening sockets, by port or address.
+    * dialling: the ZeroMQ connections that wait for a listener.
     """
 
     def __init__(self, is_virtual: bool = True) -> None:
         super().__init__()
-        self.clock, self.player = Time(is_virtual), getcurrent()
+        self.clock = Time(is_virtual)
+        self.player = getcurrent()
         self.order: random.Random | None = None
-        self.entropy, self.is_busy = random.Random(0), False
+        self.is_busy = False
+        self.entropy = random.Random(0)
         self.ready: list[Task] = []
+        self._timers: list[_Timer] = []
+
+        # The modules that build on this one keep their tables here, so that a fork copies them.
         self.files: dict[int, Any] = {}
-        self.listeners: dict[Any, Any] = {}
+        self.listeners: dict[Hashable, object] = {}
         self.dialling: list[Any] = []
         self.ports = itertools.count(40000)
         self.messages: list[Message] = []
-        self._timers: list[tuple[float, int, Callable[[], Any]]] = []
+
         running.kernel = self
         random.seed(0)
 
-    def start(self, name: str, make: Callable[[], Any]) -> None:
+    def start(self, name: str, make: Make) -> None:
         """Create a process."""
         self[name] = Process(self, name, make)
 
     def kill(self, *names: str) -> None:
-        """As SIGKILL: their threads never run again, and their files are closed."""
-        for process in [self.pop(name) for name in names]:
+        """Act as SIGKILL: the threads never run again, and the files are closed."""
+        killed = [self.pop(name) for name in names]
+        for process in killed:
             process.is_dead = True
             process.at_exit.notify()
 
-    def later(self, delay_s: float, action: Callable[[], Any]) -> None:
-        """Call a function that does not wait, outside all processes."""
-        heapq.heappush(self._timers, (self.clock.now + delay_s, next(_idents), action))
+    def later(self, delay_s: float, action: Callable[[], object]) -> None:
+        """Call a function after a delay, outside all processes. It must not wait."""
+        heapq.heappush(self._timers, _Timer(self.clock.now + delay_s, next(_idents), action))
 
     def next_alarm(self) -> float:
-        """When the first thread of a process that is not paused wants to be woken."""
-        return min(
-            (task.due for each in self.values() if not each.is_paused for task in each.tasks),
-            default=math.inf,
-        )
+        """Return when the first thread of a process that is not paused wants to be woken."""
+        unpaused = [process for process in self.values() if not process.is_paused]
+        return min((task.due for process in unpaused for task in process.tasks), default=math.inf)
 
     def next_timer(self) -> float:
-        """When the first function of ``later`` is due."""
-        return self._timers[0][0] if self._timers else math.inf
+        """Return when the first function of ``later`` is due."""
+        return self._timers[0].due if self._timers else math.inf
 
     def advance(self, by_s: float) -> None:
         """Let time pass, and let the processes do what is due."""
         self.clock.advance(by_s)
-        now = self.clock.now + 1e-9
-        while self._timers and self._timers[0][0] <= now:
-            heapq.heappop(self._timers)[2]()
+        now = self.clock.now + ROUNDING_S
+        while self._timers and self._timers[0].due <= now:
+            heapq.heappop(self._timers).action()
         for process in self.values():
             for task in process.tasks:
                 task.runs = 0
@@ -291,109 +330,122 @@ class Kernel(dict[str, Process]):
         """Run threads until all of them wait."""
         ready = self.ready
         while ready:
-            task = ready.pop(
-                self.order.randrange(len(ready)) if self.order and len(ready) > 1 else 0
-            )
+            index = self.order.randrange(len(ready)) if self.order and len(ready) > 1 else 0
+            task = ready.pop(index)
             process = task.process
             if process.is_dead or task.is_done:
                 continue
             if process.is_paused or (process.is_starved and not task.is_main):
                 process.parked.append(task)
                 continue
-            task.is_ready, task.runs = False, task.runs + 1
+            task.is_ready = False
+            task.runs += 1
             if task.runs > RUNS_MAX:
                 task.due = self.clock.now
-                continue
-            self.enter(process)
-            running.task = task
-            task.total_runs += 1
-            if task.event_loop is not None:
-                events._set_running_loop(task.event_loop)
-            task.greenlet.switch()
-            running.task, task.event_loop = None, events._get_running_loop()
-            if task.event_loop is not None:
-                events._set_running_loop(None)
+            else:
+                self._switch_to(task)
+
+    def _switch_to(self, task: Task) -> None:
+        """Run a thread until it waits."""
+        self.enter(task.process)
+        running.task = task
+        task.total_runs += 1
+        # asyncio keeps the running loop for each native thread, and all tasks share one.
+        if task.event_loop is not None:
+            events._set_running_loop(task.event_loop)
+        task.greenlet.switch()
+        running.task = None
+        task.event_loop = events._get_running_loop()
+        if task.event_loop is not None:
+            events._set_running_loop(None)
 
     def enter(self, process: Process) -> None:
-        """Put a process's private variables in place, so that the player can call code that reads
-        them.
-        """
+        """Put a process's private variables in place, also so that the player can call its code."""
         if private.Values.loaded is not process.variables:
             process.variables.load()
 
 
+# -- what a thread calls
+
+
 def current() -> Process:
-    """The process of the calling thread."""
+    """Return the process of the calling thread."""
     if running.task is None:
         raise RuntimeError("this can be called only in a thread of a virtual process")
     return running.task.process
 
 
 def wait(
-    is_done: Callable[[], Any], signals: Iterable[Signal] = (), timeout_s: float | None = None
-) -> Any:
-    """Block the calling thread until ``is_done`` returns something true or the time is over, and
-    return its result.
+    is_done: Callable[[], ResultT], signals: Iterable[Signal] = (), timeout_s: float | None = None
+) -> ResultT:
+    """Block until ``is_done`` returns something true or the time is over, and return its result.
 
-    It is checked again whenever one of the signals is notified.
+    It is called again whenever one of the signals is notified.
     """
-    if (result := is_done()) or (timeout_s is not None and timeout_s <= 0):
+    result = is_done()
+    if result or (timeout_s is not None and timeout_s <= 0):
         return result
-    if (task := running.task) is None:
+    task = running.task
+    if task is None:
         raise RuntimeError("only a thread of a virtual process can wait")
-    kernel, wake, signals = task.process.kernel, task.wake, tuple(signals)
+    kernel = task.process.kernel
     due = math.inf if timeout_s is None else kernel.clock.now + max(timeout_s, SOON_S)
+    wake = task.wake
+    signals = tuple(signals)
     for signal in signals:
         signal[wake] = None
-    while not result and kernel.clock.now + 1e-9 < due:
+    while not result and kernel.clock.now + ROUNDING_S < due:
         task.due = due
         kernel.player.switch()
         result = is_done()
-    task.due, task.polls = math.inf, 0
+    task.due = math.inf
+    task.polls = 0
     for signal in signals:
         signal.pop(wake, None)
     return result
 
 
-def rest(is_done: Callable[[], Any], signal: Signal) -> Any:
-    """``wait`` for a scheduler's turn, or for the other ranks of its engine. That does not count as
-    a blocked step.
-    """
-    task = running.task or current().main
-    task.is_resting, task.rests = True, task.rests + 1
+def rest(is_done: Callable[[], ResultT], signal: Signal) -> ResultT:
+    """Wait for a scheduler's turn or for its engine's other ranks. That is not a blocked step."""
+    task = running.task or current().main  # Outside a thread, ``current`` raises.
+    task.is_resting = True
+    task.rests += 1
     result = wait(is_done, (signal,))
     task.is_resting = False
     return result
 
 
 def sleep(delay_s: float) -> None:
-    """``time.sleep``. Even a delay of 0 lasts until the clock moves, because loops use it
-    to spin.
-    """
+    """Stand in for ``time.sleep``. Loops spin on a delay of 0, so that too waits for the clock."""
     if running.task is None:
         REAL.sleep(delay_s)
     else:
-        wait(bool, (), max(delay_s, SOON_S))
+        wait(lambda: False, timeout_s=max(delay_s, SOON_S))
+
+
+def yield_to_others(task: Task) -> None:
+    """Put the calling thread back in the queue, without letting time pass."""
+    task.wake()
+    running.kernel.player.switch()
 
 
 def polled() -> None:
     """Count a poll that has found nothing, so that a thread which spins lets the others run."""
-    if (task := running.task) is not None:
-        task.polls += 1
-        if task.polls > POLLS_MAX:
-            sleep(0)
+    task = running.task
+    if task is None:
+        return
+    task.polls += 1
+    if task.polls > POLLS_MAX:
+        sleep(0)
 
 
 def switch_point() -> None:
-    """A place at which the operating system may run another thread."""
+    """Mark a place at which the operating system may run another thread."""
     task = running.task
-    if (
-        task is not None
-        and (order := running.kernel.order) is not None
-        and (drawn := order.random()) < SWITCH
-    ):
-        if drawn < DELAY and not task.is_main and running.kernel.is_busy:
-            sleep(0)
-        else:
-            task.wake()
-            running.kernel.player.switch()
+    if task is None or running.kernel.order is None:
+        return
+    drawn = running.kernel.order.random()
+    if drawn < DELAY_CHANCE and not task.is_main and running.kernel.is_busy:
+        sleep(0)
+    elif drawn < SWITCH_CHANCE:
+        yield_to_others(task)

@@ -33,9 +33,9 @@ OPERATIONS: Final = {
 class Hold:
     """A fault that waits for an access by a background thread of ``node``.
 
-    access: the name of that access, or None for any.
-    spared: how many matching accesses may still pass.
-    begin: records that it has fired.
+    * access: the name of that access, or None for any.
+    * spared: how many matching accesses may still pass.
+    * begin: records that it has fired.
     """
 
     node: str
@@ -48,8 +48,8 @@ class Hold:
 class SharedTables:
     """Watches the dictionaries and sets of a connector.
 
-    owners: the objects whose attributes they are. A driver adds them.
-    accesses: the node and the name of each access so far.
+    * owners: the objects whose attributes they are. A driver adds them.
+    * accesses: the node and the name of each access so far.
     """
 
     def __init__(self) -> None:
@@ -108,5 +108,6 @@ def _can_replace(attributes: dict[str, Any], name: str) -> bool:
     """Return whether an attribute is a table that nothing else refers to, and can be copied."""
     kind = type(attributes[name])
     is_plain_table = kind in (set, defaultdict) or kind.__init__ is dict.__init__
+    # Compare with a table that has one owner, since the count itself depends on the interpreter.
     unshared: dict[str, Any] = {name: {}}
     return is_plain_table and sys.getrefcount(attributes[name]) == sys.getrefcount(unshared[name])

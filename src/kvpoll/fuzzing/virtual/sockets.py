@@ -10,79 +10,100 @@ import contextlib
 import errno
 import re
 import socket
-from collections.abc import Iterable
-from select import POLLIN, POLLOUT
+from collections.abc import Hashable, Iterable
+from select import POLLIN
 from typing import Any, Final
 
-from kvpoll.fuzzing.virtual.files import File, error
+from kvpoll.fuzzing.virtual.files import File, error, event_mask
 from kvpoll.fuzzing.virtual.kernel import Message, Process, running, wait
 
 HTTP: Final = re.compile(rb"HTTP/1\.\d \d+|[A-Z]+ /\S* HTTP/")
+"""The start of an HTTP response or request."""
+
+END_OF_STREAM: Final = b""
+
+SOCKET_KIND_MASK: Final = 0xF
+"""The other bits of a socket's type are flags, such as SOCK_CLOEXEC."""
 
 
 class Stream(File):
-    """The kernel's side of a socket. backlog: the connections to accept, if it listens."""
+    """The kernel's side of a socket.
+
+    * backlog: the connections to accept, or None unless it listens.
+    * handles: how many ``Socket`` objects refer to it.
+    * has_ended: nothing more will be received.
+    * is_shut: nothing more can be sent.
+    """
 
     def __init__(self, process: Process | None = None) -> None:
         super().__init__(process)
         self.address: Any = ("0.0.0.0", 0)
         self.peer: Stream | None = None
         self.backlog: list[Stream] | None = None
-        self.received, self.handles = bytearray(), 0
-        self.has_ended = self.is_shut = self.is_http = False
+        self.received = bytearray()
+        self.handles = 0
+        self.has_ended = False
+        self.is_shut = False
+        self.is_http = False
 
     def events(self) -> int:
-        return (POLLIN if self.received or self.has_ended or self.backlog else 0) | (
-            POLLOUT if self.peer else 0
-        )
+        is_readable = self.received or self.has_ended or self.backlog
+        return event_mask(is_readable, is_writable=self.peer)
 
     def write(self, data: bytes) -> None:
-        """Send bytes, or the end of the stream if there are none."""
-        if (peer := self.peer) is None:
+        """Send some bytes, or END_OF_STREAM."""
+        peer = self.peer
+        if peer is None:
             return
-
-        def deliver() -> None:
-            peer.received += b"" if peer.has_ended else data
-            peer.has_ended |= not data
-            peer.changed.notify()
-
         if peer.process is self.process or self.process.is_dead:
-            deliver()
+            peer.receive(data)  # No message fault applies.
             return
-        head, kernel = HTTP.match(data), self.process.kernel
-        self.is_http |= head is not None
+        begins_http = HTTP.match(data) is not None
+        self.is_http |= begins_http
         is_sent = self.process.send(
-            deliver, may_drop=data.startswith(b"HTTP/"), may_delay=not self.is_http
+            lambda: peer.receive(data),
+            may_drop=data.startswith(b"HTTP/"),
+            may_delay=not self.is_http,
         )
-        if head:
-            now = kernel.clock.now
-            kernel.messages.append(
-                Message(
-                    self.process.name, peer.process.name, (data,), now, now if is_sent else None
-                )
-            )
+        if begins_http:
+            kernel = self.process.kernel
+            sent_t = kernel.clock.now
+            arrived_t = sent_t if is_sent else None
+            message = Message(self.process.name, peer.process.name, (data,), sent_t, arrived_t)
+            kernel.messages.append(message)
         if not is_sent:
-            self.write(b"")
+            self.write(END_OF_STREAM)
+
+    def receive(self, data: bytes) -> None:
+        """Take what the peer has written."""
+        if data == END_OF_STREAM:
+            self.has_ended = True
+        elif not self.has_ended:
+            self.received += data
+        self.changed.notify()
 
     def discard(self) -> None:
         listeners = self.process.kernel.listeners
-        if listeners.get(key_of(self.address)) is self:
-            del listeners[key_of(self.address)]
-        for each in self.backlog or ():
-            each.discard()
-        self.has_ended = self.is_shut = True
-        self.write(b"")
+        key = key_of(self.address)
+        if listeners.get(key) is self:
+            del listeners[key]
+        for unaccepted in self.backlog or ():
+            unaccepted.discard()
+        self.has_ended = True
+        self.is_shut = True
+        self.write(END_OF_STREAM)
         super().discard()
 
 
-def key_of(address: Any) -> Any:
-    """The port of an internet address, or the path of a Unix one."""
+def key_of(address: Hashable) -> Hashable:
+    """Return the port of an internet address, or the path of a Unix one."""
     return int(address[1]) if isinstance(address, tuple) else address
 
 
 class Socket(socket.socket):
-    """``socket.socket``. It inherits ``makefile`` and ``close``, and never has a
-    real descriptor.
+    """A ``socket.socket`` without a real descriptor. It inherits ``makefile`` and ``close``.
+
+    Addresses and buffers are typed as ``Any``, as in the base class.
     """
 
     family: Any = socket.AF_INET
@@ -92,9 +113,12 @@ class Socket(socket.socket):
     def __init__(
         self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None
     ) -> None:
-        self._io_refs, self._closed, self.timeout = 0, False, socket.getdefaulttimeout()
+        # The inherited methods use these two.
+        self._io_refs = 0
+        self._closed = False
+        self.timeout = socket.getdefaulttimeout()
         self.family = socket.AF_INET if family < 0 else socket.AddressFamily(family)
-        self.type = socket.SOCK_STREAM if type < 0 else socket.SocketKind(type & 0xF)
+        self.type = socket.SOCK_STREAM if type < 0 else socket.SocketKind(type & SOCKET_KIND_MASK)
         if fileno is not None and fileno not in running.kernel.files:
             raise error(errno.EBADF)
         self._stream: Stream = Stream() if fileno is None else running.kernel.files[fileno]
@@ -102,7 +126,10 @@ class Socket(socket.socket):
         self._is_open = True
 
     def _real_close(self) -> None:
-        self._stream.handles, self._is_open = self._stream.handles - self._is_open, False
+        """``close`` calls this once no file from ``makefile`` is open."""
+        if self._is_open:
+            self._is_open = False
+            self._stream.handles -= 1
         if self._stream.is_open and not self._stream.handles:
             self._stream.discard()
 
@@ -124,10 +151,12 @@ class Socket(socket.socket):
     def getblocking(self) -> bool:
         return bool(self.timeout != 0)
 
-    def getsockopt(self, *_: Any, **more: Any) -> Any:
+    def getsockopt(self, *_: object, **kwargs: object) -> Any:
+        """Options are ignored, and read as 0."""
         return 0
 
-    setsockopt = set_inheritable = getsockopt
+    setsockopt = getsockopt
+    set_inheritable = getsockopt
 
     def getsockname(self) -> Any:
         return self._stream.address
@@ -139,7 +168,9 @@ class Socket(socket.socket):
 
     def bind(self, address: Any) -> None:
         if isinstance(address, tuple):
-            address = (address[0] or "0.0.0.0", address[1] or next(running.kernel.ports))
+            host = address[0] or "0.0.0.0"
+            port = address[1] or next(running.kernel.ports)
+            address = (host, port)
         if key_of(address) in running.kernel.listeners:
             raise error(errno.EADDRINUSE)
         self._stream.address = address
@@ -158,15 +189,17 @@ class Socket(socket.socket):
         return accepted, accepted.getpeername()
 
     def connect_ex(self, address: Any) -> int:
-        own, listener = self._stream, running.kernel.listeners.get(key_of(address))
-        own.address = ("127.0.0.1", next(running.kernel.ports))
-        if self.type == socket.SOCK_DGRAM:  # programs do this to find their own address
+        near = self._stream
+        listener = running.kernel.listeners.get(key_of(address))
+        near.address = ("127.0.0.1", next(running.kernel.ports))
+        if self.type == socket.SOCK_DGRAM:  # Programs do this to find their own address.
             return 0
         if not isinstance(listener, Stream) or listener.backlog is None:
             return errno.ECONNREFUSED
-        own.peer = theirs = Stream(listener.process)
-        theirs.peer, theirs.address = own, address
-        listener.backlog.append(theirs)
+        far = Stream(listener.process)
+        far.address = address
+        _connect(near, far)
+        listener.backlog.append(far)
         listener.changed.notify()
         return 0
 
@@ -177,19 +210,21 @@ class Socket(socket.socket):
     def shutdown(self, how: int) -> None:
         if how != socket.SHUT_RD:
             self._stream.is_shut = True
-            self._stream.write(b"")
+            self._stream.write(END_OF_STREAM)
         if how != socket.SHUT_WR:
             self._stream.has_ended = True
             self._stream.changed.notify()
 
     def send(self, data: Any, flags: int = 0) -> int:
-        own = self._stream
-        if own.is_shut or own.peer is None:
+        stream = self._stream
+        if stream.is_shut or stream.peer is None:
             raise error(errno.EPIPE)
-        own.is_shut = not own.peer.is_open  # the first write to a closed peer succeeds
-        if data := bytes(data):
-            own.write(data)
-        return len(data)
+        # As with TCP, the first write to a closed peer succeeds, and only the next one fails.
+        stream.is_shut = not stream.peer.is_open
+        payload = bytes(data)
+        if payload:
+            stream.write(payload)
+        return len(payload)
 
     def sendall(self, data: Any, flags: int = 0) -> None:
         self.send(data)
@@ -210,29 +245,41 @@ class Socket(socket.socket):
         return data
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        return self.recvmsg_into([memoryview(buffer).cast("B")[: nbytes or None]], 0, flags)[0]
+        view = memoryview(buffer).cast("B")
+        if nbytes:
+            view = view[:nbytes]
+        received, *_ = self.recvmsg_into([view], 0, flags)
+        return received
 
     def recvmsg_into(
         self, buffers: Iterable[Any], ancillary: int = 0, flags: int = 0
-    ) -> tuple[int, Any, int, Any]:
-        views = [memoryview(each).cast("B") for each in buffers]
-        data, done = self.recv(sum(map(len, views)), flags), 0
+    ) -> tuple[int, list[Any], int, None]:
+        views = [memoryview(buffer).cast("B") for buffer in buffers]
+        data = self.recv(sum(map(len, views)), flags)
+        copied = 0
         for view in views:
-            part = data[done : done + len(view)]
+            part = data[copied : copied + len(view)]
             view[: len(part)] = part
-            done += len(part)
-        return done, [], 0, None
+            copied += len(part)
+        return copied, [], 0, None
 
     def _await_input(self, flags: int) -> None:
-        own, timeout_s = self._stream, 0 if flags & socket.MSG_DONTWAIT else self.timeout
-        if not wait(lambda: own.events() & POLLIN, (own.changed,), timeout_s):
+        stream = self._stream
+        timeout_s = 0 if flags & socket.MSG_DONTWAIT else self.timeout
+        if not wait(lambda: stream.events() & POLLIN, (stream.changed,), timeout_s):
             raise error(errno.EAGAIN) if timeout_s == 0 else TimeoutError("timed out")
-        if not own.is_open:
+        if not stream.is_open:
             raise error(errno.EBADF)
 
 
-def socketpair(*_: Any) -> tuple[Socket, Socket]:
-    """``socket.socketpair``."""
-    near, far = Socket(socket.AF_UNIX), Socket(socket.AF_UNIX)
-    near._stream.peer, far._stream.peer = far._stream, near._stream
+def socketpair(*_: object) -> tuple[Socket, Socket]:
+    """Stand in for ``socket.socketpair``."""
+    near = Socket(socket.AF_UNIX)
+    far = Socket(socket.AF_UNIX)
+    _connect(near._stream, far._stream)
     return near, far
+
+
+def _connect(near: Stream, far: Stream) -> None:
+    near.peer = far
+    far.peer = near

@@ -10,29 +10,38 @@ import asyncio
 import contextlib
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from functools import partial
 from select import POLLIN, POLLOUT
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import zmq
 import zmq.asyncio
 
-from kvpoll.fuzzing.virtual.files import File, number_of, ready, seconds
+from kvpoll.fuzzing.virtual.files import File, event_mask, number_of, ready, seconds
 from kvpoll.fuzzing.virtual.kernel import Message, polled, running, switch_point, wait
 from kvpoll.spec.node_name import NodeName
 
 Frames = tuple[bytes, ...]
 
 RETRY_S: Final = 0.1
+"""When a monitor reports that a connection has found no listener."""
+
 NEVER_BLOCK: Final = (zmq.ROUTER, zmq.REP, zmq.PUB, zmq.XPUB)
-MORE, DONTWAIT = int(zmq.SNDMORE), int(zmq.DONTWAIT)
+"""The socket types that can always send."""
+
+# Plain integers, because arithmetic on pyzmq's enums is slow.
+MORE: Final = int(zmq.SNDMORE)
+DONTWAIT: Final = int(zmq.DONTWAIT)
+ZMQ_POLLIN: Final = int(zmq.POLLIN)
+ZMQ_POLLOUT: Final = int(zmq.POLLOUT)
+
 INHERITED: Final = (
     "send_string", "recv_string", "send_pyobj", "recv_pyobj", "send_json", "recv_json",
     "_deserialize", "setsockopt_string", "getsockopt_string", "set_string", "get_string",
     "subscribe",
 )  # fmt: skip
-"""The methods that pyzmq builds from others."""
+"""The methods that pyzmq builds from others, so that its own code can run on our sockets."""
 
 
 class Frame(zmq.Frame):
@@ -45,15 +54,19 @@ class Frame(zmq.Frame):
 
 
 class Link:
-    """One end of a connection. unsent: what a connecting end has queued while it has no peer."""
+    """One end of a connection.
+
+    * is_dialled: this end has called ``connect``, and so reconnects.
+    * number: stands for the connection's descriptor.
+    * identity: the routing id of the other end.
+    * unsent: what a connecting end has queued while it has no peer.
+    """
 
     def __init__(self, socket: Socket, address: str, is_dialled: bool) -> None:
-        self.socket, self.address, self.is_dialled, self.key = (
-            socket,
-            address,
-            is_dialled,
-            socket.key_of(address),
-        )
+        self.socket = socket
+        self.address = address
+        self.is_dialled = is_dialled
+        self.key = socket.key_of(address)
         self.number = next(running.kernel.ports)
         self.peer: Link | None = None
         self.identity = b""
@@ -63,68 +76,99 @@ class Link:
     def dial(self) -> None:
         """Connect now, or when a socket binds the address."""
         kernel = self.socket.process.kernel
-        if not isinstance(listener := kernel.listeners.get(self.key), Socket):
+        listener = kernel.listeners.get(self.key)
+        if not isinstance(listener, Socket):
             kernel.dialling.append(self)
             kernel.later(RETRY_S, self.report_retry)
             return
-        theirs = Link(listener, self.address, False)
-        for own, other, event in (
-            (theirs, self, zmq.EVENT_ACCEPTED),
-            (self, theirs, zmq.EVENT_CONNECTED),
-        ):
-            own.peer, own.identity = (
-                other,
-                other.socket.options.get(zmq.IDENTITY) or struct.pack("!xI", own.number),
-            )
-            own.socket.report(event, own)
-            own.socket.report(zmq.EVENT_HANDSHAKE_SUCCEEDED, own)
-            own.socket.changed.notify()
+        accepted = Link(listener, self.address, is_dialled=False)
+        accepted._attach(self, zmq.EVENT_ACCEPTED)
+        self._attach(accepted, zmq.EVENT_CONNECTED)
         while self.unsent:
             self.send(self.unsent.pop(0))
+
+    def _attach(self, peer: Link, event: int) -> None:
+        self.peer = peer
+        # libzmq gives an anonymous peer an id of a zero byte and a number.
+        self.identity = peer.socket.options.get(zmq.IDENTITY) or struct.pack("!xI", self.number)
+        self.socket.report(event, self)
+        self.socket.report(zmq.EVENT_HANDSHAKE_SUCCEEDED, self)
+        self.socket.changed.notify()
 
     def report_retry(self) -> None:
         if self.peer is None:
             self.socket.report(zmq.EVENT_CONNECT_RETRIED, self)
 
     def send(self, frames: Frames) -> None:
-        if (peer := self.peer) is None:
+        peer = self.peer
+        if peer is None:
             self.unsent.append(frames)
             return
-        process, theirs = self.socket.process, peer.socket
-        if theirs.process is process or not isinstance(self.key, int):
-            theirs.take(peer, frames)
-            return
-        kernel = process.kernel
-        record = partial(Message, process.name, theirs.process.name, frames, kernel.clock.now)
+        is_tcp = isinstance(self.key, int)
+        if is_tcp and peer.socket.process is not self.socket.process:
+            self._send_over_network(peer, frames)
+        else:
+            peer.socket.take(peer, frames)
+
+    def _send_over_network(self, peer: Link, frames: Frames) -> None:
+        """Send a message that a fault may delay or lose, and record it for the trace."""
+        sender = self.socket.process
+        receiver = peer.socket.process
+        kernel = sender.kernel
+        sent_t = kernel.clock.now
+
+        def record(arrived_t: float | None) -> None:
+            kernel.messages.append(Message(sender.name, receiver.name, frames, sent_t, arrived_t))
 
         def deliver() -> None:
-            kernel.messages.append(record(kernel.clock.now if theirs.is_open else None))
-            theirs.take(peer, frames)
+            record(kernel.clock.now if peer.socket.is_open else None)
+            peer.socket.take(peer, frames)
 
         # The links within an engine are as reliable as its collectives.
-        if not process.send(
-            deliver,
-            may_drop=NodeName.parse(process.name).engine
-            != NodeName.parse(theirs.process.name).engine,
-        ):
-            kernel.messages.append(record(None))
+        leaves_engine = NodeName.parse(sender.name).engine != NodeName.parse(receiver.name).engine
+        if not sender.send(deliver, may_drop=leaves_engine):
+            record(arrived_t=None)
 
     def close(self) -> None:
         self.socket.links.remove(self)
         with contextlib.suppress(ValueError):
             self.socket.process.kernel.dialling.remove(self)
-        if (peer := self.peer) is not None:
-            self.peer = peer.peer = None
-            peer.socket.report(zmq.EVENT_DISCONNECTED, peer)
-            peer.dial() if peer.is_dialled else peer.close()
+        peer = self.peer
+        if peer is None:
+            return
+        self.peer = None
+        peer.peer = None
+        peer.socket.report(zmq.EVENT_DISCONNECTED, peer)
+        if peer.is_dialled:
+            peer.dial()
+        else:
+            peer.close()
+
+
+class _Request(NamedTuple):
+    """The request that a REQ socket has sent, or that a REP socket must answer.
+
+    envelope: the frames that route the reply, up to the empty one.
+    """
+
+    link: Link
+    envelope: Frames
+
+
+class _Monitor(NamedTuple):
+    """Where a socket reports its connections, and the mask of the events to report."""
+
+    socket: Socket
+    events: int
 
 
 class Socket(File):
-    """``zmq.Socket``."""
+    """Stands in for ``zmq.Socket``."""
 
-    def __init__(self, context: Any, kind: int) -> None:
+    def __init__(self, context: zmq.Context[Any], kind: int) -> None:
         super().__init__()
-        self.context, self._kind = context, kind
+        self.context = context
+        self._kind = kind
         self.options: dict[int, Any] = {
             zmq.TYPE: kind,
             zmq.RCVTIMEO: -1,
@@ -134,12 +178,13 @@ class Socket(File):
         self.options |= context.sockopts
         self.links: list[Link] = []
         self._inbox: deque[tuple[Link, Frames]] = deque()
-        self._reading: list[Any] = []
-        self._writing: list[bytes] = []
+        # The frames of a message that is partly received, and the number of its link.
+        self._reading: list[bytes] = []
+        self._reading_from = 0
+        self._writing: list[bytes] = []  # The frames of one that is partly sent.
         self._topics: Frames = ()
-        # that a REQ has sent, or a REP must answer
-        self._request: tuple[Link, Frames] | None = None
-        self._monitor: tuple[Socket, int] | None = None
+        self._request: _Request | None = None
+        self._monitor: _Monitor | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -152,17 +197,24 @@ class Socket(File):
         raise AttributeError(f"the fuzzer's ZeroMQ socket has no {name!r}")
 
     def get(self, option: int) -> Any:
-        """An option may also have been set as an attribute."""
-        if option in (zmq.RCVMORE, zmq.EVENTS):
-            return int(bool(self._reading)) if option == zmq.RCVMORE else _to_zmq(self.events())
-        name, own = zmq.SocketOption(option).name, vars(self)
-        return own.get(name, own.get(name.lower(), self.options.get(option, 0)))
+        if option == zmq.RCVMORE:
+            return 1 if self._reading else 0
+        if option == zmq.EVENTS:
+            return _to_zmq(self.events())
+        # pyzmq also lets a program set an option as an attribute, in upper or lower case.
+        name = zmq.SocketOption(option).name
+        for attribute in (name, name.lower()):
+            if attribute in vars(self):
+                return vars(self)[attribute]
+        return self.options.get(option, 0)
 
     def set(self, option: int, value: Any) -> None:
         self.options[option] = value
-        self._topics += (value,) * (option == zmq.SUBSCRIBE)
+        if option == zmq.SUBSCRIBE:
+            self._topics += (value,)
 
-    getsockopt, setsockopt = get, set
+    getsockopt = get
+    setsockopt = set
 
     def set_hwm(self, count: int) -> None:
         self.options |= {zmq.SNDHWM: count, zmq.RCVHWM: count}
@@ -176,216 +228,267 @@ class Socket(File):
 
     # -- connections
 
-    def key_of(self, address: str) -> Any:
-        """The key of an address in the kernel's listeners."""
+    def key_of(self, address: str) -> Hashable:
+        """Return the key of an address in the kernel's listeners. For TCP, that is the port."""
+        if address.startswith("inproc://"):
+            return id(self.context), address
         if not address.startswith("tcp://"):
-            return (id(self.context), address) if address.startswith("inproc://") else address
-        if not (port := address.rpartition(":")[2]).isdigit():
+            return address
+        port = address.rpartition(":")[2]
+        if not port.isdigit():
             raise zmq.ZMQError(zmq.EINVAL)
         return int(port)
 
     def bind(self, address: str) -> None:
-        kernel, (host, _, port) = self.process.kernel, address.rpartition(":")
+        kernel = self.process.kernel
         if address.startswith("tcp://"):
+            host, _, port = address.rpartition(":")
             bound_port = next(kernel.ports) if port in ("*", "0") else port
             address = f"{host.replace('*', '0.0.0.0')}:{bound_port}"
-        if kernel.listeners.setdefault(key := self.key_of(address), self) is not self:
+        key = self.key_of(address)
+        if kernel.listeners.setdefault(key, self) is not self:
             raise zmq.ZMQError(zmq.EADDRINUSE)
         self.options[zmq.LAST_ENDPOINT] = address.encode()
-        for link in [each for each in kernel.dialling if each.key == key]:
+        waiting = [link for link in kernel.dialling if link.key == key]
+        for link in waiting:
             kernel.dialling.remove(link)
             link.dial()
 
-    def bind_to_random_port(self, address: str, *_: Any, **more: Any) -> int:
-        self.bind(f"{address}:{(port := next(running.kernel.ports))}")
+    def bind_to_random_port(self, address: str, *_: object, **kwargs: object) -> int:
+        port = next(running.kernel.ports)
+        self.bind(f"{address}:{port}")
         return port
 
     def connect(self, address: str) -> None:
         self.options[zmq.LAST_ENDPOINT] = address.encode()
-        Link(self, address, True).dial()
+        Link(self, address, is_dialled=True).dial()
 
     def disconnect(self, address: str) -> None:
-        for link in [each for each in self.links if each.address == address]:
-            link.close()
+        for link in list(self.links):
+            if link.address == address:
+                link.close()
 
-    def discard(self, *_: Any, **more: Any) -> None:
+    def discard(self, *_: object, **kwargs: object) -> None:
         listeners = self.process.kernel.listeners
-        for key in [key for key, each in listeners.items() if each is self]:
+        bound = [key for key, listener in listeners.items() if listener is self]
+        for key in bound:
             del listeners[key]
         self.disable_monitor()
         while self.links:
             self.links[0].close()
         super().discard()
 
-    close = __exit__ = discard
+    close = discard
+    __exit__ = discard
+
+    # -- monitoring
 
     def monitor(self, address: str | None, events: int = zmq.EVENT_ALL) -> None:
         self.disable_monitor()
-        if address:
-            self._monitor = Socket(self.context, zmq.PAIR), events
-            self._monitor[0].bind(address)
-            for link in self.links:
-                running.kernel.later(RETRY_S, link.report_retry)
+        if not address:
+            return
+        self._monitor = _Monitor(Socket(self.context, zmq.PAIR), events)
+        self._monitor.socket.bind(address)
+        for link in self.links:
+            running.kernel.later(RETRY_S, link.report_retry)
 
     def get_monitor_socket(self, events: int | None = None, addr: str | None = None) -> Socket:
-        self.monitor(addr := addr or f"inproc://monitor-{self.number}", events or zmq.EVENT_ALL)
+        address = addr or f"inproc://monitor-{self.number}"
+        self.monitor(address, events or zmq.EVENT_ALL)
         reader = type(self)(self.context, zmq.PAIR)
-        reader.connect(addr)
+        reader.connect(address)
         return reader
 
     def disable_monitor(self) -> None:
         if self._monitor is not None:
-            self._monitor[0].close()
+            self._monitor.socket.close()
             self._monitor = None
 
     def report(self, event: int, link: Link) -> None:
-        """Send an event to the monitor."""
-        if self._monitor is not None and int(event) & int(self._monitor[1]):
-            for each in self._monitor[0].links:
-                each.send((struct.pack("=HI", event, link.number), link.address.encode()))
+        """Send an event about a link to the monitor, in libzmq's format."""
+        if self._monitor is None or not int(event) & int(self._monitor.events):
+            return
+        frames = (struct.pack("=HI", event, link.number), link.address.encode())
+        for reader in self._monitor.socket.links:
+            reader.send(frames)
 
-    # -- messages
+    # -- waiting
 
     def events(self) -> int:
-        can_send = self._kind in NEVER_BLOCK or self._usable()
-        return (POLLIN if self._inbox or self._reading else 0) | (POLLOUT if can_send else 0)
+        can_send = self._kind in NEVER_BLOCK or self._usable_links()
+        return event_mask(is_readable=self._inbox or self._reading, is_writable=can_send)
 
-    def _usable(self) -> list[Link]:
-        return (
-            [each for each in self.links if each.peer]
-            if self.options.get(zmq.IMMEDIATE)
-            else self.links
-        )
+    def _usable_links(self) -> list[Link]:
+        if self.options.get(zmq.IMMEDIATE):
+            return [link for link in self.links if link.peer]
+        return self.links
 
     def poll(self, timeout: float | None = None, flags: int = zmq.POLLIN) -> Any:
-        return sum(found for _, found in poll([(self, flags)], timeout))
+        return sum(events for _, events in poll([(self, flags)], timeout))
 
-    def _await(self, event: int, flags: int, option: int) -> None:
+    def _await(self, event: int, flags: int, timeout_option: int) -> None:
         if not self.events() & event:
-            timeout_s = 0 if int(flags) & DONTWAIT else seconds(self.get(option))
+            timeout_s = 0 if int(flags) & DONTWAIT else seconds(self.get(timeout_option))
             if not wait(lambda: self.events() & event or self.closed, (self.changed,), timeout_s):
                 polled()
                 raise zmq.Again
         if self.closed:
             raise zmq.ContextTerminated if self.context.closed else zmq.ZMQError(zmq.ENOTSOCK)
 
-    def send(self, data: Any, flags: int = 0, *_: Any, **more: Any) -> Any:
-        """Another thread may run between two frames, and add its own if the socket has no lock."""
+    # -- sending. ``AsyncSocket`` overrides the public methods, so they name this class explicitly.
+
+    def send(self, data: Any, flags: int = 0, *_: object, **kwargs: object) -> Any:
+        # Another thread may run between two frames, and add its own if the socket has no lock.
         switch_point()
-        if (
-            self._request is not None
-            if self._kind == zmq.REQ
-            else self._kind == zmq.REP and self._request is None
-        ):
+        awaits_reply = self._kind == zmq.REQ and self._request is not None
+        awaits_request = self._kind == zmq.REP and self._request is None
+        if awaits_reply or awaits_request:
             raise zmq.ZMQError(zmq.EFSM)
         self._await(POLLOUT, flags, zmq.SNDTIMEO)
         self._writing.append(bytes(memoryview(data)))
         if not int(flags) & MORE:
-            frames, self._writing = tuple(self._writing), []
+            frames = tuple(self._writing)
+            self._writing = []
             self._route(frames)
 
-    def send_multipart(self, msg_parts: Iterable[Any], flags: int = 0, *_: Any, **more: Any) -> Any:
-        *first, last = [memoryview(each) for each in msg_parts]
-        for frame in first:
+    def send_multipart(
+        self, msg_parts: Iterable[Any], flags: int = 0, *_: object, **kwargs: object
+    ) -> Any:
+        *leading, last = [memoryview(part) for part in msg_parts]
+        for frame in leading:
             Socket.send(self, frame, int(flags) | MORE)
         Socket.send(self, last, flags)
 
     def _route(self, frames: Frames) -> None:
-        links = self._usable()
+        """Send a whole message over the links that the socket's type chooses."""
         if self._kind == zmq.ROUTER:
-            links, frames = [each for each in links if each.identity == frames[0]], frames[1:]
-            if not links and self.get(zmq.ROUTER_MANDATORY):
-                raise zmq.ZMQError(zmq.EHOSTUNREACH)
+            self._send_to_identity(frames[0], frames[1:])
         elif self._request is not None:
-            links, frames, self._request = [self._request[0]], self._request[1] + frames, None
-        elif self._kind not in NEVER_BLOCK:
-            links = links[:1]
-            self.links.append(self.links.pop(0))
-            if self._kind == zmq.REQ:
-                self._request, frames = (links[0], ()), (b"", *frames)
+            link, envelope = self._request
+            self._request = None
+            link.send(envelope + frames)
+        elif self._kind in NEVER_BLOCK:
+            for link in self._usable_links():
+                link.send(frames)
+        else:
+            self._send_round_robin(frames)
+
+    def _send_to_identity(self, identity: bytes, frames: Frames) -> None:
+        links = [link for link in self._usable_links() if link.identity == identity]
+        if not links and self.get(zmq.ROUTER_MANDATORY):
+            raise zmq.ZMQError(zmq.EHOSTUNREACH)
         for link in links:
             link.send(frames)
 
+    def _send_round_robin(self, frames: Frames) -> None:
+        link = self._usable_links()[0]  # ``send`` has waited for one.
+        self.links.append(self.links.pop(0))
+        if self._kind == zmq.REQ:
+            self._request = _Request(link, envelope=())
+            frames = (b"", *frames)
+        link.send(frames)
+
+    # -- receiving
+
     def take(self, link: Link, frames: Frames) -> None:
-        """A message has arrived."""
-        if self._kind != zmq.SUB or frames[0].startswith(self._topics):
-            self._inbox.append(
-                (link, (link.identity, *frames) if self._kind == zmq.ROUTER else frames)
-            )
-            self.changed.notify()
+        """Queue a message that has arrived."""
+        if self._kind == zmq.SUB and not frames[0].startswith(self._topics):
+            return
+        if self._kind == zmq.ROUTER:
+            frames = (link.identity, *frames)
+        self._inbox.append((link, frames))
+        self.changed.notify()
 
     def recv(self, flags: int = 0, copy: bool = True, track: bool = False) -> Any:
         self._await(POLLIN, flags, zmq.RCVTIMEO)
         if not self._reading:
-            link, frames = self._inbox.popleft()
-            body = frames.index(b"") + 1 if self._kind in (zmq.REQ, zmq.REP) else 0
-            self._request = (link, frames[:body]) if self._kind == zmq.REP else None
-            self._reading = [(link.number, frame) for frame in frames[body:]]
-        number, data = self._reading.pop(0)
-        if not copy:
-            data = Frame(data, copy=True)
-            data.connection = number
-        return data
+            self._begin_reading(*self._inbox.popleft())
+        data = self._reading.pop(0)
+        if copy:
+            return data
+        frame = Frame(data, copy=True)
+        frame.connection = self._reading_from
+        return frame
+
+    def _begin_reading(self, link: Link, frames: Frames) -> None:
+        has_envelope = self._kind in (zmq.REQ, zmq.REP)
+        body_start = frames.index(b"") + 1 if has_envelope else 0
+        self._request = _Request(link, frames[:body_start]) if self._kind == zmq.REP else None
+        self._reading = list(frames[body_start:])
+        self._reading_from = link.number
 
     def recv_multipart(self, flags: int = 0, copy: bool = True, track: bool = False) -> Any:
         frames = [Socket.recv(self, flags, copy)]
-        return frames + [Socket.recv(self, flags, copy) for _ in range(len(self._reading))]
+        while self._reading:
+            frames.append(Socket.recv(self, flags, copy))
+        return frames
 
 
-def _awaiting(method: Callable[..., Any], event: int, option: int) -> Callable[..., Any]:
-    """Make the asyncio form of a blocking method."""
+def _awaiting(method: Callable[..., Any], event: int, timeout_option: int) -> Callable[..., Any]:
+    """Make the asyncio form of a blocking method. As in pyzmq, it returns a future."""
+    flags_position = 1 if event == zmq.POLLOUT else 0  # A send has its data first.
 
-    async def call(socket: Socket, *arguments: Any, **more: Any) -> Any:
-        flags = more.get("flags", next(iter(arguments[event == zmq.POLLOUT :]), 0))
-        if not await poll_async([(socket, event)], 0 if flags & DONTWAIT else socket.get(option)):
+    async def call(socket: Socket, *args: Any, **kwargs: Any) -> object:
+        positional_flags = args[flags_position] if len(args) > flags_position else 0
+        flags = kwargs.get("flags", positional_flags)
+        timeout_ms = 0 if flags & DONTWAIT else socket.get(timeout_option)
+        if not await poll_async([(socket, event)], timeout_ms):
             raise zmq.Again
-        return method(socket, *arguments, **more)
+        return method(socket, *args, **kwargs)
 
-    return lambda *arguments, **more: asyncio.ensure_future(call(*arguments, **more))
+    return lambda *args, **kwargs: asyncio.ensure_future(call(*args, **kwargs))
 
 
 class AsyncSocket(Socket):
-    """``zmq.asyncio.Socket``."""
+    """Stands in for ``zmq.asyncio.Socket``."""
 
     send = _awaiting(Socket.send, zmq.POLLOUT, zmq.SNDTIMEO)
     send_multipart = _awaiting(Socket.send_multipart, zmq.POLLOUT, zmq.SNDTIMEO)
     recv = _awaiting(Socket.recv, zmq.POLLIN, zmq.RCVTIMEO)
     recv_multipart = _awaiting(Socket.recv_multipart, zmq.POLLIN, zmq.RCVTIMEO)
 
-    async def poll(self, timeout: float | None = None, flags: int = zmq.POLLIN) -> Any:
-        return sum(found for _, found in await poll_async([(self, flags)], timeout))
+    async def poll(self, timeout: float | None = None, flags: int = zmq.POLLIN) -> int:
+        return sum(events for _, events in await poll_async([(self, flags)], timeout))
 
-    async def _deserialize(self, received: Any, load: Callable[[Any], Any]) -> Any:
+    async def _deserialize(
+        self, received: Awaitable[object], load: Callable[..., object]
+    ) -> object:
         return load(await received)
 
 
+# -- pollers
+
+Polled = list[tuple[Any, int]]
+"""Sockets or other files, each with a mask of ZeroMQ's events."""
+
+
 def _to_zmq(events: int) -> int:
-    return (1 if events & POLLIN else 0) | (2 if events & POLLOUT else 0)
+    return (ZMQ_POLLIN if events & POLLIN else 0) | (ZMQ_POLLOUT if events & POLLOUT else 0)
 
 
-def poll(sockets: list[tuple[Any, int]], timeout_ms: float | None) -> list[tuple[Any, int]]:
-    """``zmq.Poller.poll``."""
-    masks = (0, POLLIN, POLLOUT, POLLIN | POLLOUT)
-    found = ready(
-        {number_of(each): masks[int(flags) & 3] for each, flags in sockets}, seconds(timeout_ms)
-    )
+def _from_zmq(flags: int) -> int:
+    return event_mask(is_readable=flags & ZMQ_POLLIN, is_writable=flags & ZMQ_POLLOUT)
+
+
+def poll(sockets: Polled, timeout_ms: float | None) -> Polled:
+    """Stand in for ``zmq.Poller.poll``, which returns other files as their descriptors."""
+    wanted = {number_of(socket): _from_zmq(int(flags)) for socket, flags in sockets}
+    found = ready(wanted, seconds(timeout_ms))
     if not found:
         polled()
         return []
-    ours = {each.number: each for each, _ in sockets if isinstance(each, Socket)}
-    if any(each.closed for each in ours.values()):
+    by_number = {socket.number: socket for socket, _ in sockets if isinstance(socket, Socket)}
+    if any(socket.closed for socket in by_number.values()):
         raise zmq.ZMQError(zmq.ENOTSOCK)
-    return [(ours.get(number, number), _to_zmq(events)) for number, events in found]
+    return [(by_number.get(number, number), _to_zmq(events)) for number, events in found]
 
 
-async def poll_async(
-    sockets: list[tuple[Any, int]], timeout_ms: float | None
-) -> list[tuple[Any, int]]:
-    """``zmq.asyncio.Poller.poll``."""
+async def poll_async(sockets: Polled, timeout_ms: float | None) -> Polled:
+    """Stand in for ``zmq.asyncio.Poller.poll``."""
     changed = asyncio.Event()
     wake = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
-    for each, _ in sockets:
-        each.changed[wake] = None
+    for socket, _ in sockets:
+        socket.changed[wake] = None
     try:
         async with asyncio.timeout(seconds(timeout_ms)):
             while not (found := poll(sockets, 0)):
@@ -395,36 +498,40 @@ async def poll_async(
     except TimeoutError:
         return []
     finally:
-        for each, _ in sockets:
-            each.changed.pop(wake, None)
+        for socket, _ in sockets:
+            socket.changed.pop(wake, None)
 
 
 def install() -> None:
-    """Make pyzmq's contexts and pollers use these sockets. A context without real sockets starts no
-    thread.
+    """Make pyzmq's contexts and pollers use these sockets.
+
+    The contexts stay real. Without real sockets, they start no thread.
     """
     terminate = zmq.Context.term
 
-    def socket(context: Any, socket_type: int, *_: Any, **more: Any) -> Socket:
-        return (AsyncSocket if isinstance(context, zmq.asyncio.Context) else Socket)(
-            context, socket_type
-        )
+    def socket(context: zmq.Context[Any], socket_type: int, *_: object, **kwargs: object) -> Socket:
+        socket_class = AsyncSocket if isinstance(context, zmq.asyncio.Context) else Socket
+        return socket_class(context, socket_type)
 
-    def destroy(context: Any, linger: int | None = None) -> None:
-        for each in list(running.kernel.files.values()) if running.kernel is not None else ():
-            if isinstance(each, Socket) and each.context is context:
-                each.close()
+    def destroy(context: zmq.Context[Any], linger: int | None = None) -> None:
+        if running.kernel is not None:
+            for file in list(running.kernel.files.values()):
+                if isinstance(file, Socket) and file.context is context:
+                    file.close()
         terminate(context)
 
-    for owner, name, replacement in (
+    def poll_blocking(poller: zmq.Poller, timeout: float | None = None) -> Polled:
+        return poll(poller.sockets, timeout)
+
+    def poll_in_loop(poller: zmq.Poller, timeout: float | None = None) -> Awaitable[Polled]:
+        return poll_async(poller.sockets, timeout)
+
+    replacements = (
         (zmq.Context, "socket", socket),
         (zmq.Context, "term", destroy),
         (zmq.Context, "destroy", destroy),
-        (zmq.Poller, "poll", lambda poller, timeout=None: poll(poller.sockets, timeout)),
-        (
-            zmq.asyncio.Poller,
-            "poll",
-            lambda poller, timeout=None: poll_async(poller.sockets, timeout),
-        ),
-    ):
+        (zmq.Poller, "poll", poll_blocking),
+        (zmq.asyncio.Poller, "poll", poll_in_loop),
+    )
+    for owner, name, replacement in replacements:
         setattr(owner, name, replacement)
