@@ -1,6 +1,11 @@
-"""Stand-ins for the transfer libraries, at which the fuzzer injects faults.
+"""Stand-ins for the transfer libraries and the GPU, at which the fuzzer injects faults.
 
-``fabric`` moves the bytes. ``nixl`` and ``mooncake`` give it each library's interface and rules,
-and ``modules`` makes them importable under the libraries' names. ``interface`` lets each of their
-calls fail or block.
+Read in this order:
+
+* ``fabric``: moves the bytes between virtual processes, and fires the faults.
+* ``interface``: lets each call of a stand-in fail or block, as the real call can.
+* ``nixl``, ``mooncake``, ``mooncake_store`` and ``mori``: each library's interface and rules.
+  ``device``: a GPU's streams and events.
+* ``modules``: makes them importable under the libraries' names. ``real``: puts the faults on top of
+  the installed libraries instead.
 """

@@ -1,5 +1,4 @@
-"""A stand-in for a GPU's streams and events. The device runs behind its host, as far as their order
-allows.
+"""A stand-in for a GPU's streams and events, which runs as far behind its host as they allow.
 
 A forward pass runs only when the host waits for it, or has polled it for ``PASS_S``. A copy takes a
 turn, and reads its source when it ends. So a missing event shows as wrong KV. Operations of torch
@@ -29,29 +28,35 @@ from kvpoll.fuzzing.virtual.kernel import (
 PASS_S: Final = 0.02
 
 Work = Callable[[bool], bool]
-"""Tries to finish an operation, and returns whether it has. Its argument: the host waits for it."""
+"""Tries to finish an operation, and returns whether it has. It is told whether the host waits."""
 
 
 class Device:
-    """The device of one process. compute: its default stream. streams: all, by their
-    ``cuda_stream``.
+    """The device of one process.
+
+    * compute: its default stream.
+    * streams: all of them, by their ``cuda_stream``.
+    * chosen: the current stream of each thread that has chosen one.
+    * changed: notified when operations may have finished.
     """
 
     def __init__(self) -> None:
         self.pass_s = PASS_S
-        self.process, self.changed = current(), Signal()
+        self.process = current()
+        self.changed = Signal()
         self.streams: list[Stream] = []
         self.chosen: dict[Task | None, Stream] = {}
-        _devices[self.process] = self
+        _devices[self.process] = self  # A new stream looks for its device.
         self.compute = Stream()
         self.port = Port(is_cache=True)
 
     def advance(self) -> None:
-        """Do what has become possible on all streams."""
-        while not self.process.is_dead and any(
-            [each.run(each.queued, False) for each in self.streams]  # noqa: C419
-        ):
-            pass
+        """Do what has become possible on all streams. One stream's progress may unblock another."""
+        has_progressed = True
+        while has_progressed and not self.process.is_dead:
+            has_progressed = False
+            for queue in self.streams:
+                has_progressed |= queue.run(queue.queued, is_awaited=False)
         self.changed.notify()
 
 
@@ -59,82 +64,93 @@ _devices: Final = WeakKeyDictionary[Process, Device]()
 
 
 def device() -> Device:
-    """That of the calling process."""
+    """Return the device of the calling process."""
     return _devices.get(current()) or Device()
 
 
 class Stream:
-    """``torch.cuda.Stream``. queued, done: how many operations it has been given, and
-    has finished.
+    """Stands in for ``torch.cuda.Stream``.
+
+    queued, done: how many operations it has been given, and has finished.
     """
 
-    def __init__(self, *_: object, **more: object) -> None:
-        self.owner, self.queued, self.done, self._work = device(), 0, 0, deque[Work]()
+    def __init__(self, *_: object, **kwargs: object) -> None:
+        self.owner = device()
+        self.queued = 0
+        self.done = 0
+        self._work: deque[Work] = deque()
         self.cuda_stream = len(self.owner.streams)
         self.owner.streams.append(self)
 
-    @staticmethod
-    def priority_range() -> tuple[int, int]:
-        return 0, -1
+    # -- for the fuzzer
 
     def launch(self, kernel: Callable[[], object], lags: bool = False) -> None:
-        """Queue a function. lags: it is a forward pass, which runs as late as it can, in a thread
-        of its process.
-        """
-        due_t, process = running.kernel.clock.now + self.owner.pass_s, self.owner.process
+        """Queue a function. lags: it is a forward pass, which runs as late as it can."""
+        due_t = running.kernel.clock.now + self.owner.pass_s
 
         def work(is_awaited: bool) -> bool:
-            is_inside = running.task is not None and running.task.process is process
-            if is_due := is_awaited or not lags or (is_inside and running.kernel.clock.now > due_t):
-                kernel()
-            return is_due
+            # A pass reads its process's globals, so only a thread of that process may run it.
+            is_in_process = running.task is not None and running.task.process is self.owner.process
+            is_overdue = is_in_process and running.kernel.clock.now > due_t
+            if lags and not is_awaited and not is_overdue:
+                return False
+            kernel()
+            return True
 
         self._add(work)
 
     def copy(self, ranges: Ranges) -> None:
-        """Queue copies between device and host memory, as rows of (source address, target address,
-        bytes).
-        """
-        started, port = list[Transfer](), self.owner.port
+        """Queue copies between device and host, as rows of (source, target, bytes)."""
+        transfer: Transfer | None = None
 
         def work(is_awaited: bool) -> bool:
-            if not started:
-                started.append(port.fabric.copy(port, ranges))
-                started[0].changed[self.owner.advance] = None
-            started[0].is_ordered |= is_awaited
-            return started[0].is_ok is not None
+            nonlocal transfer
+            if transfer is None:  # The operations before it have just finished.
+                port = self.owner.port
+                transfer = port.fabric.copy(port, ranges)
+                transfer.changed[self.owner.advance] = None
+            transfer.is_ordered |= is_awaited
+            return transfer.is_ok is not None
 
         self._add(work)
 
     def run(self, count: int, is_awaited: bool) -> bool:
-        """Finish what can be finished of the first ``count`` operations. Returns whether there was
-        any.
-        """
-        before = self.done
+        """Finish as many of the first ``count`` operations as possible. Return whether any did."""
+        done_before = self.done
         while self.done < count and self._work[0](is_awaited):
             self._work.popleft()
             self.done += 1
-        return self.done > before
+        return self.done > done_before
 
     def reaches(self, count: int, is_awaited: bool) -> bool:
-        """Whether the first ``count`` operations have finished."""
+        """Try to finish the first ``count`` operations, and return whether all have."""
         self.run(count, is_awaited)
         return self.done >= count
 
     def _add(self, work: Work) -> None:
         self._work.append(work)
         self.queued += 1
-        self.run(self.queued, False)
+        self.run(self.queued, is_awaited=False)
+
+    # -- torch's methods
+
+    @staticmethod
+    def priority_range() -> tuple[int, int]:
+        return 0, -1
 
     def wait_event(self, event: Event) -> None:
-        if (other := event.stream) is not None and other.done < (count := event.count):
+        # The event may be recorded again later, which must not affect this wait.
+        other = event.stream
+        count = event.count
+        if other is not None and other.done < count:
             self._add(lambda is_awaited: other.reaches(count, is_awaited))
 
     def wait_stream(self, other: Stream) -> None:
         self.wait_event(other.record_event())
 
     def record_event(self, event: Event | None = None) -> Event:
-        (event := event or Event()).record(self)
+        event = event or Event()
+        event.record(self)
         return event
 
     def query(self) -> bool:
@@ -145,9 +161,9 @@ class Stream:
 
 
 class Event:
-    """``torch.cuda.Event``. It stands for the first ``count`` operations of a stream."""
+    """Stands in for ``torch.cuda.Event``. It marks the first ``count`` operations of a stream."""
 
-    def __init__(self, *_: object, **more: object) -> None:
+    def __init__(self, *_: object, **kwargs: object) -> None:
         self.stream: Stream | None = None
         self.count = 0
 
@@ -159,29 +175,33 @@ class Event:
         (stream or current_stream()).wait_event(self)
 
     def query(self) -> bool:
-        if not (is_done := self.stream is None or self.stream.reaches(self.count, False)):
-            polled()
-        return is_done
+        if self.stream is None or self.stream.reaches(self.count, is_awaited=False):
+            return True
+        polled()
+        return False
 
     def synchronize(self) -> None:
-        if (own := self.stream) is not None and own.done < (count := self.count):
-            wait(lambda: own.reaches(count, True), (own.owner.changed,))
-            own.owner.advance()
+        recorded_on = self.stream
+        count = self.count
+        if recorded_on is None or recorded_on.done >= count:
+            return
+        wait(lambda: recorded_on.reaches(count, is_awaited=True), (recorded_on.owner.changed,))
+        recorded_on.owner.advance()
 
     def elapsed_time(self, end: Event) -> float:
-        """In milliseconds. Only metrics use it."""
+        """Return one millisecond. Only metrics use it."""
         return 1.0
 
 
-def current_stream(*_: object, **more: object) -> Stream:
-    """``torch.cuda.current_stream``."""
+def current_stream(*_: object, **kwargs: object) -> Stream:
+    """Return the stream of the calling thread."""
     own = device()
     return own.chosen.get(running.task, own.compute)
 
 
 @contextlib.contextmanager
 def stream(chosen: Stream | None) -> Iterator[None]:
-    """``torch.cuda.stream``."""
+    """Make a stream the calling thread's for a block."""
     before = current_stream()
     before.owner.chosen[running.task] = chosen or before
     try:
@@ -190,19 +210,26 @@ def stream(chosen: Stream | None) -> Iterator[None]:
         before.owner.chosen[running.task] = before
 
 
-def synchronize(*_: object, **more: object) -> None:
-    """``torch.cuda.synchronize``."""
-    for each in device().streams if running.task else ():
-        each.synchronize()
+def synchronize(*_: object, **kwargs: object) -> None:
+    """Wait for all streams of the calling process."""
+    if running.task is None:
+        return
+    for queue in device().streams:
+        queue.synchronize()
 
 
 INTERFACE: Final = {
-    each.__name__: each for each in (Stream, Event, current_stream, stream, synchronize)
+    "Stream": Stream,
+    "Event": Event,
+    "current_stream": current_stream,
+    "stream": stream,
+    "synchronize": synchronize,
 }
+"""The stand-ins, by their names in ``torch.cuda``."""
 
 
 def install() -> None:
-    """Put these in the place of torch's."""
+    """Replace torch's streams and events."""
     torch = import_module("torch")
     vars(torch)["Event"] = Event
     vars(torch.cuda).update(INTERFACE)

@@ -14,9 +14,10 @@ import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvpoll.fuzzing.case import KINDS, Fault
 from kvpoll.fuzzing.checks import sources
@@ -39,12 +40,17 @@ Move = Callable[[], bool]
 """Has a real library do a transfer. Returns whether it has succeeded."""
 
 
+Rows = NDArray[np.int64]
+"""A table of addresses and sizes."""
+
+
 @dataclass
 class Armed:
-    """A fault that waits for a call.
+    """A fault that waits for a call on a node.
 
-    begin: records that it has fired.
-    calls: the different calls that it could have hit so far, in order.
+    * spared: how many matching calls may still pass.
+    * begin: records that it has fired.
+    * calls: the different calls that it could have hit so far, in order.
     """
 
     fault: Fault
@@ -55,8 +61,7 @@ class Armed:
 
 
 class Port:
-    """One agent's end of the fuzzer's network, on which the stand-in for a transfer library is
-    built.
+    """One agent's end of the fuzzer's network, on which a transfer library's stand-in is built.
 
     Create it in the process of its rank. Its transfers get the faults of the case, and are checked
     against the pools.
@@ -64,33 +69,32 @@ class Port:
     * name: by which peers ``find`` it; by default a new one.
     * is_cache: it moves KV between an engine and a cache. It may then read pages that are free but
       not yet reused.
-
-    regions: the lengths of its registered memory, by address. is_open: False once it is closed or
-    its process is dead.
+    * regions: the lengths of its registered memory, by address.
+    * is_open: False once it is closed or its process is dead.
     """
 
     def __init__(self, name: str = "", is_cache: bool = False) -> None:
-        self.process, self.fabric, self.is_open, self.is_cache = (
-            current(),
-            Fabric.present,
-            True,
-            is_cache,
-        )
-        self.name = name = name or f"port{len(self.fabric.ports)}"
+        self.process = current()
+        self.fabric = Fabric.present
+        self.name = name or f"port{len(self.fabric.ports)}"
+        self.is_cache = is_cache
+        self.is_open = True
         self.regions: dict[int, int] = {}
         self.notifications: list[tuple[str, bytes]] = []
-        self.fabric.ports[name] = self
+        self.fabric.ports[self.name] = self
         self.process.at_exit[self.close] = None
 
     def find(self, name: str) -> Port | None:
-        """The port with this name in any process, even if it has been closed."""
+        """Return the port with this name in any process, even if it has been closed."""
         return self.fabric.ports.get(name)
 
     def set_up(self, call: Literal["init", "register"]) -> bool:
-        """Call this where the library initialises, or registers memory. A fault makes it block, or
-        return False.
+        """Call this where the library initialises, or registers memory.
+
+        A fault makes it block, or return False.
         """
-        if (fault := self.fabric.fire((call, "start"), self)) is None:
+        fault = self.fabric.fire((call, "start"), self)
+        if fault is None:
             return True
         sleep(math.inf if fault.has("kills") else fault.for_s)
         return not fault.has("errs")
@@ -100,21 +104,20 @@ class Port:
         return self.fabric.connects(self, peer)
 
     def write(self, peer: Port, rows: Iterable[Sequence[int]]) -> Transfer:
-        """Start to write rows of (local address, remote address, bytes), which must be valid
-        memory. This may block.
+        """Start to write rows of (local address, remote address, bytes). This may block.
+
+        The addresses must be valid memory.
         """
-        return self.fabric.post(
-            self, peer, [[int(ours), int(theirs), int(size)] for ours, theirs, size in rows], False
-        )
+        ranges = [[int(local), int(remote), int(size)] for local, remote, size in rows]
+        return self.fabric.post(self, peer, ranges, is_read=False)
 
     def read(self, peer: Port, rows: Iterable[Sequence[int]]) -> Transfer:
         """As ``write``, from the remote addresses to the local ones."""
-        return self.fabric.post(
-            self, peer, [[int(theirs), int(ours), int(size)] for ours, theirs, size in rows], True
-        )
+        ranges = [[int(remote), int(local), int(size)] for local, remote, size in rows]
+        return self.fabric.post(self, peer, ranges, is_read=True)
 
     def close(self) -> None:
-        """The agent has been destroyed, or its process has ended."""
+        """Call this when the agent is destroyed. The end of its process does so too."""
         self.is_open = False
         for transfer in self.fabric.flying:
             if transfer.source is self:
@@ -122,21 +125,30 @@ class Port:
 
 
 class Transfer:
-    """A posted transfer. is_ok: what the library has reported; None until then. changed: notified
-    when it has.
+    """A posted transfer.
 
-    landed: how many of its rows have been written.
+    * is_ok: what the library has reported; None until then.
+    * changed: notified when it has.
+    * landed: how many of its rows have been written.
+    * was_refused: the call that posted it has failed.
+    * is_ordered: the engine is waiting for it, so nothing that the engine does can overtake it.
     """
 
     def __init__(
         self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None
     ) -> None:
-        self.source, self.target = (peer, own) if is_read else (own, peer)
-        self.ranges, self.is_read, self.changed = ranges, is_read, Signal()
+        self.source = peer if is_read else own
+        self.target = own if is_read else peer
+        self.ranges = ranges
+        self.is_read = is_read
         self.is_ok: bool | None = None
-        self.landed, self.is_ordered = 0, False
-        self.was_refused = False  # the call itself has failed
-        self._fabric, self._sent, self._move = own.fabric, list[bytes](), move
+        self.changed = Signal()
+        self.landed = 0
+        self.was_refused = False
+        self.is_ordered = False
+        self._fabric = own.fabric
+        self._move = move
+        self._buffered: list[bytes] = []  # Its bytes, if they have left the source early.
         posted_by = sources.innermost(traceback.walk_stack(sys._getframe()))
         self.write = own.fabric.memory.posted(
             self.source.process, self.target.process, ranges, posted_by, is_read
@@ -144,47 +156,62 @@ class Transfer:
         own.fabric.flying.append(self)
 
     def poll(self) -> bool | None:
-        """Whether it has succeeded; None while it is in progress. A thread that spins on this lets
-        time pass.
+        """Return whether it has succeeded, or None while it is in progress.
+
+        A thread that spins on this lets time pass.
         """
         if self.is_ok is None:
             polled()
         return self.is_ok
 
     def wait(self, timeout_s: float | None = None) -> bool | None:
-        """Block until it has ended or the time is over, and return as ``poll``. It goes on after a
-        timeout.
+        """Block until it has ended or the time is over, and return as ``poll``.
+
+        The transfer goes on after a timeout.
         """
-        self.is_ordered = self.source.is_cache and running.task is not None and running.task.is_main
+        blocks_engine = running.task is not None and running.task.is_main
+        self.is_ordered = self.source.is_cache and blocks_engine
         wait(lambda: self.is_ok is not None, (self.changed,), timeout_s)
         self.is_ordered = False
         return self.is_ok
 
     def leave_source(self) -> None:
         """Take the bytes now, as a socket's buffer does."""
-        self._sent = self._sent or [
-            ctypes.string_at(address, size) for address, _, size in self.ranges
-        ]
+        if not self._buffered:
+            self._buffered = [ctypes.string_at(address, size) for address, _, size in self.ranges]
 
     def land(self, share: float = 1.0) -> None:
-        """Write this share of the ranges, and report the outcome unless a failure has been
-        reported.
-        """
-        share *= self.target.is_open and (self.source.is_open or not self.is_read)
+        """Write this share of the ranges, and report the outcome unless one has been reported."""
+        is_reachable = self.target.is_open and (self.source.is_open or not self.is_read)
+        if not is_reachable:
+            share = 0.0
         if self._move is not None:
-            share = share == 1 and self._move()
-        ranges, memory = self.ranges[: int(share * len(self.ranges))], self._fabric.memory
-        for index, (source, target, size) in enumerate(() if self._move else ranges):
-            ctypes.memmove(target, self._sent[index] if self._sent else source, size)
-        if self.write is not None:
-            if ranges and not self._sent and not self.source.is_cache:
-                memory.spoil(self.write, ranges)
-            if ranges:
-                memory.landed(self.write, ranges, self.is_ordered)
-            memory.settled(self.write, share == 1)
-        self._move, self.landed = None, len(ranges)
+            # A real library moves all or nothing.
+            has_moved = share == 1 and self._move()
+            share = 1.0 if has_moved else 0.0
+        ranges = self.ranges[: int(share * len(self.ranges))]
+        if self._move is None:
+            self._copy(ranges)
+        self._check_pools(ranges, is_complete=share == 1)
+        self._move = None  # It refers to the library's handle, which may now be freed.
+        self.landed = len(ranges)
         self._fabric.flying.remove(self)
         self.report(share == 1)
+
+    def _copy(self, ranges: Ranges) -> None:
+        for index, (source, target, size) in enumerate(ranges):
+            ctypes.memmove(target, self._buffered[index] if self._buffered else source, size)
+
+    def _check_pools(self, ranges: Ranges, is_complete: bool) -> None:
+        if self.write is None:
+            return
+        memory = self._fabric.memory
+        if ranges:
+            if not self._buffered and not self.source.is_cache:
+                # The source has been read only now, and may have been freed since the post.
+                memory.spoil(self.write, ranges)
+            memory.landed(self.write, ranges, self.is_ordered)
+        memory.settled(self.write, is_complete)
 
     def report(self, is_ok: bool) -> None:
         """Tell the caller the outcome, once."""
@@ -194,25 +221,32 @@ class Transfer:
 
 
 class Fabric:
-    """The transfers of one cluster. present: that of the running case."""
+    """The transfers of one cluster, and the faults that wait for them.
+
+    * present: the fabric of the running case.
+    * flying: the transfers that have not landed.
+    * hit_calls, made_calls: see ``Evidence``.
+    """
 
     present: ClassVar[Fabric]
 
     def __init__(self, kernel: Kernel, memory: Memory) -> None:
-        self.kernel, self.memory, Fabric.present = kernel, memory, self
+        self.kernel = kernel
+        self.memory = memory
         self.ports: dict[str, Port] = {}
         self.flying: list[Transfer] = []
         self.armed: list[Armed] = []
         self.hit_calls: dict[Fault, str] = {}
         self.made_calls: set[tuple[str, str]] = set()
+        Fabric.present = self
 
     def fire(
         self, call: str | tuple[str, ...], *ports: Port, pools: Collection[str] = ()
     ) -> Fault | None:
-        """The fault of a "transfer", "notify", "connect" or set-up call of these agents, if one is
-        due.
+        """Fire and return the fault that is due at an operation of these agents, if any.
 
-        pools: those that the transfer writes to.
+        * call: how the kinds of its faults begin: "transfer", "notify", "connect" or a set-up call.
+        * pools: those that a transfer writes to.
         """
         parts = ("cache",) if ports[0].is_cache else (None, *pools)
         for armed in self.armed:
@@ -236,13 +270,15 @@ class Fabric:
                 continue
             if fault.has("errs") and not can_fail:
                 continue
+            is_of_this_library = is_cache == (fault.part == "cache") or fault.call == name
             # Only a fault of the start allows an engine to exit, so the others wait until it is up.
-            has_part = is_cache == (fault.part == "cache") or fault.call == name
-            if fault.has("in_call") and not (process.is_ready and has_part):
+            if fault.has("in_call") and not (process.is_ready and is_of_this_library):
                 continue
             if name not in armed.calls:
                 armed.calls.append(name)
-            if fault.call in (None, name, armed.calls.index(name)) and self._count_down(armed):
+            # A fault aims at any call, at one by its name, or at the n-th different one.
+            is_aimed_here = fault.call in (None, name, armed.calls.index(name))
+            if is_aimed_here and self._count_down(armed):
                 self.hit_calls[fault] = name
                 return fault
         return None
@@ -257,46 +293,51 @@ class Fabric:
         return True
 
     def connects(self, own: Port, peer: Port) -> bool:
-        """Set up a connection, which a fault makes block and fail."""
-        if (fault := self.fire("connect", own, peer)) and fault.for_s:
+        """Set up a connection, and return whether that has worked. A fault makes this block."""
+        fault = self.fire("connect", own, peer)
+        if fault and fault.for_s:
             sleep(fault.for_s)
         return fault is None
 
     def copy(self, own: Port, ranges: Ranges) -> Transfer:
         """Start a copy of a device, which can be slow but does not fail. This does not block."""
-        transfer, fault = Transfer(own, own, ranges, False, None), self.fire("transfer_slow", own)
-        self.kernel.later(LATENCY_S + (fault.for_s if fault else 0.0), transfer.land)
+        transfer = Transfer(own, own, ranges, is_read=False, move=None)
+        fault = self.fire("transfer_slow", own)
+        delay_s = fault.for_s if fault else 0.0
+        self.kernel.later(LATENCY_S + delay_s, transfer.land)
         return transfer
 
     def post(
         self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None = None
     ) -> Transfer:
-        """Start a transfer of checked ranges. This may block. A read that has failed writes nothing
-        more.
-        """
+        """Start a transfer of checked ranges. This may block."""
         switch_point()
         transfer = Transfer(own, peer, ranges, is_read, move)
-        write = transfer.write
-        fault = (
-            self.fire("transfer", own, peer, pools={pool for pool, _ in write.holders})
-            if write
-            else None
-        )
-        kind, delay_s = (fault.kind, fault.for_s) if fault else ("", 0.0)
-        share = KINDS[kind].parameters.get("places", 1.0) if fault else 1.0
-        if kind == "transfer_late" and is_read:
-            share = 0.5
-        if kind == "transfer_fail" and not delay_s:
+        fault = None
+        if transfer.write:  # Only a transfer into a watched pool gets faults.
+            pools = {pool for pool, _ in transfer.write.holders}
+            fault = self.fire("transfer", own, peer, pools=pools)
+        if fault:
+            self._post_with_fault(transfer, fault)
+        else:
+            self.kernel.later(LATENCY_S, transfer.land)
+        return transfer
+
+    def _post_with_fault(self, transfer: Transfer, fault: Fault) -> None:
+        share = KINDS[fault.kind].parameters.get("places", 1.0)
+        if fault.kind == "transfer_fail" and not fault.for_s:
             transfer.was_refused = True
             transfer.land(share)
-            return transfer
-        if kind == "transfer_late" and not is_read:
+            return
+        if fault.kind == "transfer_late" and transfer.is_read:
+            # A read that has failed writes nothing more, so it cannot land after its error.
+            share = 0.5
+        elif fault.kind == "transfer_late":
             transfer.leave_source()
             self.kernel.later(LATENCY_S, lambda: transfer.report(False))
-        self.kernel.later(delay_s + LATENCY_S, lambda: transfer.land(share))
-        if kind == "transfer_block":
-            block_in_local_call(delay_s)
-        return transfer
+        self.kernel.later(fault.for_s + LATENCY_S, lambda: transfer.land(share))
+        if fault.kind == "transfer_block":
+            block_in_local_call(fault.for_s)
 
 
 def block_in_local_call(for_s: float) -> None:
@@ -311,8 +352,12 @@ def block_in_local_call(for_s: float) -> None:
     task.is_resting = False
 
 
-def is_registered(regions: dict[int, int], rows: Any) -> bool:
-    """Whether each row of (address, length), int64 [n, 2], lies within one of the regions."""
-    starts, lengths = np.array(list(regions.items()), int).reshape(-1, 2).T
-    begin, size = rows[:, :1], rows[:, 1:]
-    return bool(((starts <= begin) & (size >= 0) & (begin + size <= starts + lengths)).any(1).all())
+def is_registered(regions: dict[int, int], rows: Rows) -> bool:
+    """Return whether each row of (address, length) lies within one of the regions."""
+    region_starts = np.array(list(regions), int)
+    region_ends = region_starts + np.array(list(regions.values()), int)
+    # As columns, so that each comparison gives [row, region].
+    starts = rows[:, :1]
+    lengths = rows[:, 1:]
+    is_inside = (region_starts <= starts) & (lengths >= 0) & (starts + lengths <= region_ends)
+    return bool(is_inside.any(axis=1).all())

@@ -11,7 +11,7 @@ import inspect
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 from kvpoll.fuzzing.case import Fault
 from kvpoll.fuzzing.libraries.fabric import Fabric, block_in_local_call
@@ -24,10 +24,10 @@ StandIn = TypeVar("StandIn", bound=type)
 class Behavior:
     """What one call of the real library can do besides succeeding at once.
 
-    failure: runs in the place of a call that fails, with its arguments.
-    fails_only_if: takes the same arguments, and returns whether the call can fail now.
-    can_block: it takes a lock of the library, or waits for a driver or a peer.
-    waits_for_peer: a peer decides how long it takes, so a scheduler's step must not make it.
+    * failure: runs in the place of a call that fails, with its arguments.
+    * fails_only_if: takes the same arguments, and returns whether the call can fail now.
+    * can_block: it takes a lock of the library, or waits for a driver or a peer.
+    * waits_for_peer: a peer decides how long it takes, so a scheduler's step must not make it.
     """
 
     failure: Callable[..., object] | None = None
@@ -51,7 +51,7 @@ _inside_library: Final[set[Task]] = set()
 def raises(error: type[Exception], message: str) -> Callable[..., NoReturn]:
     """Return the ``failure`` of a call that raises."""
 
-    def fail(*arguments: object, **keywords: object) -> NoReturn:
+    def fail(*args: object, **kwargs: object) -> NoReturn:
         raise error(message)
 
     return fail
@@ -59,7 +59,7 @@ def raises(error: type[Exception], message: str) -> Callable[..., NoReturn]:
 
 def returns(value: object) -> Callable[..., object]:
     """Return the ``failure`` of a call that returns an error code."""
-    return lambda *arguments, **keywords: value
+    return lambda *args, **kwargs: value
 
 
 def public_calls(stand_in: type) -> set[str]:
@@ -70,12 +70,13 @@ def public_calls(stand_in: type) -> set[str]:
 
 def calls_for(fault: Fault) -> set[str]:
     """Return the names of the declared calls that a fault can hit."""
-    return {
-        name
-        for calls in INTERFACES.values()
-        for name, behavior in calls.items()
-        if (behavior.failure if fault.has("errs") else behavior.can_block)
-    }
+    names = set()
+    for calls in INTERFACES.values():
+        for name, behavior in calls.items():
+            can_hit = behavior.failure is not None if fault.has("errs") else behavior.can_block
+            if can_hit:
+                names.add(name)
+    return names
 
 
 def interface(
@@ -103,22 +104,22 @@ def _with_faults(
     method: Callable[..., object], name: str, behavior: Behavior, is_cache: bool
 ) -> Callable[..., object]:
     @functools.wraps(method)
-    def call(*arguments: Any, **keywords: Any) -> object:
+    def call(*args: object, **kwargs: object) -> object:
         task = running.task
         # What a stand-in calls internally is no call of the tested code.
         if task is None or task in _inside_library:
-            return method(*arguments, **keywords)
+            return method(*args, **kwargs)
         failure = behavior.failure
-        if behavior.fails_only_if and not behavior.fails_only_if(*arguments, **keywords):
+        if behavior.fails_only_if and not behavior.fails_only_if(*args, **kwargs):
             failure = None
         fault = Fabric.present.fire_at_call(name, can_fail=failure is not None, is_cache=is_cache)
         if fault:
             _block(fault, behavior)
             if failure and fault.has("errs"):
-                return failure(*arguments, **keywords)
+                return failure(*args, **kwargs)
         _inside_library.add(task)
         try:
-            return method(*arguments, **keywords)
+            return method(*args, **kwargs)
         finally:
             _inside_library.discard(task)
 

@@ -1,6 +1,4 @@
-"""Makes the stand-ins importable under their libraries' names, and fits kvpoll's transports to the
-virtual network.
-"""
+"""Makes the stand-ins importable under their libraries' names, and fits kvpoll to them."""
 
 from __future__ import annotations
 
@@ -33,25 +31,33 @@ STAND_INS: Final = {
 
 
 def install(is_real: bool = False) -> None:
-    """Call this before the tested code is imported. is_real: keep the libraries that
-    are installed.
+    """Provide NIXL and Mooncake, before the tested code is imported.
+
+    is_real: use the libraries that are installed, with faults on top.
     """
-    vars(memcpy)["compiled"] = None  # the C extension needs real sockets
+    _adapt_kvpoll()
+    if not is_real:
+        provide(STAND_INS)
+        # The stand-in reads as a NIC does.
+        setattr(NixlTransport, "_find_links", lambda *_: ("rdma",))  # noqa: B010
+    elif installed := real.classes():
+        rebind(installed)
+
+
+def _adapt_kvpoll() -> None:
+    """Keep kvpoll's runtime out of native code and the real host's state."""
+    vars(memcpy)["compiled"] = None  # The C extension needs real sockets.
     vars(wakeups)["_WITH_GIL"] = SimpleNamespace(
         eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=_clear_eventfd
     )
     # A wait would make the stand-in device run its pass at once, which hides a missing event.
     vars(device_waiter)["THREADS_MAX"] = 0
+    # These look at the real process's sockets and files. Each now returns an empty collection.
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list)
     vars(agent).update(listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
-    # its cache would show a process the locks of other hosts
+    # Each virtual process counts as a host, and the cache would show it the locks of the others.
     vars(own_host)["_life"] = inspect.unwrap(own_host._life)
-    if not is_real:
-        provide(STAND_INS)
-        setattr(NixlTransport, "_find_links", lambda *_: ("rdma",))  # noqa: B010  # the stand-in reads as a NIC does
-    elif installed := real.classes():
-        rebind(installed)
 
 
 def _clear_eventfd(file: int, _: object) -> None:
@@ -60,27 +66,31 @@ def _clear_eventfd(file: int, _: object) -> None:
 
 
 def provide(libraries: Mapping[str, object]) -> None:
-    """Make stand-ins importable. libraries: by module name, a module or a dictionary of its
-    members.
-    """
-    imported = []
-    for name, source in sorted(libraries.items()):
-        given = source if isinstance(source, Mapping) else vars(source)
-        members = {
-            key: value
-            for key, value in given.items()
-            if not key.startswith("__") or key == "__version__"
-        }
-        # a test may have imported it
-        for key, old in vars(sys.modules[name]).items() if name in sys.modules else ():
-            if isinstance(old, type) and members.get(key, old) is not old:
-                imported.append((old, members[key]))
+    """Make stand-ins importable. libraries: by name, a module or a dictionary of its members."""
+    superseded: list[tuple[object, object]] = []
+    for name, source in sorted(libraries.items()):  # A package comes before its modules.
+        members = _members_of(source)
+        # A test may have imported the real library, and hold its classes.
+        former = vars(sys.modules[name]) if name in sys.modules else {}
+        for key, old in former.items():
+            if isinstance(old, type) and key in members and members[key] is not old:
+                superseded.append((old, members[key]))
         vars(_new_module(name)).update(members)
-    if imported:
-        rebind(imported)
+    if superseded:
+        rebind(superseded)
+
+
+def _members_of(source: object) -> dict[str, object]:
+    members = source if isinstance(source, Mapping) else vars(source)
+    return {
+        name: value
+        for name, value in members.items()
+        if not name.startswith("__") or name == "__version__"
+    }
 
 
 def _new_module(name: str) -> ModuleType:
+    """Register an empty module, and its parent packages if those cannot be imported."""
     parent, _, last = name.rpartition(".")
     module = ModuleType(name)
     vars(module).update(__spec__=ModuleSpec(name, None), __path__=[])

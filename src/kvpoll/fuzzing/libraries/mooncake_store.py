@@ -1,19 +1,18 @@
-"""A stand-in for ``mooncake.store``. Each client lends a segment, whose objects are lost when its
-process ends.
+"""A stand-in for ``mooncake.store``.
 
-An object exists once its put has ended. A lookup or a get leases it for ``LEASE_S``. A put that
-finds no room evicts the objects whose leases ended first, and fails if that is not enough. One that
-is larger than any segment fails, and still starts a round of eviction.
+Each client lends a segment, whose objects are lost when its process ends. An object exists once its
+put has ended. A lookup or a get leases it for ``LEASE_S``. A put that finds no room evicts the
+objects whose leases ended first, and fails if that is not enough. One that is larger than any
+segment fails, and still starts a round of eviction.
 """
 
 from __future__ import annotations
 
 import ctypes
-import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -26,14 +25,14 @@ from kvpoll.fuzzing.libraries.interface import (
 )
 from kvpoll.fuzzing.virtual.kernel import running, switch_point
 
-NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = (
-    -200,
-    -600,
-    -703,
-    -704,
-    -800,
-)
+# Mooncake's error codes.
+NO_AVAILABLE_HANDLE: Final = -200
+INVALID_PARAMS: Final = -600
+NOT_READY: Final = -703
+NOT_FOUND: Final = -704
+TRANSFER_FAIL: Final = -800
 RPC_FAIL: Final = -900
+
 LEASE_S: Final = 10.0
 EVICTION_RATIO: Final = 0.05
 
@@ -43,55 +42,70 @@ Buffers = Sequence[Sequence[int]]
 
 @dataclass
 class _Object:
+    """A stored value, in the segment of some client. is_complete: its put has ended."""
+
     data: ctypes.Array[ctypes.c_char]
     segment: Port
-    leased_t: float
+    leased_until_t: float
     is_complete: bool = False
 
+    @property
+    def is_evictable(self) -> bool:
+        return self.is_complete and self.leased_until_t <= running.kernel.clock.now
+
     def parts(self, addresses: Sequence[int], sizes: Sequence[int]) -> Ranges:
-        """Rows of (the caller's address, the object's address, bytes)."""
-        starts = itertools.accumulate(map(int, sizes), initial=ctypes.addressof(self.data))
-        return [
-            [int(at), start, int(size)]
-            for at, start, size in zip(addresses, starts, sizes, strict=False)
-        ]
+        """Return rows of (the caller's address, the object's address, bytes)."""
+        rows = []
+        inside = ctypes.addressof(self.data)
+        for address, size in zip(addresses, sizes, strict=False):
+            rows.append([int(address), inside, int(size)])
+            inside += int(size)
+        return rows
 
 
 @dataclass
 class _Master:
+    """The store's metadata service. segments: the capacity that each client lends, in bytes."""
+
     objects: dict[str, _Object] = field(default_factory=dict)
     segments: dict[Port, int] = field(default_factory=dict)
 
     def allocate(self, key: str, size: int) -> _Object | None:
-        now, objects = running.kernel.clock.now, self.objects
-        while size <= max(self.segments.values(), default=0):
-            for segment, capacity in self.segments.items():
-                if (
-                    size
-                    + sum(len(each.data) for each in objects.values() if each.segment is segment)
-                    <= capacity
-                ):
-                    return objects.setdefault(
-                        key, _Object(ctypes.create_string_buffer(size), segment, now)
-                    )
+        """Add an incomplete object, or return None if there is no room for it."""
+        can_ever_fit = size <= max(self.segments.values(), default=0)
+        while can_ever_fit:
+            segment = self._segment_with_room(size)
+            if segment is not None:
+                data = ctypes.create_string_buffer(size)
+                new = _Object(data, segment, leased_until_t=running.kernel.clock.now)
+                return self.objects.setdefault(key, new)
             if not self._evict(1):
                 break
-        self._evict(math.ceil(EVICTION_RATIO * len(objects)))
+        self._evict(math.ceil(EVICTION_RATIO * len(self.objects)))
+        return None
+
+    def lease(self, key: str) -> _Object | None:
+        """Return a complete object, and protect it from eviction for a while."""
+        stored = self.objects.get(key)
+        if stored is None or not stored.is_complete:
+            return None
+        stored.leased_until_t = running.kernel.clock.now + LEASE_S
+        return stored
+
+    def _segment_with_room(self, size: int) -> Port | None:
+        for segment, capacity in self.segments.items():
+            inside = [stored for stored in self.objects.values() if stored.segment is segment]
+            if size + sum(len(stored.data) for stored in inside) <= capacity:
+                return segment
         return None
 
     def _evict(self, count: int) -> bool:
-        """Remove up to so many objects without a lease. Returns whether there was any."""
-        now, objects = running.kernel.clock.now, self.objects
-        idle = [key for key, each in objects.items() if each.is_complete and each.leased_t <= now]
-        for key in sorted(idle, key=lambda key: objects[key].leased_t)[:count]:
-            del objects[key]
-        return bool(idle)
-
-    def lease(self, key: str) -> _Object | None:
-        if (found := self.objects.get(key)) and found.is_complete:
-            found.leased_t = running.kernel.clock.now + LEASE_S
-            return found
-        return None
+        """Remove up to so many objects without a lease, and return whether there were any."""
+        evictable = [key for key, stored in self.objects.items() if stored.is_evictable]
+        evictable.sort(key=lambda key: self.objects[key].leased_until_t)
+        for key in evictable[:count]:
+            del self.objects[key]
+        return bool(evictable)
 
 
 _masters: Final = WeakKeyDictionary[Fabric, _Master]()
@@ -133,8 +147,8 @@ class MooncakeDistributedStore:
         local_hostname: str,
         metadata_server: str,
         global_segment_size: int,
-        *_: Any,
-        **more: Any,
+        *_: object,
+        **kwargs: object,
     ) -> int:
         self._port = Port(is_cache=True)
         self._master = _masters.setdefault(self._port.fabric, _Master())
@@ -148,7 +162,9 @@ class MooncakeDistributedStore:
         master = self._master
         master.segments.pop(self._port, None)
         master.objects = {
-            key: each for key, each in master.objects.items() if each.segment is not self._port
+            key: stored
+            for key, stored in master.objects.items()
+            if stored.segment is not self._port
         }
         return 0
 
@@ -163,31 +179,34 @@ class MooncakeDistributedStore:
 
     def batch_is_exist(self, keys: Sequence[str]) -> list[int]:
         switch_point()
-        return [int(self._master.lease(key) is not None) for key in keys]
+        return [1 if self._master.lease(key) else 0 for key in keys]
 
     def remove_all(self, force: bool = False) -> int:
-        objects, now = self._master.objects, running.kernel.clock.now
-        removed = [
-            key
-            for key, each in objects.items()
-            if each.is_complete and (force or each.leased_t <= now)
-        ]
-        return len([objects.pop(key) for key in removed])
+        """Return how many objects were removed. force: also those with a lease."""
+        objects = self._master.objects
+        complete = [key for key, stored in objects.items() if stored.is_complete]
+        removed = [key for key in complete if force or objects[key].is_evictable]
+        for key in removed:
+            del objects[key]
+        return len(removed)
 
     def batch_put_from_multi_buffers(
-        self, keys: Sequence[str], addresses: Buffers, sizes: Buffers, *_: Any
+        self, keys: Sequence[str], addresses: Buffers, sizes: Buffers, *_: object
     ) -> list[int]:
-        """A key that exists keeps its value, and counts as stored."""
-        master, results, new = self._master, [0] * len(keys), dict[int, _Object]()
+        """Return 0 or an error for each key. One that exists keeps its value, and gets 0."""
+        master = self._master
+        results = [0] * len(keys)
+        allocated: dict[int, _Object] = {}
         for index, key in enumerate(keys):
-            if key not in master.objects:
-                if made := master.allocate(key, int(sum(sizes[index]))):
-                    new[index] = made
-                else:
-                    results[index] = NO_AVAILABLE_HANDLE
-        for index, is_ok in self._move(new, addresses, sizes, is_read=False).items():
-            new[index].is_complete = is_ok
-            if not is_ok:
+            if key in master.objects:
+                continue
+            if new := master.allocate(key, int(sum(sizes[index]))):
+                allocated[index] = new
+            else:
+                results[index] = NO_AVAILABLE_HANDLE
+        for index, has_arrived in self._move(allocated, addresses, sizes, is_read=False).items():
+            allocated[index].is_complete = has_arrived
+            if not has_arrived:
                 results[index] = TRANSFER_FAIL
                 master.objects.pop(keys[index], None)
         return results
@@ -195,30 +214,35 @@ class MooncakeDistributedStore:
     def batch_get_into_multi_buffers(
         self, keys: Sequence[str], addresses: Buffers, sizes: Buffers
     ) -> list[int]:
-        """Returns the bytes of each object."""
-        results, found = [INVALID_PARAMS] * len(keys), dict[int, _Object]()
+        """Return the object's size or an error for each key."""
+        results = [0] * len(keys)
+        readable: dict[int, _Object] = {}
         for index, key in enumerate(keys):
-            if (stored := self._master.lease(key)) is None:
+            stored = self._master.lease(key)
+            if stored is None:
                 results[index] = NOT_READY if key in self._master.objects else NOT_FOUND
-            elif len(stored.data) == sum(sizes[index]):
-                found[index] = stored
+            elif len(stored.data) > sum(sizes[index]):
+                results[index] = INVALID_PARAMS
             elif len(stored.data) < sum(sizes[index]):
                 results[index] = TRANSFER_FAIL
-        for index, is_ok in self._move(found, addresses, sizes, is_read=True).items():
-            results[index] = len(found[index].data) if is_ok else TRANSFER_FAIL
+            else:
+                readable[index] = stored
+        for index, has_arrived in self._move(readable, addresses, sizes, is_read=True).items():
+            results[index] = len(readable[index].data) if has_arrived else TRANSFER_FAIL
         return results
 
     def _move(
         self, objects: dict[int, _Object], addresses: Buffers, sizes: Buffers, is_read: bool
     ) -> dict[int, bool]:
         """Transfer the objects of one call, and return which of them have arrived whole."""
-        parts = {
-            index: each.parts(addresses[index], sizes[index]) for index, each in objects.items()
-        }
-        rows, port = [row for each in parts.values() for row in each], self._port
-        if not rows or not is_registered(port.regions, np.array(rows)[:, ::2]):
-            return dict.fromkeys(parts, False)
+        rows: Ranges = []
+        rows_needed = {}  # For each object, how many of the call's rows must land.
+        for index, stored in objects.items():
+            rows += stored.parts(addresses[index], sizes[index])
+            rows_needed[index] = len(rows)
+        port = self._port
+        if not rows or not is_registered(port.regions, np.array(rows)[:, [0, 2]]):
+            return dict.fromkeys(objects, False)
         transfer = port.read(port, rows) if is_read else port.write(port, rows)
         transfer.wait()
-        ends = itertools.accumulate(map(len, parts.values()))
-        return {index: end <= transfer.landed for index, end in zip(parts, ends, strict=True)}
+        return {index: needed <= transfer.landed for index, needed in rows_needed.items()}

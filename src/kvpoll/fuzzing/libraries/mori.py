@@ -6,6 +6,8 @@ batch. ``make test-mori`` compares the names and values with a released wheel. U
 pair, a connection still works after a transfer has failed.
 """
 
+# ruff: noqa: N802
+
 from __future__ import annotations
 
 import dataclasses
@@ -14,8 +16,7 @@ import itertools
 import sys
 import time
 from collections.abc import Sequence
-from functools import partialmethod
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
@@ -30,13 +31,20 @@ from kvpoll.fuzzing.libraries.interface import (
 )
 from kvpoll.fuzzing.virtual.kernel import running
 
+if TYPE_CHECKING:
+    import torch
+
 LIBRARIES: Final = dict.fromkeys(("mori", "mori.cpp", "mori.io"), sys.modules[__name__])
 """For the ``libraries`` of a connector or a backend."""
 
 BackendType = enum.Enum("BackendType", "Unknown XGMI RDMA TCP FABRIC", start=0)
 MemoryLocationType = enum.Enum("MemoryLocationType", "Unknown CPU GPU", start=0)
 PollCqMode = enum.Enum("PollCqMode", "POLLING EVENT", start=0)
+
 Sizes = Sequence[int]
+
+FOREVER: Final = -1
+"""As a timeout. One of 0 only polls."""
 
 
 class StatusCode(enum.Enum):
@@ -63,8 +71,8 @@ class IOEngineConfig:
 class RdmaBackendConfig:
     """Queue pairs and threads, which make no difference here."""
 
-    def __init__(self, *arguments: object, **more: object) -> None:
-        vars(self).update(more)
+    def __init__(self, *args: object, **settings: object) -> None:
+        vars(self).update(settings)
 
 
 XgmiBackendConfig = RdmaBackendConfig
@@ -114,40 +122,45 @@ class TransferStatus:
     """The outcome of one batch: a posted transfer, or the code with which its call has ended."""
 
     def __init__(self, outcome: Transfer | StatusCode = StatusCode.INIT, message: str = "") -> None:
-        self._outcome, self._message = outcome, message
+        self._outcome = outcome
+        self._message = message
 
-    def WaitFor(self, timeout_ms: float = -1) -> StatusCode:  # noqa: N802
-        return self._code(timeout_ms)
-
-    def _code(self, timeout_ms: float) -> StatusCode:
-        if isinstance(transfer := self._outcome, StatusCode):
-            return transfer
-        is_ok = (
-            transfer.wait(None if timeout_ms < 0 else timeout_ms / 1000)
-            if timeout_ms
-            else transfer.poll()
-        )
-        return {
-            None: StatusCode.IN_PROGRESS,
-            True: StatusCode.SUCCESS,
-            False: StatusCode.ERR_RDMA_OP,
-        }[is_ok]
-
-    def Wait(self) -> None:  # noqa: N802
+    def Wait(self) -> None:
         self.WaitFor()
 
-    def Message(self) -> str:  # noqa: N802
-        return "transport retry counter exceeded" if self._is("ERR_RDMA_OP") else self._message
+    def WaitFor(self, timeout_ms: float = FOREVER) -> StatusCode:
+        return self._code(timeout_ms)
 
-    def _is(self, prefix: str) -> bool:
-        return self._code(0).name.startswith(prefix)
+    def Code(self) -> StatusCode:
+        return self._code(timeout_ms=0)
 
-    Code, Init, InProgress = (
-        partialmethod(_code, 0),
-        partialmethod(_is, "INIT"),
-        partialmethod(_is, "IN_PROGRESS"),
-    )
-    Succeeded, Failed = partialmethod(_is, "SUCCESS"), partialmethod(_is, "ERR_")
+    def Message(self) -> str:
+        if self.Code() is StatusCode.ERR_RDMA_OP:
+            return "transport retry counter exceeded"
+        return self._message
+
+    def Init(self) -> bool:
+        return self.Code() is StatusCode.INIT
+
+    def InProgress(self) -> bool:
+        return self.Code() is StatusCode.IN_PROGRESS
+
+    def Succeeded(self) -> bool:
+        return self.Code() is StatusCode.SUCCESS
+
+    def Failed(self) -> bool:
+        return self.Code() not in (StatusCode.SUCCESS, StatusCode.INIT, StatusCode.IN_PROGRESS)
+
+    def _code(self, timeout_ms: float) -> StatusCode:
+        if isinstance(self._outcome, StatusCode):
+            return self._outcome
+        if timeout_ms == 0:
+            is_ok = self._outcome.poll()
+        else:
+            is_ok = self._outcome.wait(None if timeout_ms < 0 else timeout_ms / 1000)
+        if is_ok is None:
+            return StatusCode.IN_PROGRESS
+        return StatusCode.SUCCESS if is_ok else StatusCode.ERR_RDMA_OP
 
 
 _POSTS: Final = Behavior(failure=returns(TransferStatus(StatusCode.ERR_RDMA_OP)))
@@ -157,35 +170,50 @@ _POSTS: Final = Behavior(failure=returns(TransferStatus(StatusCode.ERR_RDMA_OP))
 class IOEngineSession:
     """A connection between two registered ranges. Offsets count from their starts."""
 
-    def __init__(self, own: Port, peer: Port, ours: MemoryDesc, theirs: MemoryDesc) -> None:
-        self._own, self._peer, self._ours, self._theirs = own, peer, ours, theirs
+    def __init__(
+        self, port: Port, peer: Port, local_memory: MemoryDesc, remote_memory: MemoryDesc
+    ) -> None:
+        self._port = port
+        self._peer = peer
+        self._local_memory = local_memory
+        self._remote_memory = remote_memory
 
-    def _batch(
-        self, how: str, local: Sizes, remote: Sizes, sizes: Sizes, transfer_uid: int
+    def read(self, local: int, remote: int, size: int, transfer_uid: int) -> TransferStatus:
+        return self._post([local], [remote], [size], is_read=True)
+
+    def write(self, local: int, remote: int, size: int, transfer_uid: int) -> TransferStatus:
+        return self._post([local], [remote], [size], is_read=False)
+
+    def batch_read(
+        self, local: Sizes, remote: Sizes, sizes: Sizes, transfer_uid: int
     ) -> TransferStatus:
-        ours, theirs, rows = self._ours, self._theirs, list(zip(local, remote, sizes, strict=False))
+        return self._post(local, remote, sizes, is_read=True)
+
+    def batch_write(
+        self, local: Sizes, remote: Sizes, sizes: Sizes, transfer_uid: int
+    ) -> TransferStatus:
+        return self._post(local, remote, sizes, is_read=False)
+
+    def _post(self, local: Sizes, remote: Sizes, sizes: Sizes, is_read: bool) -> TransferStatus:
+        """Check a batch of offsets in mori's order, and post it."""
+        rows = list(zip(local, remote, sizes, strict=False))
         if any(min(row) < 0 for row in rows):
             raise TypeError("incompatible function arguments: offsets and sizes are unsigned")
         if not len(local) == len(remote) == len(sizes):
             return TransferStatus(StatusCode.ERR_INVALID_ARGS, "the lists have different lengths")
         if not rows:
             return TransferStatus(StatusCode.SUCCESS)
-        if any(here + size > ours.size or there + size > theirs.size for here, there, size in rows):
-            return TransferStatus(StatusCode.ERR_INVALID_ARGS, "length out of range")
-        if ours.data not in self._own.regions or theirs.data not in self._peer.regions:
+        near = self._local_memory
+        far = self._remote_memory
+        addresses = []
+        for local_offset, remote_offset, size in rows:
+            if local_offset + size > near.size or remote_offset + size > far.size:
+                return TransferStatus(StatusCode.ERR_INVALID_ARGS, "length out of range")
+            addresses.append((near.data + int(local_offset), far.data + int(remote_offset), size))
+        if near.data not in self._port.regions or far.data not in self._peer.regions:
             return TransferStatus(StatusCode.ERR_RDMA_OP)
-        addresses = [
-            (ours.data + int(here), theirs.data + int(there), size) for here, there, size in rows
-        ]
-        return TransferStatus(getattr(self._own, how)(self._peer, addresses))
-
-    def _single(
-        self, how: str, local: int, remote: int, size: int, transfer_uid: int
-    ) -> TransferStatus:
-        return self._batch(how, [local], [remote], [size], transfer_uid)
-
-    batch_read, batch_write = partialmethod(_batch, "read"), partialmethod(_batch, "write")
-    read, write = partialmethod(_single, "read"), partialmethod(_single, "write")
+        post = self._port.read if is_read else self._port.write
+        return TransferStatus(post(self._peer, addresses))
 
 
 # A session asks the peer for its memory region, and an engine's own batches create sessions.
@@ -212,23 +240,22 @@ _CONNECTS: Final = Behavior(
     }
 )
 class IOEngine:
-    """One engine. As in mori, a connection is kept by the peer's key, even if that
-    peer restarts.
-    """
+    """One engine. As in mori, a connection is kept by the peer's key, even if the peer restarts."""
 
     def __init__(self, key: str, config: IOEngineConfig) -> None:
-        self._desc, self._numbers = EngineDesc(key, config.host, config.port), itertools.count()
+        self._desc = EngineDesc(key, config.host, config.port)
+        self._numbers = itertools.count()
         self._remotes: dict[str, EngineDesc] = {}
         self._connected: dict[str, Port] = {}
 
     def create_backend(self, type: BackendType, config: object = None) -> None:
-        if not hasattr(self, "_port"):
-            self._desc = msgspec.structs.replace(
-                self._desc, port=self._desc.port or next(running.kernel.ports)
-            )
-            self._port = Port(repr(self._desc))
-            if not self._port.set_up("init"):
-                raise RuntimeError("the backend cannot be created")
+        if hasattr(self, "_port"):
+            return  # All backends of an engine share one port here.
+        port_number = self._desc.port or next(running.kernel.ports)
+        self._desc = msgspec.structs.replace(self._desc, port=port_number)
+        self._port = Port(name=repr(self._desc))
+        if not self._port.set_up("init"):
+            raise RuntimeError("the backend cannot be created")
 
     def get_engine_desc(self) -> EngineDesc:
         return self._desc
@@ -247,7 +274,7 @@ class IOEngine:
             self._desc.key, next(self._numbers), device_id, int(ptr), int(size), mem_loc
         )
 
-    def register_torch_tensor(self, tensor: Any) -> MemoryDesc:
+    def register_torch_tensor(self, tensor: torch.Tensor) -> MemoryDesc:
         if not tensor.is_contiguous():
             raise RuntimeError("input tensor must be contiguous")
         return self.register_memory(tensor.data_ptr(), tensor.nbytes, -1, MemoryLocationType.CPU)
@@ -261,10 +288,9 @@ class IOEngine:
     def create_session(
         self, local_mem: MemoryDesc, remote_mem: MemoryDesc
     ) -> IOEngineSession | None:
-        """None if the remote engine is not registered. Raises RuntimeError if it cannot
-        be reached.
-        """
-        if (key := remote_mem.engine_key) not in self._remotes:
+        """Return None for an unregistered engine. Raises RuntimeError if it cannot be reached."""
+        key = remote_mem.engine_key
+        if key not in self._remotes:
             return None
         if key not in self._connected:
             peer = self._port.find(repr(self._remotes[key]))
@@ -273,37 +299,41 @@ class IOEngine:
             self._connected[key] = peer
         return IOEngineSession(self._port, self._connected[key], local_mem, remote_mem)
 
-    def _batches(self, how: str, *columns: Sequence[Any]) -> list[TransferStatus]:
-        """A batch for an unknown engine ends the call, and the later ones stay in INIT."""
+    def batch_read(self, *columns: Sequence[Any]) -> list[TransferStatus]:
+        return self._post_batches(columns, is_read=True)
+
+    def batch_write(self, *columns: Sequence[Any]) -> list[TransferStatus]:
+        return self._post_batches(columns, is_read=False)
+
+    def _post_batches(
+        self, columns: Sequence[Sequence[Any]], is_read: bool
+    ) -> list[TransferStatus]:
+        """Post a batch for each row of the columns.
+
+        One for an unknown engine ends the call, and the later ones stay in INIT.
+        """
         statuses = [TransferStatus() for _ in columns[0]]
-        for index, (ours, local, theirs, remote, sizes, number) in enumerate(
-            zip(*columns, strict=True)
-        ):
-            if (session := self.create_session(ours, theirs)) is None:
-                statuses[index] = TransferStatus(
-                    StatusCode.ERR_BAD_STATE, "No available backend found"
-                )
+        for index, batch in enumerate(zip(*columns, strict=True)):
+            local_memory, local_offsets, remote_memory, remote_offsets, sizes, _uid = batch
+            session = self.create_session(local_memory, remote_memory)
+            if session is None:
+                message = "No available backend found"
+                statuses[index] = TransferStatus(StatusCode.ERR_BAD_STATE, message)
                 break
-            statuses[index] = session._batch(how, local, remote, sizes, number)
+            statuses[index] = session._post(local_offsets, remote_offsets, sizes, is_read)
         return statuses
 
-    batch_read, batch_write = partialmethod(_batches, "read"), partialmethod(_batches, "write")
-
-    def wait_all(self, statuses: Sequence[TransferStatus], timeout_ms: int = -1) -> StatusCode:
-        """The first error. A failure does not end the wait for the others, but the timeout does."""
-        end_t, codes = time.monotonic() + timeout_ms / 1000, []
-        for each in statuses:
-            codes.append(
-                each.WaitFor(
-                    max(0, 1000 * (end_t - time.monotonic())) if timeout_ms > 0 else timeout_ms
-                )
-            )
-            if timeout_ms and codes[-1] is StatusCode.IN_PROGRESS:
+    def wait_all(self, statuses: Sequence[TransferStatus], timeout_ms: int = FOREVER) -> StatusCode:
+        """Return the first error. That does not end the wait for the others, but a timeout does."""
+        end_t = time.monotonic() + timeout_ms / 1000
+        codes = []
+        for status in statuses:
+            left_ms = max(0, 1000 * (end_t - time.monotonic())) if timeout_ms > 0 else timeout_ms
+            code = status.WaitFor(left_ms)
+            codes.append(code)
+            if timeout_ms and code is StatusCode.IN_PROGRESS:
                 break
-        errors = (
-            each for each in codes if each not in (StatusCode.SUCCESS, StatusCode.IN_PROGRESS)
-        )
-        return next(
-            errors,
-            StatusCode.IN_PROGRESS if StatusCode.IN_PROGRESS in codes else StatusCode.SUCCESS,
-        )
+        for code in codes:
+            if code not in (StatusCode.SUCCESS, StatusCode.IN_PROGRESS):
+                return code
+        return StatusCode.IN_PROGRESS if StatusCode.IN_PROGRESS in codes else StatusCode.SUCCESS

@@ -1,6 +1,4 @@
-"""A stand-in for ``nixl._api`` and ``nixl._bindings``, with the UCX backend. The names
-are NIXL's.
-"""
+"""A stand-in for ``nixl._api`` and ``nixl._bindings`` with the UCX backend, under NIXL's names."""
 
 # ruff: noqa: N801
 
@@ -11,13 +9,15 @@ import json
 import pickle
 import sys
 import weakref
+from collections.abc import Sequence
 from dataclasses import dataclass
 from types import ModuleType, SimpleNamespace
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import numpy as np
+from numpy.typing import ArrayLike
 
-from kvpoll.fuzzing.libraries.fabric import Port, Transfer, is_registered
+from kvpoll.fuzzing.libraries.fabric import Port, Rows, Transfer, is_registered
 from kvpoll.fuzzing.libraries.interface import (
     BLOCKS,
     LOCAL,
@@ -27,15 +27,25 @@ from kvpoll.fuzzing.libraries.interface import (
 )
 from kvpoll.fuzzing.virtual.kernel import Message, polled
 
+OWN_AGENT: Final = "NIXL_INIT_AGENT"
+"""In ``prep_xfer_dlist``, this name or an empty one means the calling agent."""
+
+STRIDED_COLUMNS: Final = 5
+"""A row of such an array is (address, length, device, stride, count)."""
+
+Text = str | bytes
+"""NIXL takes an agent's name and a notification as either."""
+
+Descriptors = Any
+"""A tensor, a list of tensors or of tuples, an array, or the result of ``get_xfer_descs``."""
+
 
 class nixlBackendError(Exception):
     """A call has failed, and the connection is intact."""
 
 
 class nixlRemoteDisconnectError(Exception):
-    """The connection has broken. All calls for that peer fail until it is removed and
-    added again.
-    """
+    """The connection has broken. Calls for that peer fail until it is removed and added again."""
 
 
 class nixlNotFoundError(Exception):
@@ -72,16 +82,21 @@ nixlXferTelemetry = SimpleNamespace  # noqa: N816
 class nixl_agent_config:
     """No setting changes what the stand-in does."""
 
-    def __init__(self, *_: Any, **settings: Any) -> None:
+    def __init__(self, *_: object, **settings: object) -> None:
         vars(self).update(settings)
 
 
 @interface({"trim": LOCAL, "release": BLOCKS})
 class _Descriptors:
-    """rows: int64 [n, 2], of address and length. agent: whose they are, once they are prepared."""
+    """A list of memory ranges.
 
-    def __init__(self, rows: Any, agent: str = "") -> None:
-        self.rows, self.agent = rows, agent
+    * rows: (address, length) of each. None once the list has been released.
+    * agent: the peer that they belong to, once they are prepared.
+    """
+
+    def __init__(self, rows: Rows, agent: str = "") -> None:
+        self.rows: Any = rows
+        self.agent = agent
 
     def trim(self) -> _Descriptors:
         return self
@@ -92,6 +107,8 @@ class _Descriptors:
 
 @dataclass
 class _Remote:
+    """What an agent knows of a peer. regions: its memory, as of its metadata."""
+
     port: Port
     regions: dict[int, int]
     is_broken: bool = False
@@ -110,8 +127,8 @@ def _is_in_progress(handle: nixl_xfer_handle) -> bool:
     return not handle.is_released and handle.posted is not None and handle.posted.is_ok is None
 
 
-def _is_for_peer(agent: object, agent_name: str | bytes, *rest: object, **keywords: object) -> bool:
-    return text_of(agent_name) not in ("", "NIXL_INIT_AGENT")
+def _is_for_peer(agent: object, agent_name: Text, *args: object, **kwargs: object) -> bool:
+    return text_of(agent_name) not in ("", OWN_AGENT)
 
 
 def agent_calls(bindings: ModuleType) -> dict[str, Behavior]:
@@ -171,23 +188,27 @@ def agent_calls(bindings: ModuleType) -> dict[str, Behavior]:
     }
 )
 class nixl_xfer_handle:
-    """Releasing a handle does not stop its transfer."""
+    """A transfer that can be posted. Releasing the handle does not stop it.
+
+    native: what the handle keeps alive. That is its agent, or a real library's handle.
+    """
 
     def __init__(
         self,
-        native: Any,
+        native: object,
         operation: str,
-        local: Any,
-        remote: Any,
-        peer: Any,
-        notification: Any = b"",
+        local: Rows,
+        remote: Rows,
+        peer: Text,
+        notification: Text = b"",
     ) -> None:
         source, target = {"READ": (remote, local), "WRITE": (local, remote)}[operation]
-        self.native, self.peer, self.notification = native, peer, notification
-        self.is_read, self.ranges = (
-            operation == "READ",
-            np.column_stack((source[:, 0], target)).tolist(),
-        )
+        self.native = native
+        self.peer = peer
+        self.notification = notification
+        self.is_read = operation == "READ"
+        source_addresses = source[:, 0]
+        self.ranges = np.column_stack((source_addresses, target)).tolist()
         self.posted: Transfer | None = None
         self.is_released = False
 
@@ -197,15 +218,18 @@ class nixl_xfer_handle:
 
 @interface(agent_calls(sys.modules[__name__]))
 class nixl_agent:
-    """One agent. As in NIXL, failures are exceptions, and a notification follows the bytes of its
-    transfer.
-    """
+    """One agent. As in NIXL, failures raise, and a notification follows its transfer's bytes."""
 
     def __init__(
-        self, agent_name: str, nixl_conf: Any = None, instantiate_all: bool = False
+        self,
+        agent_name: str,
+        nixl_conf: nixl_agent_config | None = None,
+        instantiate_all: bool = False,
     ) -> None:
-        self.name, self.agent, self._port = agent_name, _Native(), Port(agent_name)
+        self.name = agent_name
+        self.agent = _Native()
         self.notifs: dict[str, list[bytes]] = {}
+        self._port = Port(agent_name)
         self._remotes: dict[str, _Remote] = {}
         weakref.finalize(self.agent, self._port.close)
         set_up(self._port, "init")
@@ -213,42 +237,47 @@ class nixl_agent:
     def get_plugin_list(self) -> list[str]:
         return ["UCX"]
 
-    def create_backend(self, backend: str, *_: Any) -> None:
+    def create_backend(self, backend: str, *_: object) -> None:
         if backend != "UCX":
             raise nixlNotFoundError("NIXL_ERR_NOT_FOUND")
 
     # -- memory
 
-    def get_xfer_descs(self, descs: Any, mem_type: str | None = None) -> _Descriptors:
+    def get_xfer_descs(self, descs: Descriptors, mem_type: str | None = None) -> _Descriptors:
         return descs if isinstance(descs, _Descriptors) else _Descriptors(rows_of(descs))
 
     get_reg_descs = get_xfer_descs
-    get_serialized_descs, deserialize_descs = staticmethod(pickle.dumps), staticmethod(pickle.loads)
+    get_serialized_descs = staticmethod(pickle.dumps)
+    deserialize_descs = staticmethod(pickle.loads)
 
     def register_memory(
-        self, reg_list: Any, mem_type: str | None = None, backends: Any = ()
+        self, reg_list: Descriptors, mem_type: str | None = None, backends: Sequence[str] = ()
     ) -> _Descriptors:
         set_up(self._port, "register")
-        descriptors, regions = self.get_xfer_descs(reg_list), self._port.regions
+        descriptors = self.get_xfer_descs(reg_list)
+        regions = self._port.regions
         for address, length in descriptors.rows.tolist():
             regions[address] = max(length, regions.get(address, 0))
         return descriptors
 
-    def deregister_memory(self, dereg_list: _Descriptors, backends: Any = ()) -> None:
+    def deregister_memory(self, dereg_list: _Descriptors, backends: Sequence[str] = ()) -> None:
         """Peers that have the metadata can still write."""
         for address, _ in dereg_list.rows.tolist():
             self._port.regions.pop(address, None)
 
     def prep_xfer_dlist(
-        self, agent_name: Any, xfer_list: Any, mem_type: Any = None, backends: Any = ()
+        self,
+        agent_name: Text,
+        xfer_list: Descriptors,
+        mem_type: str | None = None,
+        backends: Sequence[str] = (),
     ) -> _Descriptors:
-        name, rows = (
-            text_of(agent_name).removeprefix("NIXL_INIT_AGENT"),
-            self.get_xfer_descs(xfer_list).rows,
-        )
-        if not is_registered(self._remote(name).regions if name else self._port.regions, rows):
+        peer = text_of(agent_name).removeprefix(OWN_AGENT)
+        rows = self.get_xfer_descs(xfer_list).rows
+        regions = self._remote(peer).regions if peer else self._port.regions
+        if not is_registered(regions, rows):
             raise nixlNotFoundError("NIXL_ERR_NOT_FOUND")
-        return _Descriptors(rows, name)
+        return _Descriptors(rows, peer)
 
     # -- peers
 
@@ -260,22 +289,24 @@ class nixl_agent:
         peer = self._port.fabric.ports[name]
         if name not in self._remotes and not self._port.connect(peer):
             raise nixlBackendError("NIXL_ERR_BACKEND")
-        self._remotes.setdefault(name, _Remote(peer, {})).regions.update(regions)
+        remote = self._remotes.setdefault(name, _Remote(peer, regions={}))
+        remote.regions.update(regions)
         return str(name).encode()
 
-    def remove_remote_agent(self, agent: Any) -> None:
+    def remove_remote_agent(self, agent: Text) -> None:
         self._remotes.pop(text_of(agent), None)
 
-    def check_remote_metadata(self, agent: Any, descs: Any = None) -> bool:
+    def check_remote_metadata(self, agent: Text, descs: Descriptors = None) -> bool:
         return text_of(agent) in self._remotes
 
-    def make_connection(self, remote_agent: Any, backends: Any = ()) -> None:
+    def make_connection(self, remote_agent: Text, backends: Sequence[str] = ()) -> None:
         self._remote(remote_agent)
 
-    def _remote(self, name: Any) -> _Remote:
-        if (found := self._remotes.get(text_of(name))) is None:
+    def _remote(self, name: Text) -> _Remote:
+        remote = self._remotes.get(text_of(name))
+        if remote is None:
             raise nixlNotFoundError("NIXL_ERR_NOT_FOUND")
-        return found
+        return remote
 
     # -- transfers
 
@@ -283,61 +314,57 @@ class nixl_agent:
         self,
         operation: str,
         local_xfer_side: _Descriptors,
-        local_indices: Any,
+        local_indices: ArrayLike,
         remote_xfer_side: _Descriptors,
-        remote_indices: Any,
-        notif_msg: Any = b"",
-        *_: Any,
-        **more: Any,
+        remote_indices: ArrayLike,
+        notif_msg: Text = b"",
+        *_: object,
+        **kwargs: object,
     ) -> nixl_xfer_handle:
-        local, remote = (
-            _select(local_xfer_side, local_indices),
-            _select(remote_xfer_side, remote_indices),
-        )
+        local = _select(local_xfer_side, local_indices)
+        remote = _select(remote_xfer_side, remote_indices)
         return self._handle(operation, local, remote, remote_xfer_side.agent, notif_msg)
 
     def initialize_xfer(
         self,
         operation: str,
-        local_descs: Any,
-        remote_descs: Any,
-        remote_agent: Any,
-        notif_msg: Any = b"",
-        **_: Any,
+        local_descs: Descriptors,
+        remote_descs: Descriptors,
+        remote_agent: Text,
+        notif_msg: Text = b"",
+        **_: object,
     ) -> nixl_xfer_handle:
-        local, remote = (
-            self.prep_xfer_dlist("", local_descs),
-            self.prep_xfer_dlist(remote_agent, remote_descs),
-        )
+        local = self.prep_xfer_dlist(OWN_AGENT, local_descs)
+        remote = self.prep_xfer_dlist(remote_agent, remote_descs)
         return self._handle(operation, local.rows, remote.rows, remote.agent, notif_msg)
 
     def _handle(
-        self, operation: str, local: Any, remote: Any, peer: str, notification: Any
+        self, operation: str, local: Rows, remote: Rows, peer: str, notification: Text
     ) -> nixl_xfer_handle:
-        self._remote(peer)
-        if not np.array_equal(local[:, 1], remote[:, 1]):
+        self._remote(peer)  # Raises if the peer is unknown.
+        have_equal_lengths = np.array_equal(local[:, 1], remote[:, 1])
+        if not have_equal_lengths:
             raise nixlInvalidParamError("NIXL_ERR_INVALID_PARAM")
         return nixl_xfer_handle(self.agent, operation, local, remote, peer, notification)
 
-    def transfer(self, handle: nixl_xfer_handle, notif_msg: Any = b"") -> str:
+    def transfer(self, handle: nixl_xfer_handle, notif_msg: Text = b"") -> str:
         if handle.posted is not None and handle.posted.is_ok is None:
             raise nixlRepostActiveError("NIXL_ERR_REPOST_ACTIVE")
-        own, remote, notification = (
-            self._port,
-            self._remote(handle.peer),
-            notif_msg or handle.notification,
-        )
-        posted = handle.posted = own.fabric.post(
-            own, remote.connected(), handle.ranges, handle.is_read
-        )
+        # ``on_end`` must not refer to this object, or the agent could not be destroyed meanwhile.
+        port = self._port
+        remote = self._remote(handle.peer)
+        notification = notif_msg or handle.notification
+        posted = port.fabric.post(port, remote.connected(), handle.ranges, handle.is_read)
+        handle.posted = posted
 
-        def end() -> None:
-            remote.is_broken |= posted.is_ok is False and not posted.was_refused
-            if posted.is_ok and notification and own.is_open:
-                _notify(own, remote.port, notification)
+        def on_end() -> None:
+            if posted.is_ok is False and not posted.was_refused:
+                remote.is_broken = True
+            if posted.is_ok and notification and port.is_open:
+                _notify(port, remote.port, notification)
 
-        posted.changed[end] = None
-        end()
+        posted.changed[on_end] = None
+        on_end()  # It may have ended during the call.
         return self.check_xfer_state(handle)
 
     def check_xfer_state(self, handle: nixl_xfer_handle) -> str:
@@ -354,94 +381,95 @@ class nixl_agent:
             raise nixlBackendError("NIXL_ERR_BACKEND")
         raise nixlRemoteDisconnectError("NIXL_ERR_REMOTE_DISCONNECT")
 
-    def get_xfer_telemetry(self, handle: nixl_xfer_handle) -> Any:
-        total = sum(size for _, _, size in handle.ranges)
-        return SimpleNamespace(
+    def get_xfer_telemetry(self, handle: nixl_xfer_handle) -> SimpleNamespace:
+        return nixlXferTelemetry(
             startTime=0,
             postDuration=1,
             xferDuration=1,
-            totalBytes=total,
+            totalBytes=sum(size for _, _, size in handle.ranges),
             descCount=len(handle.ranges),
         )
 
-    def release_xfer_handle(self, handle: Any) -> None:
+    def release_xfer_handle(self, handle: nixl_xfer_handle | _Descriptors) -> None:
         handle.release()
 
     release_dlist_handle = release_xfer_handle
 
     # -- notifications
 
-    def send_notif(self, remote_agent_name: Any, notif_msg: Any, backend: Any = None) -> None:
+    def send_notif(
+        self, remote_agent_name: Text, notif_msg: Text, backend: str | None = None
+    ) -> None:
         peer = self._remote(remote_agent_name).connected()
         if self._port.fabric.fire("notify", self._port, peer):
             raise nixlBackendError("NIXL_ERR_BACKEND")
         _notify(self._port, peer, notif_msg)
 
-    def get_new_notifs(self, backends: Any = ()) -> dict[str, list[bytes]]:
-        return self._take({})
+    def get_new_notifs(self, backends: Sequence[str] = ()) -> dict[str, list[bytes]]:
+        return self._add_notifications({})
 
-    def update_notifs(self, backends: Any = ()) -> dict[str, list[bytes]]:
-        return self._take(self.notifs)
+    def update_notifs(self, backends: Sequence[str] = ()) -> dict[str, list[bytes]]:
+        return self._add_notifications(self.notifs)
 
-    def _take(self, found: dict[str, list[bytes]]) -> dict[str, list[bytes]]:
+    def _add_notifications(self, by_sender: dict[str, list[bytes]]) -> dict[str, list[bytes]]:
         polled()
         while self._port.notifications:
             sender, text = self._port.notifications.pop(0)
-            found.setdefault(sender, []).append(text)
-        return found
+            by_sender.setdefault(sender, []).append(text)
+        return by_sender
 
 
-def rows_of(descriptors: Any) -> Any:
-    """(address, length), int64 [n, 2], of tensors, of tuples, or of an array, which is strided if
-    it has 5 columns.
-    """
+def rows_of(descriptors: Descriptors) -> Rows:
+    """Return (address, length) of each range, for any form in which NIXL takes descriptors."""
     if hasattr(descriptors, "data_ptr"):
         descriptors = [descriptors]
     if hasattr(descriptors[0], "data_ptr"):
-        return np.array([(each.data_ptr(), each.nbytes) for each in descriptors], int)
+        return np.array([(tensor.data_ptr(), tensor.nbytes) for tensor in descriptors], int)
     if not isinstance(descriptors, np.ndarray):
-        return np.array([each[:2] for each in descriptors], int)
-    if descriptors.shape[1] == 5:
-        runs = descriptors.tolist()
-        return np.array(
-            [
-                (at + index * stride, size)
-                for at, size, _, stride, count in runs
-                for index in range(count)
-            ]
-        )
-    return descriptors[:, :2].astype(int)
+        return np.array([descriptor[:2] for descriptor in descriptors], int)
+    if descriptors.shape[1] != STRIDED_COLUMNS:
+        return descriptors[:, :2].astype(int)
+    rows = []
+    for address, length, _device, stride, count in descriptors.tolist():
+        rows += [(address + index * stride, length) for index in range(count)]
+    return np.array(rows)
 
 
-def _select(prepared: _Descriptors, indices: Any) -> Any:
-    indices = np.asarray(indices, int)
+def _select(prepared: _Descriptors, indices: ArrayLike) -> Rows:
+    chosen = np.asarray(indices, int)
     if prepared.rows is None:
         raise SystemError(
             "a NIXL descriptor list is used after its release, which is a use after free"
         )
-    if not len(indices) or indices.min() < 0 or indices.max() >= len(prepared.rows):
+    rows: Rows = prepared.rows
+    if not len(chosen) or chosen.min() < 0 or chosen.max() >= len(rows):
         raise nixlInvalidParamError("NIXL_ERR_INVALID_PARAM")
-    return prepared.rows[indices]
+    return rows.take(chosen, axis=0)
 
 
-def _notify(own: Port, peer: Port, text: Any) -> None:
-    kernel, text = own.fabric.kernel, text.encode() if isinstance(text, str) else bytes(text)
-    peer.notifications.append((own.name, text))
-    now = kernel.clock.now
-    frames = (b"notification " + text,)
-    kernel.messages.append(
-        Message(own.process.name, peer.process.name, frames, now, now if peer.is_open else None)
+def _notify(sender: Port, receiver: Port, text: Text) -> None:
+    """Deliver a notification at once, and record it for the trace."""
+    payload = text.encode() if isinstance(text, str) else bytes(text)
+    receiver.notifications.append((sender.name, payload))
+    kernel = sender.fabric.kernel
+    message = Message(
+        sender=sender.process.name,
+        receiver=receiver.process.name,
+        frames=(b"notification " + payload,),
+        sent_t=kernel.clock.now,
+        arrived_t=kernel.clock.now if receiver.is_open else None,
     )
+    kernel.messages.append(message)
 
 
-def text_of(name: Any) -> str:
-    """NIXL takes an agent's name as bytes too."""
+def text_of(name: Text) -> str:
+    """Return an agent's name as a string."""
     return name.decode() if isinstance(name, bytes) else str(name)
 
 
 def set_up(
     port: Port, call: Literal["init", "register"], error: type[Exception] = nixlBackendError
 ) -> None:
-    """``Port.set_up``, which fails as NIXL does."""
+    """Call ``Port.set_up``, and fail as NIXL does."""
     if not port.set_up(call):
         raise error("NIXL_ERR_BACKEND")
