@@ -1,9 +1,13 @@
-"""SGLang's unmodified schedulers and a KV-transfer backend, as virtual processes.
+"""Runs SGLang's unmodified schedulers and a KV-transfer backend as virtual processes.
 
-* ``driver``: the cluster. ``options``: the flags and the model for a case. Only these two work
-  without SGLang.
-* ``host``: fits SGLang into a virtual process. ``collectives``: ``torch.distributed``. ``launch``:
-  starts a process.
-* ``front``: takes the place of the tokenizer manager. ``model``: writes and checks tags.
-* ``rank``: observes a scheduler and its backend. ``pools``: finds who holds a page.
+Read in this order. Only ``driver``, ``options`` and ``promises`` can be imported without SGLang.
+
+* ``driver``: the cluster. ``options``: the flags and the model of a case.
+* ``host``: fits SGLang into a virtual process. ``collectives``, ``events`` and ``hicache`` replace
+  ``torch.distributed``, device events and HiCache's copy kernels. ``launch`` starts a process.
+* ``front``: replaces the tokenizer manager. ``fields``: the request fields that it passes on.
+* ``model``: a forward pass that writes and checks tags.
+* ``rank``: observes a scheduler. ``pools`` and ``host_pools`` read its allocators.
+* ``transfers``: observes the backend's senders and receivers. ``contract`` and ``heartbeats`` check
+  rules that the invariants cannot see. ``promises``: the hits that HiCache owes.
 """

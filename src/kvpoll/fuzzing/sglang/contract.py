@@ -1,7 +1,7 @@
-"""Records SGLang's calls of a backend's senders and receivers, and checks them against
-``base/conn.py``.
+"""Records SGLang's calls of a backend's senders and receivers, and checks their results.
 
-The order of the polls is checked by the invariants, through ``checks.polls``.
+The rules are those of SGLang's ``base/conn.py``. The order of the polls is not among them: the
+invariants check it, through ``checks.polls``.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final, cast
 
 from kvpoll.fuzzing.checks import sources
 from kvpoll.fuzzing.checks.calls import STORE, Calls, brief, signature
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.testing.backend_cluster import NAMES
 
-METHODS: Final = (
+RECORDED_METHODS: Final = (
     "__init__",
     "init",
     "send",
@@ -27,61 +27,63 @@ METHODS: Final = (
     "clear",
 )
 
+INVALID_POLL: Final = "a result of poll that is no KVPoll"
+SILENT_FAILURE: Final = "returning from failure_exception without an exception"
+
+STATUS_SETTER: Final = "update_status"
+"""The method of SGLang's managers through which most statuses are stored."""
+
 
 class Contract:
-    """Watches the senders or receivers of one rank."""
+    """Checks the senders or receivers of one rank."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
-        self._polled: dict[Job | None, object] = {}
+        self._last_polls: dict[Job | None, str] = {}
 
     def call(
         self,
         job: Job | None,
         name: str,
-        method: Callable[..., Any],
-        own: Any,
+        method: Callable[..., object],
+        transfer: object,
         /,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
-        """Call a method of the sender or receiver ``own``, which works for ``job``."""
-        at, name = self._calls.now(), f"{type(own).__name__}.{name}"
+        *args: object,
+        **kwargs: object,
+    ) -> object:
+        """Call and record a method of the sender or receiver that works for ``job``."""
+        at = self._calls.now()
 
         def record(outcome: str) -> None:
-            self._calls.add(
-                at, job, signature(name, rest, more), outcome, sources.definition(method)
-            )
+            call = signature(f"{type(transfer).__name__}.{name}", args, kwargs)
+            self._calls.add(at, job, call, outcome, sources.definition(method))
 
         try:
-            result = method(own, *rest, **more)
+            result = method(transfer, *args, **kwargs)
         except Exception as error:
             record(f"raises {type(error).__name__}({brief(str(error))})")
             raise
-        state, rule = self._polled.get(job, "new"), ""
-        if not name.endswith(".poll"):
+        state = self._last_polls.get(job, "new")
+        if name != "poll":
             record("" if result is None else brief(result))
-            if name.endswith(".failure_exception") and job and state == "Failed":
-                rule = "returning from failure_exception without an exception"
-        elif result not in NAMES:
+            if name == "failure_exception" and job and state == "Failed":
+                self._calls.breach(at, job, SILENT_FAILURE, state, sources.definition(method))
+            return result
+        poll = NAMES.get(cast(int, result))
+        if poll is None:
             record(brief(result))
-            rule = "a result of poll that is no KVPoll"
-        elif NAMES[result] != state:
-            self._polled[job] = NAMES[result]
-            record(NAMES[result])
-        if rule:
-            self._calls.breach(at, job, rule, str(state), sources.definition(method))
+            self._calls.breach(at, job, INVALID_POLL, state, sources.definition(method))
+        elif poll != state:
+            self._last_polls[job] = poll
+            record(poll)
         return result
 
     def stored(self, job: Job | None, poll: int) -> None:
-        """The backend writes to its table of statuses. The caller of ``update_status`` counts as
-        the writer.
-        """
+        """Record a write to the backend's table of statuses, with the line that asked for it."""
         frames = (
-            each
-            for each in traceback.walk_stack(sys._getframe())
-            if each[0].f_code.co_name != "update_status"
+            (frame, line)
+            for frame, line in traceback.walk_stack(sys._getframe())
+            if frame.f_code.co_name != STATUS_SETTER
         )
-        self._calls.add(
-            self._calls.now(), job, STORE, NAMES[poll], sources.in_connector(frames), True
-        )
+        at = self._calls.now()
+        self._calls.add(at, job, STORE, NAMES[poll], sources.in_connector(frames), is_poll=True)

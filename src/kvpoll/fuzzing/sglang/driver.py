@@ -1,5 +1,7 @@
-"""The driver for SGLang's schedulers over a backend: their real event loops, queues, allocators and
-prefix caches.
+"""The driver that runs SGLang's schedulers over a backend.
+
+Their event loops, queues, allocators and prefix caches are the real ones. The modules that import
+SGLang are imported inside the methods, so that a driver can be chosen without the engine.
 """
 
 from __future__ import annotations
@@ -7,8 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from importlib import import_module
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from kvpoll.fuzzing import architecture, limits
 from kvpoll.fuzzing.adapter_options import TRANSPORTS, kvpoll_paths
@@ -27,55 +28,75 @@ from kvpoll.fuzzing.checks.hits import Promise
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.fuzzing.playing.cluster import Job
-from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.playing.engine_cluster import EngineCluster, RunUntil
 from kvpoll.fuzzing.sglang import options
 from kvpoll.fuzzing.sglang.promises import promises_of
+from kvpoll.fuzzing.virtual.kernel import Kernel
+from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
+if TYPE_CHECKING:
+    from kvpoll.fuzzing.sglang.collectives import World
+    from kvpoll.fuzzing.sglang.front import Front
+    from kvpoll.fuzzing.sglang.rank import Rank
+
+JUST_AFTER_S: Final = 1e-4
 TIMEOUT_TURNS: Final = 6
-"""Each rank has its own timeout for a request. The clock stops just after each for so many
-iterations.
+"""The clock stops just after a rank's timeout for a request, for this many iterations.
+
+Each rank of an engine has its own timeout, so the ranks disagree about the request meanwhile.
 """
 
 QUIET_S: Final = 12.0
-"""After so long without an event, the schedulers only wait for timeouts."""
+"""After this long without an event, the schedulers only wait for timeouts."""
 
 EVICTIONS: Final = 3
-EVICTION_S: Final = 5.0
-"""How often an idle HiCache evicts all that it can, and the wait each time. An eviction can start a
-backup, whose slots only the next one frees.
+"""How often an idle HiCache evicts all that it can.
+
+An eviction can start a backup, whose slots only the next eviction frees.
 """
 
-JUST_AFTER_S: Final = 1e-4
+EVICTION_S: Final = 5.0
+"""The longest wait after each eviction."""
 
-SCHEDULER: Final = (
-    "disaggregation.prefill", "disaggregation.decode", "disaggregation.utils", "managers.scheduler",
-    "managers.scheduler_pp_mixin", "managers.schedule_policy",
-)  # fmt: skip
-"""The modules of ``sglang.srt`` that guide a search."""
+SCHEDULER_MODULES: Final = (
+    "disaggregation.prefill",
+    "disaggregation.decode",
+    "disaggregation.utils",
+    "managers.scheduler",
+    "managers.scheduler_pp_mixin",
+    "managers.schedule_policy",
+)
+"""The modules of ``sglang.srt`` whose branches guide a search."""
 
 
 def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
-    """The driver for SGLang's schedulers over the backend of a suite."""
-    backend = next((name for name, kind in BUILT_IN.items() if isinstance(suite, kind)), "mooncake")
-    return type(
-        "Driver",
-        (SchedulerCluster,),
-        {"suite": suite, "backend": backend, "libraries": suite.libraries},
-    )
+    """Return the driver for SGLang's schedulers over the backend of a suite."""
+    built_in = (name for name, suite_class in BUILT_IN.items() if isinstance(suite, suite_class))
+    # Any valid name will do for a user's backend, because ``launch`` substitutes its classes.
+    backend = next(built_in, "mooncake")
+    attributes = {"suite": suite, "backend": backend, "libraries": suite.libraries}
+    return type("Driver", (SchedulerCluster,), attributes)
 
 
-def _part(name: str) -> Any:
-    """A module of this package that imports SGLang."""
-    return import_module(f"{__package__}.{name}")
+def _without(lacking: set[str]) -> tuple[tuple[str, ...], ...]:
+    """Return the groups of options, without the choices that need a lacking feature."""
+    groups = []
+    for group in options.GROUPS:
+        choices = [choice for choice in group if lacking.isdisjoint((choice, *choice.split("+")))]
+        if choices:
+            groups.append(tuple(choices))
+    return tuple(groups)
 
 
 class SchedulerCluster(EngineCluster):
-    """The engines of one case. backend: their ``--disaggregation-transfer-backend``.
+    """The engines of one case.
 
-    worlds: the process groups of each engine, by its first rank. reopened: the rooms of retracted
-    requests.
+    * backend: their ``--disaggregation-transfer-backend``.
+    * jobs: by their number.
+    * worlds: the collectives of each engine, by its first rank.
+    * reopened: the rooms of retracted requests.
     """
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
@@ -83,7 +104,8 @@ class SchedulerCluster(EngineCluster):
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
     pipelines = True
     has_limits = True
-    fields, implied = options.FIELDS, options.IMPLIED
+    fields = options.FIELDS
+    implied = options.IMPLIED
     combinable = options.COMBINABLE
     warm_up = (
         *EngineCluster.warm_up,
@@ -102,30 +124,37 @@ class SchedulerCluster(EngineCluster):
     def prepare(cls) -> None:
         if cls.title:
             return
-        _part("rank").install(cls.suite)
-        lacking = {
-            name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)
-        }
-        lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp"}
-        groups = (
-            tuple(each for each in group if lacking.isdisjoint((each, *each.split("+"))))
-            for group in options.GROUPS
-        )
-        cls.options = tuple(filter(None, groups))
+        from kvpoll.fuzzing.sglang import rank
+
+        rank.install(cls.suite)
+        cls.options = _without(cls._lacking_features())
         if cls.backend == "kvpoll":
-            _part("host").adapt_kvpoll()
+            from kvpoll.fuzzing.sglang import host
+
+            host.adapt_kvpoll()
             cls.options += ((TRANSPORTS[0], *kvpoll_paths({})),)
         cls.title = title_of(cls.suite)
 
     @classmethod
+    def _lacking_features(cls) -> set[str]:
+        from kvpoll.fuzzing.sglang import launch
+
+        lacking = {name for name, feature in options.FEATURES.items() if not launch.has(feature)}
+        if cls.backend != "mooncake":
+            lacking.add("aux_over_tcp")
+        return lacking
+
+    @classmethod
     def prepare_deployment(cls, case: Case) -> None:
         if options.has_storage(case):
-            _part("hicache").load_native_hash()
+            from kvpoll.fuzzing.sglang import hicache
+
+            hicache.load_native_hash()
 
     @classmethod
     def traced_files(cls) -> Scope:
-        classes = [each for each in cls.suite.classes() if isinstance(each, type)]
-        return scope_of(classes, scheduler=(f"sglang.srt.{each}" for each in SCHEDULER))
+        classes = [part for part in cls.suite.classes() if isinstance(part, type)]
+        return scope_of(classes, scheduler=(f"sglang.srt.{name}" for name in SCHEDULER_MODULES))
 
     @classmethod
     def conflicts(cls, topology: Topology, setup: Setup) -> dict[str, limits.Conflict]:
@@ -140,9 +169,11 @@ class SchedulerCluster(EngineCluster):
     @classmethod
     def check(cls, given: Given) -> None:
         options.check(given)
-        _part("fields").check(given.body())
+        from kvpoll.fuzzing.sglang import fields, launch
+
+        fields.check(given.body())
         for side in SIDES:
-            _part("launch").check(given.words(side))
+            launch.check(given.words(side))
 
     @classmethod
     def parts(cls, setup: Setup) -> tuple[Part, ...]:
@@ -151,47 +182,53 @@ class SchedulerCluster(EngineCluster):
 
     @classmethod
     def evicting_pages(cls, case: Case) -> int:
-        return max(case.setup.pages(side) * options.has_hicache(case, side) for side in SIDES)
+        pools = [case.setup.pages(side) for side in SIDES if options.has_hicache(case, side)]
+        return max(pools, default=0)
 
-    def __init__(self, case: Case, processes: Any) -> None:
+    def __init__(self, case: Case, processes: Kernel) -> None:
         super().__init__(case, processes)
         self.jobs: dict[int, Job] = {}
-        self.worlds: dict[Node, Any] = {}
+        self.worlds: dict[Node, World] = {}
         self.reopened: set[int | None] = set()
-        self._ranks: dict[str, Any] = {}
-        self._servers: list[Any] = []
+        self._ranks: dict[str, Rank] = {}
+        # Nothing else refers to a bootstrap server, which must not be collected.
+        self._servers: list[object] = []
 
-    def start(self, node: Node) -> Any:
-        os.environ.update(options.environment(self.case), **{LAUNCHED: str(time.time_ns() // 1000)})
+    def start(self, node: Node) -> Callable[[], None] | None:
+        from kvpoll.fuzzing.sglang import launch, rank
+
+        os.environ.update(options.environment(self.case))
+        os.environ[LAUNCHED] = str(time.time_ns() // 1000)
         os.environ["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{self.folder}/hicache"
         if node.side == "bootstrap":
-            self._servers.append(_part("launch").start_server(self.case, node, self.backend))
+            self._servers.append(launch.start_server(self.case, node, self.backend))
             return None
-        self._ranks[node.name] = _part("rank").Rank(self, node)
+        self._ranks[node.name] = rank.Rank(self, node)
         return self._ranks[node.name].loop
 
     def forget(self, side: str) -> None:
         super().forget(side)
-        self._ranks = {name: each for name, each in self._ranks.items() if name in self.kernel}
-        self.worlds = {node: each for node, each in self.worlds.items() if node.name in self.kernel}
+        alive = self.kernel
+        self._ranks = {name: rank for name, rank in self._ranks.items() if name in alive}
+        self.worlds = {node: world for node, world in self.worlds.items() if node.name in alive}
 
     def submit(self, side: str, job: Job) -> None:
         self.jobs[job.number] = job
-        self._front(side, job.engine(side)).submit(job)
+        self._enter_front(side, job.engine(side)).submit(job)
 
     def abort(self, side: str, job: Job) -> None:
-        self._front(side, job.engine(side)).abort(job)
+        self._enter_front(side, job.engine(side)).abort(job)
 
     def command(self, side: str, kind: str, begins: bool) -> None:
-        self._front(side, 0).command(kind, begins)
+        self._enter_front(side, 0).command(kind, begins)
 
     def promises(self) -> list[Promise]:
         return promises_of(self.case, self.token_limit)
 
     def held(self) -> dict[str, dict[str, int]]:
-        return {name: self._entered(name).held() for name in self.kernel if name in self._ranks}
+        return {name: self._enter(name).held() for name in self.kernel if name in self._ranks}
 
-    def survey_caches(self, run: Callable[[Callable[[], bool], float], None]) -> None:
+    def survey_caches(self, run: RunUntil) -> None:
         ranks = [rank for rank in self._ranks.values() if rank.host_pools.is_cache]
         if not ranks:
             return
@@ -199,75 +236,92 @@ class SchedulerCluster(EngineCluster):
         if self.holds_anything():
             return  # The survey has reported that, and its request may have host slots too.
         for rank in ranks:
-            rank.empties_caches = True
+            rank.evicts_on_flush = True
 
-        def left() -> dict[str, dict[str, int]]:
+        def slots_left() -> dict[str, dict[str, int]]:
             used = {rank.node.name: rank.host_pools.used(with_cache=True) for rank in ranks}
             return {name: slots for name, slots in used.items() if any(slots.values())}
 
         for _ in range(EVICTIONS):
             for rank in ranks:
                 if rank.front:
-                    self._front(rank.node.side, rank.node.engine).command("flush", True)
-            run(lambda: not left(), EVICTION_S)
+                    front = self._enter_front(rank.node.side, rank.node.engine)
+                    front.command("flush", begins=True)
+            run(lambda: not slots_left(), EVICTION_S)
         if not self.is_broken:
-            for name, slots in left().items():
+            for name, slots in slots_left().items():
                 self.surveyed(name, slots)
 
     def name_message(self, frames: tuple[bytes, ...]) -> str | None:
-        """SGLang's backends name only some of their messages. NIXL's begin with a guard."""
-        first, *rest = [each for each in frames if not each.endswith(b"MsgGuard")] or [b""]
-        if first.isdigit():
-            return "Status" if rest and rest[0].isdigit() else "Destination"
-        return (
-            "Register"
-            if first == b"None"
-            else first.decode()
-            if first.isascii() and first.isupper()
-            else None
-        )
+        """SGLang's backends name only some of their messages, so the rest go by their shape."""
+        # The messages of the NIXL backend begin with a guard.
+        payload = [frame for frame in frames if not frame.endswith(b"MsgGuard")]
+        if not payload:
+            return None
+        first, *others = payload
+        if first.isdigit():  # A room.
+            return "Status" if others and others[0].isdigit() else "Destination"
+        if first == b"None":
+            return "Register"
+        if first.isascii() and first.isupper():
+            return first.decode()
+        return None
 
     def job_of(self, rid: str) -> Job:
-        """The job with this request id of SGLang."""
+        """Return the job that has this request id in SGLang."""
         return self.jobs[int(rid.rpartition("-")[2])]
 
-    def _entered(self, name: str) -> Any:
+    def _enter(self, name: str) -> Rank:
+        """Switch to a rank's process, so that SGLang's globals are that rank's."""
         self.kernel.enter(self.kernel[name])
         return self._ranks[name]
 
-    def _front(self, side: str, engine: int) -> Any:
-        return self._entered(self.case.topology.ranks(side, engine=engine)[0].name).front
+    def _enter_front(self, side: str, engine: int) -> Front:
+        first_rank = self.case.topology.ranks(side, engine=engine)[0]
+        front = self._enter(first_rank.name).front
+        assert front is not None, "the first rank of an engine has its front"
+        return front
 
     # -- turns
 
-    def stir(self, node: Node) -> None:
-        """A rank has got input or has computed, so its engine is not idle."""
+    def mark_active(self, node: Node) -> None:
+        """Note that a rank has got input or has computed, so its engine is not idle."""
         self.is_active = True
         if node.name in self._ranks:
-            self._ranks[node.name].quiet = 0
+            self._ranks[node.name].quiet_steps = 0
 
     def has_work(self, node: Node) -> bool:
-        """Whether any rank of a node's engine is not idle."""
+        """Return whether any rank of a node's engine is not idle."""
         world = self._ranks[node.name].world
-        return not all(each.is_idle for each in self._ranks.values() if each.world is world)
+        return not all(rank.is_idle for rank in self._ranks.values() if rank.world is world)
 
     def turn_order(self) -> list[str]:
         """Prefill steps between decode's TP ranks, so that they see different things."""
         return sorted(self._ranks, key=lambda name: (self._ranks[name].node.tp, name))
 
     def turn(self) -> None:
-        kernel = self.kernel
-        for name in (
-            list(self._ranks) * TIMEOUT_TURNS * any(t <= kernel.clock.now for t in self.stops)
-        ):
-            if self._can_step(name):
-                self._give_turn(name)
-        now = kernel.clock.now
+        clock = self.kernel.clock
+        if any(stop_t <= clock.now for stop_t in self.stops):
+            self._step_without_time()
+        began_t = clock.now
         super().turn()
-        due = (
-            t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values()
-        )
-        self.stops = [round(t + JUST_AFTER_S, 6) for t in due if t > now]
-        self.is_only_polling = now > self.events[-1].t + QUIET_S or all(
-            each.is_idle for each in self._ranks.values()
-        )
+        self.stops = self._stops_after(began_t)
+        is_quiet = began_t > self.events[-1].t + QUIET_S
+        self.is_only_polling = is_quiet or all(rank.is_idle for rank in self._ranks.values())
+
+    def _step_without_time(self) -> None:
+        """Let the ranks act on one rank's timeout before the next one's expires."""
+        names = list(self._ranks)
+        for _ in range(TIMEOUT_TURNS):
+            for name in names:
+                if self._can_step(name):
+                    self._give_turn(name)
+
+    def _stops_after(self, t: float) -> list[float]:
+        stops = []
+        for name, rank in self._ranks.items():
+            has_siblings = name != trace.engine_of(name)
+            if has_siblings:
+                due = [due_t for due_t in rank.timeouts.values() if due_t > t]
+                stops += [round(due_t + JUST_AFTER_S, 6) for due_t in due]
+        return stops

@@ -1,5 +1,6 @@
-"""Turns the fields of a request to /generate into those of the scheduler's input, as the tokenizer
-manager does.
+"""Turns the fields of a request to /generate into the scheduler's input.
+
+In a real server, the tokenizer manager does this.
 """
 
 from __future__ import annotations
@@ -16,55 +17,70 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 REFUSED: Final = re.compile(
-    "rid|input_.*|mm_.*|bootstrap_.*|.*dp_rank|lora_.*|session_.*|logprob_start_len|return_(hidden|routed|indexer).*|max_new_tokens|n|stop|stop_regex|json_schema|regex|ebnf|structural_tag|logit_bias|custom_logit_processor"
+    # A case decides these.
+    "rid|input_.*|bootstrap_.*|.*dp_rank|logprob_start_len|max_new_tokens|n"
+    # These need a tokenizer or a real model.
+    "|mm_.*|lora_.*|session_.*|return_(hidden|routed|indexer).*|stop|stop_regex"
+    "|json_schema|regex|ebnf|structural_tag|logit_bias|custom_logit_processor"
 )
-"""A case decides these, or they need a tokenizer or a real model."""
+
+DEFAULTS: Final = {
+    "return_logprob": False,
+    "logprob_start_len": -1,
+    "top_logprobs_num": 0,
+    "stream": False,
+}
 
 
-def tokenized(body: dict[str, Any], count: int) -> dict[str, Any]:
-    """Arguments of ``TokenizedGenerateReqInput``. count: the tokens to generate."""
-    given = {"temperature": 0, "ignore_eos": True, "stop_token_ids": body.get("stop_token_ids")}
-    given |= body.get("sampling_params", {})
-    given["min_new_tokens"] = min(given.get("min_new_tokens") or 0, count)
-    sampling = SamplingParams(max_new_tokens=count, **given)
-    sampling.normalize(None)
-    found = {
-        "return_logprob": False,
-        "logprob_start_len": -1,
-        "top_logprobs_num": 0,
-        "stream": False,
-    }
+def tokenized(body: dict[str, Any], new_tokens: int) -> dict[str, Any]:
+    """Return the arguments of ``TokenizedGenerateReqInput`` for a request's JSON body."""
+    # Older releases take the salt as ``extra_key``.
     has_salt = "cache_salt" in host.parameters_of(TokenizedGenerateReqInput)
     return {
         "extra_key": None if has_salt else body.get("cache_salt"),
-        **found,
+        **DEFAULTS,
         **body,
-        "sampling_params": sampling,
+        "sampling_params": _sampling_params(body, new_tokens),
     }
 
 
+def _sampling_params(body: dict[str, Any], new_tokens: int) -> SamplingParams:
+    values = {"temperature": 0, "ignore_eos": True, "stop_token_ids": body.get("stop_token_ids")}
+    values |= body.get("sampling_params", {})
+    values["min_new_tokens"] = min(values.get("min_new_tokens") or 0, new_tokens)
+    sampling = SamplingParams(max_new_tokens=new_tokens, **values)
+    sampling.normalize(None)
+    return sampling
+
+
 def check(body: dict[str, Any]) -> None:
-    """Raises BadInput for fields that SGLang or the fuzzer would not accept."""
-    parameters, sampling = (
-        host.parameters_of(TokenizedGenerateReqInput),
-        body.get("sampling_params", {}),
-    )
-    for key in filter(
-        REFUSED.fullmatch, (*body, *(sampling if isinstance(sampling, dict) else ()))
-    ):
-        raise BadInput(
-            f"the request field {key!r} is generated, or needs a tokenizer or a model; leave it out"
-        )
+    """Raise BadInput for fields that SGLang or the fuzzer would not accept."""
+    _check_names(body)
+    parameters = host.parameters_of(TokenizedGenerateReqInput)
+    for key in body.keys() & (parameters.keys() - {"sampling_params"}):
+        annotation = str(parameters[key].annotation).lower()
+        if type(body[key]).__name__ not in annotation:
+            raise BadInput(
+                f"the request field {key!r} is {body[key]!r}; give a value of type {annotation}"
+            )
+    try:
+        _sampling_params(body, new_tokens=1).verify(tags.VOCABULARY)
+    except Exception as error:
+        raise BadInput(f"SGLang rejects the request's sampling_params: {error}") from None
+
+
+def _check_names(body: dict[str, Any]) -> None:
+    keys = list(body)
+    if isinstance(body.get("sampling_params"), dict):
+        keys += body["sampling_params"]
+    for key in keys:
+        if REFUSED.fullmatch(key):
+            raise BadInput(
+                f"the request field {key!r} is generated, or needs a tokenizer or a model; "
+                "leave it out"
+            )
+    parameters = host.parameters_of(TokenizedGenerateReqInput)
     for key in body.keys() - {*parameters, "cache_salt"}:
         is_sampling = key in host.parameters_of(SamplingParams)
         hint = "; put it into sampling_params" if is_sampling else nearest(key, parameters)
         raise BadInput(f"the request field {key!r} does not reach SGLang's scheduler{hint}")
-    for key in body.keys() & parameters.keys() - {"sampling_params"}:
-        if type(body[key]).__name__ not in (kind := str(parameters[key].annotation).lower()):
-            raise BadInput(
-                f"the request field {key!r} is {body[key]!r}; give a value of type {kind}"
-            )
-    try:
-        tokenized(body, 1)["sampling_params"].verify(tags.VOCABULARY)
-    except Exception as error:
-        raise BadInput(f"SGLang rejects the request's sampling_params: {error}") from None

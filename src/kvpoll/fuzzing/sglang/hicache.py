@@ -1,15 +1,14 @@
-"""Runs SGLang's HiCache on the stand-in device. Only its copy kernels and its pinned memory are
-replaced.
+"""Runs SGLang's HiCache on the stand-in device.
 
-The tags travel through SGLang's own host pools, so a wrong host slot shows in the pass that reads
-it back.
+Only its copy kernels and its pinned memory are replaced. The tags travel through SGLang's own host
+pools, so a wrong host slot shows in the pass that reads it back.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-from typing import Any
+from collections.abc import Sequence
 
 from kvpoll.fuzzing.libraries.device import current_stream
 from kvpoll.fuzzing.sglang import host
@@ -17,59 +16,78 @@ from kvpoll.fuzzing.virtual import private
 
 # isort: split
 import torch
+from torch import Tensor
+
+PagedIndex = tuple[Tensor, int, Tensor]
+"""An index into a page-first ("pf") host buffer, whose axes are page, layer and token."""
 
 
 class Kernels:
-    """Those of ``--hicache-io-backend direct``, with their names and parameters.
+    """The kernels of ``--hicache-io-backend direct``, with their names and parameters.
 
-    A layer is indexed by token. A page-first ("pf") host buffer has the axes page, layer and token.
-    lag: this process's copies run as late as their events allow, like its forward passes.
+    A layer-first ("lf") buffer is one layer, indexed by token.
     """
 
-    lag = False
+    lags = False
+    """Whether this process's copies run as late as their events allow, like its forward passes."""
 
     def transfer_kv_direct(
-        self, src_layers: Any, dst_layers: Any, src_indices: Any, dst_indices: Any, page_size: int
+        self,
+        src_layers: Sequence[Tensor],
+        dst_layers: Sequence[Tensor],
+        src_indices: Tensor,
+        dst_indices: Tensor,
+        page_size: int,
     ) -> None:
         for source, target in zip(src_layers, dst_layers, strict=True):
             self._copy(source, src_indices.clone(), target, dst_indices.clone())
 
     def transfer_kv_per_layer_direct_pf_lf(
         self,
-        src_ptrs: Any,
-        dst_ptrs: Any,
-        src_indices: Any,
-        dst_indices: Any,
+        src_ptrs: Sequence[Tensor],
+        dst_ptrs: Sequence[Tensor],
+        src_indices: Tensor,
+        dst_indices: Tensor,
         layer_id: int,
         page_size: int,
     ) -> None:
         for source, target in zip(src_ptrs, dst_ptrs, strict=True):
-            self._copy(
-                source, _paged(src_indices, layer_id, page_size), target, dst_indices.clone()
-            )
+            read = _paged(src_indices, layer_id, page_size)
+            self._copy(source, read, target, dst_indices.clone())
 
     def transfer_kv_all_layer_direct_lf_pf(
-        self, src_ptrs: Any, dst_ptrs: Any, src_indices: Any, dst_indices: Any, page_size: int
+        self,
+        src_ptrs: Sequence[Tensor],
+        dst_ptrs: Sequence[Tensor],
+        src_indices: Tensor,
+        dst_indices: Tensor,
+        page_size: int,
     ) -> None:
         """The sources are the keys of all layers, and then their values."""
         for number, source in enumerate(src_ptrs):
-            part, layer = divmod(number, len(src_ptrs) // len(dst_ptrs))
-            self._copy(
-                source, src_indices.clone(), dst_ptrs[part], _paged(dst_indices, layer, page_size)
-            )
+            layers = len(src_ptrs) // len(dst_ptrs)
+            part, layer = divmod(number, layers)
+            written = _paged(dst_indices, layer, page_size)
+            self._copy(source, src_indices.clone(), dst_ptrs[part], written)
 
-    def _copy(self, source: Any, read: Any, target: Any, written: Any) -> None:
+    def _copy(
+        self,
+        source: Tensor,
+        read: Tensor | PagedIndex,
+        target: Tensor,
+        written: Tensor | PagedIndex,
+    ) -> None:
         def copy() -> None:
             target[written] = source[read]
 
-        current_stream().launch(copy, self.lag)
+        current_stream().launch(copy, self.lags)
 
 
-def _paged(tokens: Any, layer: int, page_size: int) -> tuple[Any, int, Any]:
+def _paged(tokens: Tensor, layer: int, page_size: int) -> PagedIndex:
     return tokens // page_size, layer, tokens % page_size
 
 
-def _allocate(dims: Any, dtype: Any, *_: Any, **more: Any) -> Any:
+def _allocate(dims: Sequence[int], dtype: torch.dtype, *_: object, **kwargs: object) -> Tensor:
     """SGLang would map shared memory, which the forks of all cases would write to."""
     return torch.zeros(dims, dtype=dtype)
 
@@ -84,12 +102,12 @@ def load_native_hash() -> None:
 
 
 def install() -> None:
-    """Call this before a scheduler starts."""
-    private.variable(Kernels, "lag")
-    kernels = {
-        name: getattr(Kernels(), name) for name in vars(Kernels) if name.startswith("transfer")
-    }
-    pools = (f"mem_cache.pool_host.{name}" for name in ("base", "common", "mha", "mla", "mamba"))
-    for members in map(vars, host.modules("mem_cache.memory_pool_host", *pools)):
-        members.update(kernels, HICACHE_HOST_MEMORY_RESERVE_BYTES=0)
-        members.get("ALLOC_MEMORY_FUNCS", {})["cpu"] = _allocate
+    """Replace the kernels and the allocator of the host pools, before a scheduler starts."""
+    private.variable(Kernels, "lags")
+    names = [name for name in vars(Kernels) if name.startswith("transfer")]
+    kernels = {name: getattr(Kernels(), name) for name in names}
+    pools = [f"mem_cache.pool_host.{name}" for name in ("base", "common", "mha", "mla", "mamba")]
+    for module in host.modules("mem_cache.memory_pool_host", *pools):
+        vars(module).update(kernels, HICACHE_HOST_MEMORY_RESERVE_BYTES=0)
+        if "ALLOC_MEMORY_FUNCS" in vars(module):
+            module.ALLOC_MEMORY_FUNCS["cpu"] = _allocate

@@ -1,6 +1,4 @@
-"""Starts one of SGLang's schedulers, or its bootstrap server, in the calling process, as SGLang's
-launcher does.
-"""
+"""Starts a scheduler or a bootstrap server in the calling process, as SGLang's launcher does."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from kvpoll.fuzzing import limits
 from kvpoll.fuzzing.case import Case, Node
@@ -28,61 +26,80 @@ from sglang.srt import server_args
 from sglang.srt.environ import envs
 from sglang.srt.managers import disagg_service, scheduler
 
+if TYPE_CHECKING:
+    from sglang.srt.disaggregation.base.conn import BaseKVManager, KVArgs
+    from sglang.srt.disaggregation.utils import DisaggregationMode, KVClassType, TransferBackend
+
 PARSER: Final = argparse.ArgumentParser(allow_abbrev=False)
+
+IS_MLA_POSITION: Final = 4
+"""Where a manager's ``__init__`` has the parameter ``is_mla_backend``, if ``self`` is at 0."""
 
 
 class Started(BaseException):
     """Leaves SGLang's launcher with the scheduler, before its event loop begins."""
 
+    def __init__(self, started: scheduler.Scheduler, event_loop: Callable[[], None]) -> None:
+        super().__init__()
+        self.scheduler = started
+        self.event_loop = event_loop
+
 
 def install(suite: BackendConformance, classes: BackendClasses) -> None:
-    """Make SGLang use the suite's classes, whatever backend its flags name."""
+    """Prepare SGLang's launcher to run in a virtual process, with the classes of a suite."""
     server_args.ServerArgs.add_cli_args(PARSER)
     events.install()
     hicache.install()
-    own = SimpleNamespace(is_mla=False)
-    private.variable(own, "is_mla")
-
-    def make_manager(kv_args: Any, mode: Any, arguments: Any, is_mla: bool) -> Any:
-        own.is_mla = is_mla
-        return suite.make_manager(kv_args, mode, arguments)
-
-    def construct(original: Callable[..., None], *arguments: Any, **more: Any) -> None:
-        """A suite does not know the model, and passes False."""
-        original(*arguments[:4], *[own.is_mla] * len(arguments[4:5]), *arguments[5:], **more)
-
-    def kv_class(original: Callable[..., Any], backend: Any, part: Any) -> Any:
-        found = original(backend, part)
-        return (
-            found
-            if backend.value == "fake"
-            else getattr(classes._replace(manager=make_manager), part.value, found)
-        )
-
-    host.around(classes.manager, "__init__", construct)
-    for module in host.modules(
-        "disaggregation.prefill", "disaggregation.decode", "managers.disagg_service"
-    ):
-        host.around(module, "get_kv_class", kv_class)
-    host.around(scheduler.Scheduler, "run_event_loop", _leave)
-    # the parent is the fuzzer
+    _substitute_classes(suite, classes)
+    host.around(scheduler.Scheduler, "run_event_loop", _leave_launcher)
+    # A scheduler that fails signals its parent, which here is the fuzzer.
     scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)
 
 
+def _substitute_classes(suite: BackendConformance, classes: BackendClasses) -> None:
+    """Make SGLang use the suite's classes, whatever backend its flags name."""
+    this_process = SimpleNamespace(is_mla=False)
+    private.variable(this_process, "is_mla")
+
+    def make_manager(
+        kv_args: KVArgs, mode: DisaggregationMode, arguments: server_args.ServerArgs, is_mla: bool
+    ) -> BaseKVManager:
+        this_process.is_mla = is_mla
+        return suite.make_manager(kv_args, mode, arguments)
+
+    def init_manager(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Restore ``is_mla_backend``. A suite does not know the model, and passes False."""
+        corrected = list(args)
+        if len(corrected) > IS_MLA_POSITION:
+            corrected[IS_MLA_POSITION] = this_process.is_mla
+        original(*corrected, **kwargs)
+
+    substitutes = classes._replace(manager=make_manager)
+
+    def get_kv_class(original: host.Hook, backend: TransferBackend, part: KVClassType) -> object:
+        built_in = original(backend, part)
+        if backend.value == "fake":
+            return built_in
+        return getattr(substitutes, part.value, built_in)
+
+    host.around(classes.manager, "__init__", init_manager)
+    users = ("disaggregation.prefill", "disaggregation.decode", "managers.disagg_service")
+    for module in host.modules(*users):
+        host.around(module, "get_kv_class", get_kv_class)
+
+
 def has(feature: options.Feature) -> bool:
-    """Whether this release has the flags, the variable and the module of an option."""
-    flags = filter(None, (feature.prefill, feature.decode))
-    has_module = not feature.module or any(host.modules(feature.module))
-    return (
-        has_module
-        and all(map(_has_flag, flags))
-        and (not feature.variable or hasattr(envs, feature.variable))
-    )
+    """Return whether this release has the module, the flags and the variable of an option."""
+    if feature.module and not any(host.modules(feature.module)):
+        return False
+    if not all(_has_flag(flag) for flag in (feature.prefill, feature.decode) if flag):
+        return False
+    return not feature.variable or hasattr(envs, feature.variable)
 
 
 @functools.cache
 def check(words: tuple[str, ...]) -> None:
-    """Raises BadInput for flags of the user that SGLang or the fuzzer would not accept."""
+    """Raise BadInput for flags of the user that SGLang or the fuzzer would not accept."""
     why_refused = functools.partial(limits.why_unsupported, limits.SGLANG)
     parse_flags(PARSER, words, why_refused, ["--model-path=tags"])
     if options.HICACHE in words and not has(options.FEATURES["hicache"]):
@@ -93,70 +110,77 @@ def check(words: tuple[str, ...]) -> None:
 
 
 def address(node: Node, channel: str) -> str:
-    """The ZeroMQ address of a field of SGLang's ``PortArgs``."""
+    """Return the ZeroMQ address for a field of SGLang's ``PortArgs``."""
     return f"ipc://{node.side}{node.engine}-{node.dp}-{channel}"
 
 
-def start_server(case: Case, node: Node, backend: str) -> Any:
-    """Start the backend's bootstrap server, which has its own thread."""
-    arguments = _arguments(case, node, backend)
+def start_server(case: Case, node: Node, backend: str) -> object:
+    """Start and return the backend's bootstrap server, which has its own thread."""
+    arguments = _server_args(case, node, backend)
     if publish := host.find("runtime_context:publish"):
         publish(arguments, role="tokenizer")
     return host.call_with(disagg_service.start_disagg_service, server_args=arguments)
 
 
-def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable[[], None]]:
-    """Returns a new scheduler and its event loop. Raises what SGLang raises."""
-    engine, names = (
-        case.topology.engine(node.side),
-        [each.name for each in dataclasses.fields(server_args.PortArgs)],
-    )
-    channels = {name: address(node, name) for name in names if name.endswith("ipc_name")}
+def start_scheduler(
+    case: Case, node: Node, backend: str
+) -> tuple[scheduler.Scheduler, Callable[[], None]]:
+    """Return a new scheduler and its event loop. Raises what SGLang raises."""
+    engine = case.topology.engine(node.side)
     try:
         host.call_with(
             scheduler.run_scheduler_process,
-            server_args=_arguments(case, node, backend),
-            port_args=host.call_with(
-                server_args.PortArgs, **channels, nccl_port=options.api_port(node) + 1
-            ),
+            server_args=_server_args(case, node, backend),
+            port_args=_port_args(node),
             pp_rank=node.pp,
             tp_rank=node.dp * engine.tp + node.tp,
             dp_rank=node.dp if engine.dp > 1 else None,
             pipe_writer=SimpleNamespace(send=lambda _: None),
-            **dict.fromkeys(("gpu_id", "attn_cp_rank", "moe_dp_rank", "moe_ep_rank"), 0),
+            gpu_id=0,
+            attn_cp_rank=0,
+            moe_dp_rank=0,
+            moe_ep_rank=0,
         )
     except Started as started:
-        loop, made = started.args
-        return made, functools.partial(loop, made)
+        return started.scheduler, started.event_loop
     raise RuntimeError("SGLang's launcher has not started an event loop")
 
 
 def command(case: Case, node: Node, backend: str) -> list[str]:
-    """The command line of a real server like a node's engine."""
+    """Return the command line of a real server like a node's engine."""
     variables = [
         f"{name}={value}"
         for name, value in options.environment(case).items()
         if name.startswith("SGLANG")
     ]
-    flags = filter(_has_flag, options.flags(case, node, _has_flag("--attn-dp-size")))
-    start = "python", "-m", "sglang.launch_server", "--model-path=MODEL"
     return [
         *variables,
-        *start,
+        *("python", "-m", "sglang.launch_server", "--model-path=MODEL"),
         f"--disaggregation-transfer-backend={backend}",
-        *flags,
+        *_generated_flags(case, node),
         *case.given.words(node.side),
     ]
 
 
-def _arguments(case: Case, node: Node, backend: str) -> Any:
-    flags = options.flags(case, node, _has_flag("--attn-dp-size"))
-    flags += [
-        f"--model-path={_model_folder(options.model(case))}",
-        f"--disaggregation-transfer-backend={backend}",
-    ]
-    parsed = copy.copy(_parse(*filter(_has_flag, flags), *case.given.words(node.side)))
-    parsed.json_model_override_args = "{}"  # the model's folder has them, for all pipeline stages
+def _generated_flags(case: Case, node: Node) -> list[str]:
+    """Return those flags of a case that this release has."""
+    flags = options.flags(case, node, has_attention_dp=_has_flag("--attn-dp-size"))
+    return [flag for flag in flags if _has_flag(flag)]
+
+
+def _port_args(node: Node) -> server_args.PortArgs:
+    names = [field.name for field in dataclasses.fields(server_args.PortArgs)]
+    channels = {name: address(node, name) for name in names if name.endswith("ipc_name")}
+    return host.call_with(server_args.PortArgs, **channels, nccl_port=options.api_port(node) + 1)
+
+
+def _server_args(case: Case, node: Node, backend: str) -> server_args.ServerArgs:
+    flags = _generated_flags(case, node)
+    flags.append(f"--model-path={_model_folder(options.model(case))}")
+    flags.append(f"--disaggregation-transfer-backend={backend}")
+    parsed = copy.copy(_parse(*flags, *case.given.words(node.side)))
+    # The model's folder already has the user's overrides, adjusted to the pipeline's stages.
+    parsed.json_model_override_args = "{}"
     return server_args.ServerArgs.from_cli_args(parsed)
 
 
@@ -176,10 +200,10 @@ def _model_folder(config: str) -> Path:
     return folder
 
 
-def _leave(loop: Callable[..., None], started: Any) -> NoReturn:
-    raise Started(loop, started)
+def _leave_launcher(event_loop: Callable[..., None], started: scheduler.Scheduler) -> NoReturn:
+    raise Started(started, functools.partial(event_loop, started))
 
 
-def _raise_again(_: int) -> NoReturn:
-    """SGLang signals its parent when it has caught an exception."""
+def _raise_again(signal_number: int) -> NoReturn:
+    """Raise the exception that SGLang has caught, and is signalling to its parent."""
     raise sys.exc_info()[1] or RuntimeError("the scheduler has asked its server to quit")

@@ -1,6 +1,4 @@
-"""The options of a case, as SGLang's flags, its environment variables and a
-model's configuration.
-"""
+"""Turns the options of a case into SGLang's flags, environment and model configuration."""
 
 from __future__ import annotations
 
@@ -20,15 +18,17 @@ from kvpoll.fuzzing.checks import tags
 from kvpoll.fuzzing.given import DP_ATTENTION, Given, merged
 from kvpoll.spec.source import BadInput
 
-BOOTSTRAP_PORT, API_PORT = 18998, 30000
+BOOTSTRAP_PORT: Final = 18998
+API_PORT: Final = 30000
 CONTEXT_TOKENS: Final = 256
 WINDOWED: Final = "WindowedForCausalLM"
-"""Has the layers of gpt-oss, without its demand for GPU kernels."""
+"""A stub architecture with the layers of gpt-oss, but without its need for GPU kernels."""
 
 THREE_POOLS: Final = "WindowedMambaForCausalLM"
-"""Has Mamba layers besides."""
+"""A stub architecture that also has Mamba layers."""
 
-MAMBA_HEADS, MAMBA_HEAD_DIM = 4, 2
+MAMBA_HEADS: Final = 4
+MAMBA_HEAD_DIM: Final = 2
 MAMBA_CHUNK_TOKENS: Final = 16
 
 LLAMA: Final[dict[str, Any]] = {
@@ -79,14 +79,18 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "v_head_dim": 8,
     },
 }
-"""How each model differs from ``LLAMA``. Every head and convolution channel has a whole number of
-64-bit words.
+"""How each model differs from ``LLAMA``.
+
+Every head and convolution channel is a whole number of 64-bit words, because a tag is one word.
 """
 
 
 class Feature(NamedTuple):
-    """An option's flags on each side, its variable, and the module that it needs. A release may
-    lack them.
+    """What an option consists of in SGLang. A release may lack any part.
+
+    * prefill, decode: its flag on each side.
+    * variable: its environment variable.
+    * module: the module of ``sglang.srt`` that it needs.
     """
 
     prefill: str = ""
@@ -95,8 +99,9 @@ class Feature(NamedTuple):
     module: str = ""
 
 
-LATE: Final = "--disaggregation-decode-allocation-policy=prefill_complete"
-HICACHE, HOST_POOLS = "--enable-hierarchical-cache", "mem_cache.pool_host.mha"
+LATE_ALLOCATION: Final = "--disaggregation-decode-allocation-policy=prefill_complete"
+HICACHE: Final = "--enable-hierarchical-cache"
+HOST_POOLS: Final = "mem_cache.pool_host.mha"
 FILE_STORAGE: Final = "--hicache-storage-backend=file"
 BACKUP_IN_TENSORS: Final = "--disaggregation-decode-retraction-backup=cpu_tensor"
 FEATURES: Final = {
@@ -113,7 +118,7 @@ FEATURES: Final = {
     "decode_cache": Feature(decode="--disaggregation-decode-enable-radix-cache"),
     "page_size_1": Feature("--page-size=1", "--page-size=1"),
     "optimistic_prefill": Feature(prefill="--optimistic-prefill-attempts=1"),
-    "late_allocation": Feature(LATE, LATE),
+    "late_allocation": Feature(LATE_ALLOCATION, LATE_ALLOCATION),
     "polling_interval": Feature(decode="--disaggregation-decode-polling-interval=2"),
     "aux_over_tcp": Feature(variable="SGLANG_MOONCAKE_SEND_AUX_TCP"),
     "query_dp_rank": Feature(variable="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
@@ -146,6 +151,8 @@ GROUPS: Final = (
     ("one_kv_head", "logprobs"),
     ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
 )
+"""See ``Cluster.options``. A choice that is listed twice is drawn more often."""
+
 COMBINABLE: Final = frozenset(
     {
         "one_kv_head", "logprobs", "optimistic_prefill", "late_allocation", "polling_interval",
@@ -153,7 +160,7 @@ COMBINABLE: Final = frozenset(
         "file_storage", "small_window_pool", "half_window_pool",
     }
 )  # fmt: skip
-"""``Cluster.combinable``."""
+"""See ``Cluster.combinable``."""
 
 FLAGS: Final = (
     "--device=cpu", "--dtype=bfloat16", "--host=127.0.0.1", f"--page-size={PAGE_TOKENS}",
@@ -164,11 +171,15 @@ FLAGS: Final = (
     "--mem-fraction-static=0.9", f"--context-length={CONTEXT_TOKENS}",
     "--disable-custom-all-reduce",
 )  # fmt: skip
+"""The flags of every engine. Those that a release lacks are left out."""
+
 IMPLIED: Final = {
     FEATURES["decode_cache"].decode: "decode_cache",
     "--chunked-prefill-size": "chunks",
     HICACHE: "prefix_cache",
 }
+"""See ``Cluster.implied``."""
+
 SUPPORTED: Final = {"--hicache-io-backend": "direct", "--hicache-storage-backend": "file"}
 """The only values of these flags that need neither a GPU nor a service."""
 
@@ -179,11 +190,10 @@ FIELDS: Final[dict[str, dict[str, Any]]] = {
     "top_logprobs": {"return_logprob": True, "top_logprobs_num": 2},
     "token_logprobs": {"return_logprob": True, "token_ids_logprob": [1, 2]},
 }
-CACHES: Final = {
-    "prefill": ("prefix_cache", "hicache"),
-    "decode": ("decode_cache", "decode_hicache"),
-}
-"""The options for each side's prefix cache, and for its host tier."""
+"""See ``Cluster.fields``."""
+
+PREFIX_CACHE_OPTIONS: Final = {"prefill": "prefix_cache", "decode": "decode_cache"}
+HICACHE_OPTIONS: Final = {"prefill": "hicache", "decode": "decode_hicache"}
 
 WINDOW_PAGES_MIN: Final = {"prefill": 9, "decode": 6}
 """The smallest window pools. Without chunks, prefill's has to hold a whole prompt."""
@@ -192,21 +202,26 @@ BALANCES: Final = {
     "follow_bootstrap_room": "follow_bootstrap_room",
     "round_robin": "total_requests",
 }
-"""Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get
-a request.
+"""The ``--load-balance-method`` for each balance of a topology.
+
+Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a
+request.
 """
+
+STATES_PER_CACHED_REQUEST: Final = 5
+"""The Mamba slots for each running request, if the prefix cache keeps states too."""
 
 
 def check(given: Given) -> None:
     """Raise BadInput for values of the user's flags that cannot run here."""
-    for kind in {architecture.CHUNKED, architecture.LINEAR}.intersection(
-        architecture.overridden(given).layer_types
-    ):
+    layer_types = architecture.overridden(given).layer_types
+    for kind in {architecture.CHUNKED, architecture.LINEAR}.intersection(layer_types):
         raise BadInput(
             f"the fuzzer's model for SGLang takes no {kind} in layer_types; leave those layers out"
         )
     for side in SIDES:
-        if given.sizes(side).get("dp", 1) > 1 and DP_ATTENTION.isdisjoint(given.flags(side)):
+        has_dp = given.sizes(side).get("dp", 1) > 1
+        if has_dp and DP_ATTENTION.isdisjoint(given.flags(side)):
             raise BadInput(
                 "the fuzzer runs SGLang's DP only as DP attention; add --enable-dp-attention"
             )
@@ -219,19 +234,23 @@ def check(given: Given) -> None:
 
 
 def model(case: Case) -> str:
-    """The text of the model's ``config.json``."""
-    options = case.setup.options
+    """Return the text of the model's ``config.json``."""
+    options = set(case.setup.options)
+    stages = case.topology.prefill.pp
     heads = {"num_key_value_heads": 1} if "one_kv_head" in options else {}
-    kinds = [each for name, each in MODELS.items() if {*name.split("+")} <= {*options}]
-    found = merged(LLAMA, heads, *kinds)
-    # each stage has all pools
-    found["num_hidden_layers"] *= case.topology.prefill.pp if "kinds" in found else 1
+    changes = [change for name, change in MODELS.items() if options.issuperset(name.split("+"))]
+    config = merged(LLAMA, heads, *changes)
+    if "kinds" in config:
+        # Each stage needs a layer for each of the three pools.
+        config["num_hidden_layers"] *= stages
     stage = architecture.chosen(case)
     if "window" in options:
-        found["sliding_window"] = stage.sliding_window
-    if layers := stage.layer_types * case.topology.prefill.pp:
-        found |= {"layer_types": layers, "num_hidden_layers": len(layers)}
-    return json.dumps(found)
+        config["sliding_window"] = stage.sliding_window
+    layer_types = stage.layer_types * stages
+    if layer_types:
+        config["layer_types"] = layer_types
+        config["num_hidden_layers"] = len(layer_types)
+    return json.dumps(config)
 
 
 def has_windows(architectures: list[str]) -> bool:
@@ -240,8 +259,8 @@ def has_windows(architectures: list[str]) -> bool:
 
 
 def has_hicache(case: Case, side: str) -> bool:
-    """Whether an option or the user's flag turns on a side's host cache."""
-    return CACHES[side][1] in case.setup.options or HICACHE in case.given.flags(side)
+    """Return whether an option or the user's flag turns on a side's host cache."""
+    return HICACHE_OPTIONS[side] in case.setup.options or HICACHE in case.given.flags(side)
 
 
 def has_storage(case: Case) -> bool:
@@ -251,19 +270,24 @@ def has_storage(case: Case) -> bool:
 
 
 def api_port(node: Node) -> int:
-    """The ``--port`` of a node's engine."""
-    return API_PORT + 1000 * node.engine + 2000 * (node.side == "decode")
+    """Return the ``--port`` of a node's engine."""
+    first_port = API_PORT + 2000 if node.side == "decode" else API_PORT
+    return first_port + 1000 * node.engine
 
 
 def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
-    """The flags of a node's engine, for any release. has_attention_dp: it
-    has ``--attn-dp-size``.
+    """Return the flags of a node's engine, of which a release may lack some.
+
+    has_attention_dp: the release has ``--attn-dp-size``.
     """
     side = "decode" if node.side == "decode" else "prefill"
-    engine, setup, options = case.topology.engine(side), case.setup, case.setup.options
-    share = (
-        0.25 if "small_window_pool" in options else 0.5 if "half_window_pool" in options else 1.0
-    )
+    engine = case.topology.engine(side)
+    options = case.setup.options
+    cache_option = PREFIX_CACHE_OPTIONS[side]
+    if has_hicache(case, side) and cache_option not in options:
+        options += (cache_option,)
+    has_prefix_cache = cache_option in options
+
     values = {
         "disaggregation-mode": side,
         "disaggregation-bootstrap-port": BOOTSTRAP_PORT + node.engine,
@@ -271,43 +295,72 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
         "tp-size": engine.tp * engine.dp,
         "pp-size": engine.pp,
         "attn-dp-size" if has_attention_dp else "dp-size": engine.dp,
-        "max-total-tokens": setup.pages(side)
-        * max(PAGE_TOKENS, case.given.number(side, ["--page-size"]) or 0),
-        "swa-full-tokens-ratio": min(
-            1.0, max(share, round(WINDOW_PAGES_MIN[side] / setup.pages(side) + 0.005, 2))
-        ),
-        "max-running-requests": setup.slots * engine.dp,
+        "max-total-tokens": case.setup.pages(side) * max(PAGE_TOKENS, _given_page_size(case, side)),
+        "swa-full-tokens-ratio": _window_pool_share(case, side),
+        "max-running-requests": case.setup.slots * engine.dp,
     }
     if side == "prefill":
         values["load-balance-method"] = BALANCES[case.topology.balance]
-    elif "decode_offload" in options or {"file_storage", "decode_hicache"}.issubset(options):
+    values |= _host_cache_values(case, side)
+    if "mamba" in options:
+        states = STATES_PER_CACHED_REQUEST if has_prefix_cache else 1
+        values["max-mamba-cache-size"] = case.setup.slots * engine.dp * states
+        values["mamba-track-interval"] = max(CHUNK_TOKENS, _given_page_size(case, side))
+
+    words = [*FLAGS, *(f"--{name}={value}" for name, value in values.items())]
+    if engine.dp > 1 and not has_attention_dp:
+        words.append("--enable-dp-attention")
+    if not has_prefix_cache:
+        words.append("--disable-radix-cache")
+    if "async_scheduling" not in options:
+        words.append("--disable-overlap-schedule")
+    for feature in _features(options):
+        flag = feature.prefill if side == "prefill" else feature.decode
+        if flag:
+            words.append(flag)
+    return words
+
+
+def _features(options: tuple[str, ...]) -> list[Feature]:
+    return [FEATURES[option] for option in options if option in FEATURES]
+
+
+def _given_page_size(case: Case, side: str) -> int:
+    return case.given.number(side, ["--page-size"]) or 0
+
+
+def _window_pool_share(case: Case, side: str) -> float:
+    """Return the size of the window pool, as a share of the full pool's."""
+    share = 1.0
+    if "small_window_pool" in case.setup.options:
+        share = 0.25
+    elif "half_window_pool" in case.setup.options:
+        share = 0.5
+    # Rounded up to two decimals.
+    share_min = round(WINDOW_PAGES_MIN[side] / case.setup.pages(side) + 0.005, 2)
+    return min(1.0, max(share, share_min))
+
+
+def _host_cache_values(case: Case, side: str) -> dict[str, str]:
+    options = set(case.setup.options)
+    values = {}
+    decode_stores = "decode_offload" in options or {"file_storage", "decode_hicache"} <= options
+    if side == "decode" and decode_stores:
         values["hicache-storage-backend"] = SUPPORTED["--hicache-storage-backend"]
     # By default, decode also has a host pool for the requests that it retracts.
     if side == "decode" or has_hicache(case, side):
         values["hicache-io-backend"] = SUPPORTED["--hicache-io-backend"]
-    own = CACHES[side][0]
-    if has_hicache(case, side):
-        options += (own,) * (own not in options)
-    has_cache = own in options
-    if "mamba" in options:
-        values["max-mamba-cache-size"] = setup.slots * engine.dp * (5 if has_cache else 1)
-        values["mamba-track-interval"] = max(
-            CHUNK_TOKENS, case.given.number(side, ["--page-size"]) or 0
-        )
-    found = [*FLAGS, *(f"--{name}={value}" for name, value in values.items())]
-    found += ["--enable-dp-attention"] * (engine.dp > 1 and not has_attention_dp)
-    found += ["--disable-radix-cache"] * (not has_cache)
-    found += ["--disable-overlap-schedule"] * ("async_scheduling" not in options)
-    return found + [flag for each in options if (flag := getattr(FEATURES.get(each), side, ""))]
+    return values
 
 
 def environment(case: Case) -> dict[str, str]:
-    """The environment variables of all processes."""
-    found = {
-        f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s)
-        for name in ("BOOTSTRAP", "WAITING")
+    """Return the environment variables of all processes."""
+    variables = {
+        "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT": str(case.timeout_s),
+        "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": str(case.timeout_s),
+        "KVPOLL_OPTIONS": json.dumps(kvpoll_options(case.setup.options, {})),
     }
-    found["KVPOLL_OPTIONS"] = json.dumps(kvpoll_options(case.setup.options, {}))
-    return found | {
-        name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)
-    }
+    for feature in _features(case.setup.options):
+        if feature.variable:
+            variables[feature.variable] = "1"
+    return variables

@@ -1,19 +1,16 @@
-"""One of SGLang's schedulers, whose event loop runs one iteration in each turn, and the hooks that
-observe it.
-"""
+"""Runs one of SGLang's schedulers, an iteration in each turn, and observes it through hooks."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from kvpoll.fuzzing.case import Node
-from kvpoll.fuzzing.checks import polls, tables
+from kvpoll.fuzzing.checks import tables
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.sglang import (
     collectives,
-    contract,
     events,
     front,
     heartbeats,
@@ -21,19 +18,22 @@ from kvpoll.fuzzing.sglang import (
     host,
     launch,
     model,
+    transfers,
 )
 from kvpoll.fuzzing.sglang.host_pools import HostPools
 from kvpoll.fuzzing.sglang.pools import Pools
 from kvpoll.fuzzing.virtual import private
 from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.backend_cluster import NAMES
 
 # isort: split
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner import ModelRunner, ModelRunnerOutput
 
 if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
+    from sglang.srt.model_executor.forward_batch_info import ForwardBatch
+
     from kvpoll.fuzzing.sglang.driver import SchedulerCluster
 
 QUEUES: Final = {
@@ -45,287 +45,289 @@ QUEUES: Final = {
     ),
     "decode_retracted": (
         "disagg_decode_prealloc_queue.retracted_queue",
-        ("disagg_decode_prealloc_queue.held_rebootstrap_reqs"),
+        "disagg_decode_prealloc_queue.held_rebootstrap_reqs",
     ),
     "decode_transfer": ("disagg_decode_transfer_queue.queue",),
     "waiting": ("waiting_queue",),
 }
-"""The attributes of a scheduler that hold requests, in any release."""
+"""By a queue's name in a trace, the attributes of a scheduler that hold it, in any release."""
+
+NO_QUEUE: Final = ""
 
 SETTLING_STEPS: Final = 3
-"""After a change, each pipeline stage adds so many steps in which the engine counts as busy."""
+"""After a change, the engine counts as busy for this many steps for each pipeline stage."""
 
 
 class Rank:
-    """own: that of the calling process. timeouts: when those of its requests are due. quiet: steps
-    without a change. empties_caches: a flush evicts all that it can instead.
+    """A scheduler, with what observes it. The constructor starts it, in its own process.
+
+    * loop: its event loop.
+    * front: the engine's, if this is its first rank.
+    * timeouts: when the timeout of each live request is due.
+    * quiet_steps: how many iterations have passed without a change.
+    * evicts_on_flush: a flush evicts all that it can instead.
     """
 
-    own: ClassVar[Any] = None
+    here: ClassVar[Rank | None] = None
+    """The rank of the calling process."""
 
     def __init__(self, cluster: SchedulerCluster, node: Node) -> None:
-        self._cluster, self.node, topology = cluster, node, cluster.case.topology
-        engine, first = topology.engine(node.side), topology.ranks(node.side, engine=node.engine)[0]
-        self.world = collectives.Own.world = cluster.worlds.setdefault(
-            first, collectives.World(cluster)
-        )
-        self.front = front.Front(cluster, node) if node == first else None
+        self._cluster = cluster
+        self.node = node
+        engine = cluster.case.topology.engine(node.side)
+        first_rank = cluster.case.topology.ranks(node.side, engine=node.engine)[0]
+        self.world = cluster.worlds.setdefault(first_rank, collectives.World(cluster))
+        collectives.ThisProcess.world = self.world
+        self.front = front.Front(cluster, node) if node == first_rank else None
         self._scheduler, self.loop = launch.start_scheduler(cluster.case, node, cluster.backend)
-        command = cluster.evidence.commands.setdefault(
-            node.side, launch.command(cluster.case, node, cluster.backend)
-        )
-        queue = (
-            "disagg_prefill_bootstrap_queue"
-            if node.side == "prefill"
-            else "disagg_decode_prealloc_queue"
-        )
-        self._manager = getattr(self._scheduler, queue).kv_manager
-        self._polls = polls.Polls(cluster, node.name, cluster.jobs)
-        self._contract = contract.Contract(cluster.calls)
-        polls.watch_statuses(self._manager, self._stored)
+        command = launch.command(cluster.case, node, cluster.backend)
+        cluster.evidence.commands.setdefault(node.side, command)
+
+        if node.side == "prefill":
+            self._manager = self._scheduler.disagg_prefill_bootstrap_queue.kv_manager
+        else:
+            self._manager = self._scheduler.disagg_decode_prealloc_queue.kv_manager
+        self.transfers = transfers.Transfers(cluster, node.name, self._manager)
         cluster.tables.owners.append(self._manager)
         heartbeats.watch(self._manager, cluster.calls)
-        self._jobs: dict[Any, Job] = {}  # by SGLang's request
-        self._places: dict[Any, str] = {}  # the queue of each that the scheduler still has
-        # the number of each sender or receiver that is followed
-        self._transfers: dict[Any, int] = {}
-        self._arriving: Job | None = None
-        self._model = model.Model(
-            self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp
-        )
-        self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
+
+        self._jobs: dict[Req, Job] = {}  # Of every request that the scheduler has had.
+        self._queue_of: dict[Req, str] = {}  # Of those that it still has.
+        self.timeouts: dict[Req, float] = {}
+        self._batch: list[Req] = []
+
+        runner = self._scheduler.tp_worker.model_runner
+        self._model = model.Model(runner, cluster.memory, node.tp, engine.tp)
+        self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs)
         self.host_pools = HostPools(self._scheduler)
-        self.empties_caches = False
-        self._model.lags = (
-            "device_lag" in cluster.case.setup.options
-            and "--disable-overlap-schedule" not in command
-            # ``lag_decode`` follows only the event loop of a single stage.
-            and (node.side == "prefill" or engine.pp == 1)
-        )
-        hicache.Kernels.lag = self._model.lags
-        if self._model.lags and node.side == "decode":
+        self.evicts_on_flush = False
+        self._set_up_lag(stages=engine.pp)
+        cluster.token_limit = min(cluster.token_limit, self._pools.token_limit())
+
+        # A real model's collectives need all of these ranks to compute the same batches.
+        self._forward_group = collectives.Group(f"dp{node.dp}", range(engine.tp * engine.pp))
+        self._settling_steps = SETTLING_STEPS * engine.pp
+        self._holds_memory = False
+        self.quiet_steps = 0
+        Rank.here = self
+
+    def _set_up_lag(self, stages: int) -> None:
+        """With the option "device_lag", let the device run as late as the scheduler allows."""
+        side = self.node.side
+        has_overlap = "--disable-overlap-schedule" not in self._cluster.evidence.commands[side]
+        # ``lag_decode`` follows only the event loop of a single stage.
+        can_lag = has_overlap and (side == "prefill" or stages == 1)
+        lags = can_lag and "device_lag" in self._cluster.case.setup.options
+        self._model.lags = lags
+        hicache.Kernels.lags = lags
+        if lags and side == "decode":
             self._model.is_discarded = self._is_discarded
             events.lag_decode(self._scheduler)
-        cluster.token_limit = min(cluster.token_limit, self._pools.token_limit())
-        self._passes = collectives.Group(f"dp{node.dp}", range(engine.tp * engine.pp))
-        self._batch: list[Any] = []
-        self._settling, self._holds_memory = SETTLING_STEPS * engine.pp, False
-        self.timeouts: dict[Any, float] = {}
-        self.quiet, Rank.own = 0, self
 
     @property
     def is_idle(self) -> bool:
         """Whether it has had no request, and no page in use, for some steps."""
-        return self.quiet > self._settling and not self._places and not self._holds_memory
+        has_settled = self.quiet_steps > self._settling_steps
+        return has_settled and not self._queue_of and not self._holds_memory
 
     def held(self) -> dict[str, int]:
-        """What the scheduler and the backend's manager hold now."""
+        """Return what the scheduler and the backend's manager hold now."""
         queues = {f"{queue}_queue": len(self._members(queue)) for queue in QUEUES}
         return self._used() | queues | tables.requests_in(self._manager, tables.is_room)
 
     def _used(self) -> dict[str, int]:
         return self._pools.used() | self.host_pools.used() | self.host_pools.unfinished()
 
-    # -- the event loop
+    # -- hooks: each gets SGLang's method, and then that method's arguments
 
-    def _receive(self, receive: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-        """An iteration begins. The rank that reads the socket waits for its turn first, and the
-        others afterwards.
+    def _receive(self, original: host.Hook, *args: object, **kwargs: object) -> object:
+        """Begin an iteration when this rank gets its turn.
+
+        The rank that reads the socket waits before it does so. The others get the requests in a
+        collective with it, so they wait afterwards.
         """
-        cluster, is_reader = self._cluster, not (self.node.tp or self.node.pp)
-        self._note_moves()
-        self.quiet += 1
-        cluster.is_active |= self.quiet <= self._settling - SETTLING_STEPS
-        if is_reader:
+        cluster = self._cluster
+        self._trace_queue_moves()
+        self.quiet_steps += 1
+        if self.quiet_steps <= self._settling_steps - SETTLING_STEPS:
+            # A change may still be on its way through the other stages.
+            cluster.is_active = True
+        reads_socket = self.node.tp == 0 and self.node.pp == 0
+        if reads_socket:
             cluster.await_turn(functools.partial(cluster.has_work, self.node))
-        received = receive(*arguments, **more)
-        if not is_reader:
+        received = original(*args, **kwargs)
+        if not reads_socket:
             cluster.await_turn()
-        if cluster.backend != "kvpoll":  # which has its own hooks
+        if cluster.backend != "kvpoll":  # kvpoll begins a step in its own hooks.
             cluster.suite.begin_step(self._manager)
         elif self.node.side == "prefill":
-            # it has no table of statuses, and SGLang does not poll its waiting queue
+            # kvpoll has no table of statuses to watch, and SGLang does not poll its waiting queue.
             for request in self._members("waiting"):
                 request.disagg_kv_sender.poll()
         return received
 
     def _add(
-        self, add: Callable[..., Any], scheduler: Any, request: Any, *rest: Any, **more: Any
-    ) -> Any:
+        self,
+        original: host.Hook,
+        scheduler: Scheduler,
+        request: Req,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         job = self._cluster.job_of(request.rid)
+        # Prefill computes a retracted request again under decode's id, which is no new arrival.
         if request not in self._jobs and request.rid.startswith(self.node.side):
-            self._arriving = job
+            self.transfers.arriving = job
         self._jobs[request] = job
-        self._places.setdefault(request, "")
-        self.timeouts[request] = self._cluster.kernel.clock.now + self._cluster.case.timeout_s
-        result = add(scheduler, request, *rest, **more)
-        if self._arriving is not None and request.finished():
-            self._polls.rejected(job.number, "rejected")
-        self._arriving = None
+        self._queue_of.setdefault(request, NO_QUEUE)
+        self._restart_timeout(request)
+        result = original(scheduler, request, *args, **kwargs)
+        if self.transfers.arriving is not None and request.finished():
+            self.transfers.rejected(job)
+        self.transfers.arriving = None
         return result
 
     def _run_batch(
-        self, run: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any
-    ) -> Any:
+        self,
+        original: host.Hook,
+        scheduler: Scheduler,
+        batch: ScheduleBatch,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
+        """Remember the batch's requests, which the model runner is not given."""
         self._batch = list(batch.reqs)
-        return run(scheduler, batch, *rest, **more)
+        return original(scheduler, batch, *args, **kwargs)
 
-    def _forward(self, _: Any, runner: Any, batch: Any, *rest: Any, **more: Any) -> Any:
-        """SGLang replaces the prompt of a request that it has rejected, and may still
-        compute it.
-        """
+    def _forward(
+        self,
+        original: host.Hook,
+        runner: ModelRunner,
+        batch: ForwardBatch,
+        *args: object,
+        **kwargs: object,
+    ) -> ModelRunnerOutput:
+        """Run our model instead of SGLang's."""
         requests = [] if batch.forward_mode.is_idle() else self._batch
-        jobs = [self._cluster.job_of(each.rid) for each in requests]
+        jobs = [self._cluster.job_of(request.rid) for request in requests]
         if jobs:
-            self._passes.enter("forward", [*(job.number for job in jobs), len(batch.input_ids)])
-            self._cluster.stir(self.node)
+            shape = [*(job.number for job in jobs), len(batch.input_ids)]
+            self._forward_group.enter("forward", shape)
+            self._cluster.mark_active(self.node)
+        # SGLang replaces the prompt of a rejected request by token 0, and may still compute it.
         checked = [
-            job if each.origin_input_ids[0] else None
-            for each, job in zip(requests, jobs, strict=True)
+            job if request.origin_input_ids[0] else None
+            for request, job in zip(requests, jobs, strict=True)
         ]
-        return ModelRunnerOutput(
-            logits_output=self._model.forward(batch, checked), can_run_graph=False
-        )
+        output = self._model.forward(batch, checked)
+        return ModelRunnerOutput(logits_output=output, can_run_graph=False)
 
-    def _flush(self, flush: Callable[..., bool], *arguments: Any, **more: Any) -> bool:
+    def _flush(self, original: Callable[..., bool], *args: object, **kwargs: object) -> bool:
         """Flush, or evict. HiCache asserts that all ranks evict in one step, as they flush."""
-        if not self.empties_caches:
-            return flush(*arguments, **more)
+        if not self.evicts_on_flush:
+            return original(*args, **kwargs)
         self.host_pools.evict()
         return True
 
+    # -- following the requests
+
+    def _restart_timeout(self, request: Req) -> None:
+        self.timeouts[request] = self._cluster.kernel.clock.now + self._cluster.case.timeout_s
+
     def _is_discarded(self, job: Job) -> bool:
         """With overlap scheduling, a request that has ended is still in one more pass."""
-        return all(
-            each.finished() or each.is_retracted for each, its in self._jobs.items() if its is job
-        )
+        requests = [request for request, owner in self._jobs.items() if owner is job]
+        return all(request.finished() or request.is_retracted for request in requests)
 
-    def _note_moves(self) -> None:
-        cluster, name = self._cluster, self.node.name
-        places = (
-            {request: queue for queue in QUEUES for request in self._members(queue)}
-            if self._places
-            else {}
-        )
-        for request, before in list(self._places.items()):
-            job, after = self._jobs[request], places.get(request, "")
-            if after != before:
-                self._places[request], self.quiet = after, 0
-                cluster.emit(trace.Queued, name, job.rid, before, after)
-                if after == "decode_transfer":
-                    self.timeouts[request] = cluster.kernel.clock.now + cluster.case.timeout_s
-            if not after and not self._is_running(request):
-                del self._places[request], self.timeouts[request]
-                self.quiet, self._holds_memory, reason = 0, True, request.finished_reason
-                cluster.emit(trace.Released, name, "kv", job.incarnation, (), 0)
-                cause = front.cause_of(reason.to_json()) if reason else "aborted"
-                if cause and job.number in self._transfers.values():
-                    self._polls.dropped(job.number, cause)
-        if self._holds_memory and not self._places:
+    def _trace_queue_moves(self) -> None:
+        """Emit an event for each request that has changed its queue or left the scheduler."""
+        if self._queue_of:
+            queue_now = {request: queue for queue in QUEUES for request in self._members(queue)}
+            for request in list(self._queue_of):
+                self._trace_move(request, queue_now.get(request, NO_QUEUE))
+        if self._holds_memory and not self._queue_of:
             self._holds_memory = any(self._used().values())
 
-    def _members(self, queue: str) -> list[Any]:
-        found: list[Any] = []
+    def _trace_move(self, request: Req, after: str) -> None:
+        before = self._queue_of[request]
+        if after != before:
+            self._queue_of[request] = after
+            self.quiet_steps = 0
+            self._cluster.emit(trace.Queued, self.node.name, self._jobs[request].rid, before, after)
+            if after == "decode_transfer":
+                self._restart_timeout(request)
+        if after == NO_QUEUE and not self._is_running(request):
+            self._trace_release(request)
+
+    def _trace_release(self, request: Req) -> None:
+        job = self._jobs[request]
+        del self._queue_of[request]
+        del self.timeouts[request]
+        self.quiet_steps = 0
+        self._holds_memory = True  # Until the pools show otherwise.
+        self._cluster.emit(trace.Released, self.node.name, "kv", job.incarnation, (), 0)
+        reason = request.finished_reason
+        cause = front.cause_of(reason.to_json()) if reason else "aborted"
+        if cause:
+            self.transfers.dropped(job, cause)
+
+    def _members(self, queue: str) -> list[Req]:
+        entries: list[object] = []
         for path in QUEUES[queue]:
             holder = self._scheduler
             for name in path.split("."):
                 holder = getattr(holder, name, None)
-            found += holder or ()
-        return [getattr(entry, "req", entry) for entry in found]
+            entries += holder or ()
+        # Decode's queues wrap each request.
+        return [getattr(entry, "req", entry) for entry in entries]
 
-    def _is_running(self, request: Any) -> bool:
-        own = self._scheduler
-        batches = (
-            own.running_batch,
-            own.last_batch,
-            *getattr(own, "mbs", ()),
-            *getattr(own, "running_mbs", ()),
-        )
+    def _is_running(self, request: Req) -> bool:
+        scheduler = self._scheduler
+        micro_batches = (*getattr(scheduler, "mbs", ()), *getattr(scheduler, "running_mbs", ()))
+        batches = (scheduler.running_batch, scheduler.last_batch, *micro_batches)
         is_batched = any(request in batch.reqs for batch in batches if batch)
-        return not request.finished() and (is_batched or request is own.chunked_req)
+        return not request.finished() and (is_batched or request is scheduler.chunked_req)
 
-    # -- senders and receivers
 
-    def _open(self, construct: Callable[..., None], transfer: Any, *rest: Any, **more: Any) -> None:
-        """A retracted request gets another pair in the same room, whose polls are not followed."""
-        job, self._arriving = self._arriving, None
-        if job is None:
-            self._cluster.reopened.add(more.get("bootstrap_room"))
-        else:
-            self._transfers[transfer] = job.number
-            self._polls.opened(job.number)
-        construct(transfer, *rest, **more)
-        if self._cluster.backend != "kvpoll":
-            self._cluster.suite.opened(
-                transfer, b"prompt %d" % (job.retries or job).number if job else b""
-            )
+class _Hook(NamedTuple):
+    """A method to wrap, and the unbound method of ``Rank`` or ``Transfers`` that wraps it."""
 
-    def _poll(self, poll: Callable[..., Any], transfer: Any) -> Any:
-        result = poll(transfer)
-        if transfer in self._transfers and result in NAMES:
-            self._polls.polled(self._transfers[transfer], int(result))
-        return result
-
-    def _fail(self, explain: Callable[..., None], transfer: Any) -> None:
-        if transfer in self._transfers:
-            self._polls.dropped(self._transfers[transfer], "another rank has failed")
-        explain(transfer)
-
-    def _abort(self, abort: Callable[..., None], transfer: Any, *rest: Any, **more: Any) -> None:
-        if transfer in self._transfers:
-            self._polls.aborted(self._transfers[transfer])
-        abort(transfer, *rest, **more)
-
-    def _clear(self, clear: Callable[..., None], transfer: Any) -> None:
-        clear(transfer)
-        if transfer in self._transfers:
-            self._polls.cleared(self._transfers.pop(transfer))
-
-    def _record(
-        self, method: Callable[..., Any], transfer: Any, *rest: Any, called: str, **more: Any
-    ) -> Any:
-        job = self._cluster.jobs.get(self._transfers.get(transfer, -1))
-        return self._contract.call(job, called, method, transfer, *rest, **more)
-
-    def _stored(self, room: int, poll: int) -> None:
-        self._contract.stored(
-            next((job for job in reversed(self._cluster.jobs.values()) if job.room == room), None),
-            poll,
-        )
-        if room not in self._cluster.reopened:
-            self._polls.stored(room, poll)
+    owner: type
+    name: str
+    method: host.Hook
 
 
 def install(suite: BackendConformance) -> None:
     """Adapt SGLang, and hook its classes and those of the backend."""
     host.install(model.Shell)
-    launch.install(suite, classes := suite.classes())  # once, because it may define them
-    private.variable(Rank, "own")
-    receiver = (
-        host.find("managers.scheduler_components.request_receiver:SchedulerRequestReceiver")
-        or Scheduler
-    )
-    hooks: list[tuple[Any, str, Any]] = [
-        (receiver, "recv_requests", Rank._receive),
-        (Scheduler, "_add_request_to_queue", Rank._add),
-        (Scheduler, "run_batch", Rank._run_batch),
-        (Scheduler, "flush_cache", Rank._flush),
-        (ModelRunner, "forward", Rank._forward),
+    classes = suite.classes()  # Called once, because each call may define new classes.
+    launch.install(suite, classes)
+    private.variable(Rank, "here")
+    # Older schedulers receive their requests themselves.
+    receiver = host.find("managers.scheduler_components.request_receiver:SchedulerRequestReceiver")
+    scheduler_hooks = [
+        _Hook(receiver or Scheduler, "recv_requests", Rank._receive),
+        _Hook(Scheduler, "_add_request_to_queue", Rank._add),
+        _Hook(Scheduler, "run_batch", Rank._run_batch),
+        _Hook(Scheduler, "flush_cache", Rank._flush),
+        _Hook(ModelRunner, "forward", Rank._forward),
     ]
-    for kind in classes[1:3]:
-        recorded = [name for name in contract.METHODS if hasattr(kind, name)]
-        hooks += [(kind, name, functools.partial(Rank._record, called=name)) for name in recorded]
-        methods = {
-            "__init__": Rank._open,
-            "failure_exception": Rank._fail,
-            "abort": Rank._abort,
-            "clear": Rank._clear,
-        }
-        hooks += [(kind, name, hook) for name, hook in methods.items() if hasattr(kind, name)]
-        hooks += [
-            (kind, name, Rank._poll) for name in dir(kind) if getattr(kind, name, None) is kind.poll
-        ]
-    for owner, name, hook in hooks:
-        host.around(
-            owner, name, lambda *arguments, hook=hook, **more: hook(Rank.own, *arguments, **more)
-        )
+    # List all hooks before wrapping anything, because wrapping hides the aliases of a method.
+    transfer_hooks = [
+        _Hook(transfer_class, name, method)
+        for transfer_class in (classes.sender, classes.receiver)
+        for name, method in transfers.hooks_for(transfer_class)
+    ]
+    for owner, name, method in scheduler_hooks:
+        host.around(owner, name, functools.partial(_call_on_rank, method))
+    for owner, name, method in transfer_hooks:
+        host.around(owner, name, functools.partial(_call_on_transfers, method))
+
+
+def _call_on_rank(method: host.Hook, /, *args: object, **kwargs: object) -> object:
+    return method(Rank.here, *args, **kwargs)
+
+
+def _call_on_transfers(method: host.Hook, /, *args: object, **kwargs: object) -> object:
+    assert Rank.here is not None, "only a started scheduler makes senders and receivers"
+    return method(Rank.here.transfers, *args, **kwargs)
