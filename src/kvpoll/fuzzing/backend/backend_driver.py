@@ -12,8 +12,19 @@ import time
 from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
+from kvpoll.fuzzing.backend.orders import (
+    Action,
+    Committed,
+    Ended,
+    Note,
+    Opened,
+    Order,
+    Polled,
+    StepReport,
+    Stored,
+)
 from kvpoll.fuzzing.case import SIDES, Case, Node, Topology
 from kvpoll.fuzzing.checks.polls import Polls
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
@@ -26,31 +37,44 @@ from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.sglang_backends import LAUNCHED, title_of
 
 if TYPE_CHECKING:
-    from kvpoll.fuzzing.backend.backend_rank import Order
+    from kvpoll.testing.sglang_rank import Place
 
 PORT: Final = 8998
+CHUNKS: Final = 2
+"""Prefill sends each request in this many chunks."""
+
 TRANSFER_S: Final = 0.25
-"""The real seconds that a transfer is given before virtual time passes. Native code waits on the
-real clock.
+"""The real seconds that a transfer gets before virtual time passes.
+
+Native code waits on the real clock, so virtual timeouts would otherwise expire first.
 """
+
+STALL_S: Final = 1.0
+"""A step that takes at least this long is reported as a stall."""
 
 
 @dataclass
 class _Group:
     """The TP ranks that schedule the same requests.
 
-    calls: how many times each live request has been given pages. arrivals: orders from the router
-        for the next step.
-    called_t: when the step under way began. has_timers: it has a lookup or a release pending.
+    * handovers: how many times each live request has been given pages.
+    * polls: the merged poll of each, from the last step.
+    * arrivals: the router's orders for the next step.
+    * step_began_t: when the step under way began, or None between steps.
+    * has_timers: a rank has a lookup or a release pending.
     """
 
     side: str
     ranks: list[str]
-    calls: dict[int, int] = field(default_factory=dict)
+    handovers: dict[int, int] = field(default_factory=dict)
     polls: dict[int, int] = field(default_factory=dict)
     arrivals: list[Order] = field(default_factory=list)
-    called_t: float | None = None
+    step_began_t: float | None = None
     has_timers: bool = False
+
+    @property
+    def is_at_rest(self) -> bool:
+        return self.step_began_t is None and not self.has_timers
 
 
 class BackendCluster(Cluster):
@@ -71,47 +95,46 @@ class BackendCluster(Cluster):
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
-        return super().accepts(topology) and (
-            cls.suite.mixed_tp or topology.prefill.tp == topology.decode.tp
-        )
+        has_equal_tp = topology.prefill.tp == topology.decode.tp
+        return super().accepts(topology) and (cls.suite.mixed_tp or has_equal_tp)
 
     def __init__(self, case: Case, processes: Processes) -> None:
+        from kvpoll.testing import sglang_rank
+
         super().__init__(case, processes)
-        self._ranks, self._folder = (
-            import_module("kvpoll.testing.sglang_rank"),
-            Path(tempfile.gettempdir()),
-        )
-        self._state = tempfile.TemporaryDirectory()
+        self._folder = Path(tempfile.gettempdir())
+        self._state_folder = tempfile.TemporaryDirectory()
         self._began_us = time.time_ns() // 1000
-        self._groups: dict[tuple[str, int], _Group] = {}
+        self._groups: dict[tuple[str, int], _Group] = {}  # By side and DP rank.
         self._jobs: dict[int, Job] = {}
-        self._polls: dict[str, Polls] = {}
-        self._seen = 0
-        self._patience_s: dict[int, float] = {}
+        self._polls: dict[str, Polls] = {}  # By rank.
+        self._events_seen = 0
+        # By request whose last chunk has been sent: the real time that its transfer still gets.
+        self._transfer_left_s: dict[int, float] = {}
         for side in SIDES:
-            self._ranks.server_arguments(side, PORT, self._folder, self._place(Node("", side)))
+            # This is slow, and its result is cached. So do it before the ranks are forked.
+            sglang_rank.server_arguments(side, PORT, self._folder, self._place(Node("", side)))
             self.forget(side)
 
-    def make(self, node: Node) -> Any:
+    def make(self, node: Node) -> object:
+        from kvpoll.fuzzing.backend import backend_rank
+        from kvpoll.testing import sglang_rank
+
         for name in ("BOOTSTRAP", "WAITING"):
             os.environ[f"SGLANG_DISAGGREGATION_{name}_TIMEOUT"] = str(self.case.timeout_s)
-        lives = sum(
-            isinstance(event, trace.NodeStopped) and event.node == node.name
-            for event in self.events
-        )
-        # kvpoll keeps epochs there, and the clock is not the host's
-        os.environ["XDG_STATE_HOME"] = self._state.name
-        os.environ[LAUNCHED] = str(self._began_us + lives)
-        kind = (
-            self._ranks.Server
-            if node.side == "bootstrap"
-            else import_module("kvpoll.fuzzing.backend.backend_rank").Rank
-        )
-        return kind(self.suite, node.side, PORT, self._folder, self._place(node))
+        # kvpoll keeps its epochs there. The clock is virtual, so the folder must not be the user's.
+        os.environ["XDG_STATE_HOME"] = self._state_folder.name
+        stops = [event for event in self.events if isinstance(event, trace.NodeStopped)]
+        restarts = [stop.node for stop in stops].count(node.name)
+        os.environ[LAUNCHED] = str(self._began_us + restarts)
+        node_class = sglang_rank.Server if node.side == "bootstrap" else backend_rank.Rank
+        return node_class(self.suite, node.side, PORT, self._folder, self._place(node))
 
-    def _place(self, node: Node) -> Any:
+    def _place(self, node: Node) -> Place:
+        from kvpoll.testing.sglang_rank import Place
+
         engine = self.case.topology.engine(node.side)
-        return self._ranks.Place(node.tp, engine.tp, node.dp, engine.dp, self.case.topology.balance)
+        return Place(node.tp, engine.tp, node.dp, engine.dp, self.case.topology.balance)
 
     def forget(self, side: str) -> None:
         topology = self.case.topology
@@ -122,31 +145,33 @@ class BackendCluster(Cluster):
 
     def submit(self, side: str, job: Job) -> None:
         self._jobs[job.number] = job
-        self._groups[side, job.dp(side)].arrivals.append(("open", job.number, job.room))
+        self._group_of(side, job).arrivals.append(Order(Action.OPEN, job.number, room=job.room))
 
     def abort(self, side: str, job: Job) -> None:
-        self._groups[side, job.dp(side)].arrivals.append(("abort", job.number))
+        self._group_of(side, job).arrivals.append(Order(Action.ABORT, job.number))
+
+    def _group_of(self, side: str, job: Job) -> _Group:
+        return self._groups[side, job.dp(side)]
 
     def turn(self) -> None:
-        """Prefill goes first, so that the order of the two sides does not depend on the operating
-        system.
-        """
-        has_news, self._seen = len(self.events) > self._seen, len(self.events)
+        """Prefill steps first, so that the operating system does not decide the order."""
+        has_new_events = len(self.events) > self._events_seen
+        self._events_seen = len(self.events)
         for side in SIDES:
             groups = [group for group in self._groups.values() if group.side == side]
-            if sum(self._begin_step(group, has_news) for group in groups):
+            stepping = [group for group in groups if self._should_step(group, has_new_events)]
+            for group in stepping:
+                self._begin_step(group)
+            if stepping:
                 self.processes.settle()
             for group in groups:
                 self._end_step(group)
         self._let_transfers_run()
-        self.is_only_polling = not any(
-            each.has_timers or each.called_t is not None for each in self._groups.values()
-        )
+        self.is_only_polling = all(group.is_at_rest for group in self._groups.values())
 
     def survey(self) -> None:
-        for group in self._groups.values():
-            if group.called_t is not None or group.has_timers:
-                return
+        if not all(group.is_at_rest for group in self._groups.values()):
+            return
         for name in self._polls:
             self.processes[name].call("survey")
         self.processes.settle()
@@ -156,107 +181,111 @@ class BackendCluster(Cluster):
 
     # -- the scheduler
 
-    def _begin_step(self, group: _Group, has_news: bool) -> bool:
-        """A group without requests takes a step only after something has happened: it may have got
-        a message.
-        """
-        if group.called_t is not None or not (
-            has_news or group.calls or group.arrivals or group.has_timers
-        ):
+    def _should_step(self, group: _Group, has_new_events: bool) -> bool:
+        if group.step_began_t is not None:
+            return False
+        # A group without requests steps only after an event, which may have sent it a message.
+        if not (has_new_events or group.handovers or group.arrivals or group.has_timers):
             return False
         processes = [self.processes.get(name) for name in group.ranks]
-        if not all(process and process.is_ready and not process.is_paused for process in processes):
-            return False
-        orders = [
-            order
-            for number, poll in group.polls.items()
-            if (order := self._next(group, number, NAMES[poll]))
-        ]
+        return all(process and process.is_ready and not process.is_paused for process in processes)
+
+    def _begin_step(self, group: _Group) -> None:
+        orders = []
+        for number, poll in group.polls.items():
+            if order := self._order_for(group, number, NAMES[poll]):
+                orders.append(order)
         for order in group.arrivals:
-            if order[0] == "open":
-                group.calls[order[1]] = 0
-            orders += [order] * (order[1] in group.calls)
-        group.arrivals, group.called_t = [], self.processes.clock.now
+            if order.action is Action.OPEN:
+                group.handovers[order.number] = 0
+            if order.number in group.handovers:  # An abort may come after the request's end.
+                orders.append(order)
+        group.arrivals = []
+        group.step_began_t = self.processes.clock.now
         for name in group.ranks:
             self.processes[name].call("turn", orders)
-        return True
 
-    def _next(self, group: _Group, number: int, poll: str) -> Order | None:
-        """What the scheduler does about the merged poll of a request."""
-        calls = group.calls[number]
+    def _order_for(self, group: _Group, number: int, poll: str) -> Order | None:
+        """Decide what the scheduler does about the merged poll of a request."""
         if poll in TERMINAL_POLLS:
-            del group.calls[number]
-            return "succeed" if poll == "Success" else "fail", number
-        if poll == "Bootstrapping" or calls == (2 if group.side == "prefill" else 1):
+            del group.handovers[number]
+            return Order(Action.SUCCEED if poll == "Success" else Action.FAIL, number)
+        done = group.handovers[number]
+        needed = CHUNKS if group.side == "prefill" else 1
+        if poll == "Bootstrapping" or done == needed:
             return None
-        group.calls[number] += 1
-        self.emit(
-            trace.Marked,
-            group.ranks[0],
-            f"{'send' if group.side == 'prefill' else 'publish'}:r{number}",
-        )
-        if calls:
-            self._patience_s[number] = TRANSFER_S
-        return ("send", number, calls) if group.side == "prefill" else ("publish", number)
+        group.handovers[number] += 1
+        if group.side == "decode":
+            self.emit(trace.Marked, group.ranks[0], f"publish:r{number}")
+            return Order(Action.PUBLISH, number)
+        self.emit(trace.Marked, group.ranks[0], f"send:r{number}")
+        if done == CHUNKS - 1:
+            self._transfer_left_s[number] = TRANSFER_S
+        return Order(Action.SEND, number, chunk=done)
 
     def _end_step(self, group: _Group) -> None:
-        if group.called_t is None:
+        """Take the reports of a group's step, if all of its ranks have finished that."""
+        if group.step_began_t is None:
             return
+        now = self.processes.clock.now
         processes = [self.processes[name] for name in group.ranks]
         if any(process.is_paused for process in processes):
-            group.called_t = self.processes.clock.now
+            group.step_began_t = now  # A pause is not the backend's stall.
         if any(process.is_busy for process in processes):
             return
-        if (blocked_s := round(self.processes.clock.now - group.called_t, 1)) >= 1:
+        blocked_s = round(now - group.step_began_t, 1)
+        if blocked_s >= STALL_S:
             self.emit(trace.Stalled, group.ranks[0], blocked_s, "the backend")
-        notes, polls, timers = zip(*(process.answer for process in processes), strict=True)
-        group.called_t, group.has_timers = None, any(timers)
-        group.polls = {number: min(each[number] for each in polls) for number in polls[0]}
-        for name, own in zip(group.ranks, notes, strict=True):
-            for note in own:
-                self._take(name, *note)
-        for what, number, cause in notes[0]:
-            if what == "ended":
-                self.ended.append((group.side, self._jobs[number], cause))
+        group.step_began_t = None
+
+        reports: list[StepReport] = [process.answer for process in processes]
+        group.has_timers = any(report.has_timers for report in reports)
+        group.polls = {
+            number: min(report.polls[number] for report in reports) for number in reports[0].polls
+        }
+        for name, report in zip(group.ranks, reports, strict=True):
+            for note in report.notes:
+                self._trace(name, note)
+        # The first rank answers the router.
+        for note in reports[0].notes:
+            if isinstance(note, Ended):
+                self.ended.append((group.side, self._jobs[note.number], note.cause))
 
     def _let_transfers_run(self) -> None:
         """Pass a little real time while a request has been sent, and has not arrived."""
-        for number, left_s in list(self._patience_s.items()):
-            groups = [self._groups[side, self._jobs[number].dp(side)] for side in SIDES]
-            if left_s <= 0 or not any(
-                NAMES[each.polls.get(number, 0)] not in TERMINAL_POLLS for each in groups
-            ):
-                del self._patience_s[number]
-            else:
-                pause_s = max(1e-3, TRANSFER_S - left_s)
-                time.sleep(min(pause_s, left_s))
-                self._patience_s[number] -= pause_s
+        for number, left_s in list(self._transfer_left_s.items()):
+            if left_s <= 0 or self._has_ended_on_both_sides(number):
+                del self._transfer_left_s[number]
+                continue
+            # Each pause doubles the time waited so far.
+            pause_s = max(1e-3, TRANSFER_S - left_s)
+            time.sleep(min(pause_s, left_s))
+            self._transfer_left_s[number] -= pause_s
+
+    def _has_ended_on_both_sides(self, number: int) -> bool:
+        groups = [self._group_of(side, self._jobs[number]) for side in SIDES]
+        polls = [NAMES[group.polls[number]] for group in groups if number in group.polls]
+        return all(poll in TERMINAL_POLLS for poll in polls)
 
     # -- events
 
-    def _take(self, name: str, what: str, number: int, value: Any) -> None:
-        polls = self._polls[name]
-        if what == "stored":
-            polls.stored(number, value)
-        elif what == "opened":
-            polls.opened(number)
-        elif what == "polled":
-            polls.polled(number, value)
-        elif what == "committed":
-            job, (has_pages, has_token) = self._jobs[number], value
-            contents = {
-                "prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)
-            }
-            self.emit(
-                trace.Committed,
-                name,
-                job.incarnation,
-                ("prefill",),
-                contents,
-                job.pair if has_token else None,
-            )
-        else:
-            self.emit(trace.Released, name, "kv", self._jobs[number].incarnation, (), 0)
-            if value is not None:
-                polls.dropped(number, value)
-            polls.cleared(number, value)
+    def _trace(self, rank: str, note: Note) -> None:
+        polls = self._polls[rank]
+        match note:
+            case Stored(room, poll):
+                polls.stored(room, poll)
+            case Opened(number):
+                polls.opened(number)
+            case Polled(number, poll):
+                polls.polled(number, poll)
+            case Committed(number, has_pages, has_token):
+                job = self._jobs[number]
+                page = trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None
+                token = job.pair if has_token else None
+                contents = {"prefill": (page,)}
+                self.emit(trace.Committed, rank, job.incarnation, ("prefill",), contents, token)
+            case Ended(number, cause):
+                self.emit(trace.Released, rank, "kv", self._jobs[number].incarnation, (), 0)
+                if cause is not None:
+                    polls.dropped(number, cause)
+                polls.cleared(number, cause)
