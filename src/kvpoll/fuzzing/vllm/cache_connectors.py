@@ -1,5 +1,6 @@
-"""The declarations of vLLM's cache connectors. Their caches are about as small as the pools, so
-that they evict.
+"""The declarations of vLLM's cache connectors.
+
+Their caches are about as small as the engines' pools, so that they evict.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
+from kvpoll.fuzzing.case import PAGE_TOKENS
 from kvpoll.fuzzing.libraries import mooncake_store
 from kvpoll.fuzzing.vllm.declaration import EXTRA, NAME, Cache, Config, Site
 from kvpoll.fuzzing.vllm.transfer_connectors import BLOCKS
@@ -20,17 +22,20 @@ SIZES: Final[dict[str, Config]] = {name: {} for name in PAGES}
 
 
 def capacity(site: Site) -> int:
-    """The bytes of an engine's cache."""
-    return site.page_bytes * next(
-        (PAGES[each] for each in site.options & PAGES.keys()), LARGE_PAGES
-    )
+    """Return the bytes of an engine's cache."""
+    chosen = [pages for option, pages in PAGES.items() if option in site.options]
+    pages = chosen[0] if chosen else LARGE_PAGES
+    return pages * site.page_bytes
 
 
 class _HostCache(Cache):
     """A cache in host memory, which the device fills and reads on its copy streams."""
 
-    pipelines = lags = True
-    decode_pipelines = data_parallel = context_parallel = True
+    pipelines = True
+    decode_pipelines = True
+    data_parallel = True
+    context_parallel = True
+    lags = True
 
     def prepare(self) -> None:
         import_module("kvpoll.fuzzing.vllm.offloading").install()
@@ -62,33 +67,41 @@ class Offloading(_HostCache):
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
-        listed = self.extra.get("secondary_tiers", [])
-        tiers = (
-            {str(each.get("type")) for each in listed if isinstance(each, dict)}
-            if isinstance(listed, list)
-            else ()
-        )
+        tiers = _tier_types(self.extra.get("secondary_tiers", []))
         self.is_shared = "fs" in tiers
-        for name in {"obj", "p2p", "kvcr"}.intersection(tiers):
+        for name in tiers & {"obj", "p2p", "kvcr"}:
             self.lacks = f"a stand-in for the service behind its tier {name!r}"
         if "root_dir" in self.extra and "spec_module_path" not in self.extra:
             self.lacks = "GPUDirect Storage, through which this spec reads files"
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
-        """The probe serves its prompt three times."""
-        blocks = int(self.extra.get("blocks_per_chunk") or 1 + ("two_block_chunks" in site.options))
-        chunk = int(self.extra.get("block_size") or blocks * block_tokens)
-        return tokens // chunk * chunk if int(self.extra.get("store_threshold", 0)) <= 2 else 0
+        """Demand all whole chunks."""
+        # The probe serves its prompt three times, so it can wait for at most two sightings.
+        if int(self.extra.get("store_threshold", 0)) > 2:
+            return 0
+        default_blocks = 2 if "two_block_chunks" in site.options else 1
+        chunk_blocks = int(self.extra.get("blocks_per_chunk") or default_blocks)
+        chunk_tokens = int(self.extra.get("block_size") or chunk_blocks * block_tokens)
+        return tokens // chunk_tokens * chunk_tokens
 
     def configure(self, config: Config, site: Site) -> None:
         extra = config[EXTRA]
-        blocks = extra.get("blocks_per_chunk") or int(extra.get("block_size", 0)) // 16
-        extra["cpu_bytes_to_use"] = capacity(site) * max(1, int(blocks) // 2)
+        chunk_blocks = (
+            extra.get("blocks_per_chunk") or int(extra.get("block_size", 0)) // PAGE_TOKENS
+        )
+        # With large chunks the cache grows, so that it still holds several.
+        extra["cpu_bytes_to_use"] = capacity(site) * max(1, int(chunk_blocks) // 2)
         for number, tier in enumerate(extra.get("secondary_tiers", ())):
             if tier.get("type") == "fs":
-                tier.update(
-                    root_dir=f"{site.folder}/tier{number}", n_read_threads=2, n_write_threads=2
-                )
+                folder = f"{site.folder}/tier{number}"
+                tier.update(root_dir=folder, n_read_threads=2, n_write_threads=2)
+
+
+def _tier_types(tiers: object) -> set[str]:
+    """Return the types in ``secondary_tiers``. If that is malformed, the connector reports it."""
+    if not isinstance(tiers, list):
+        return set()
+    return {str(tier.get("type")) for tier in tiers if isinstance(tier, dict)}
 
 
 class SimpleOffload(_HostCache):
@@ -112,12 +125,14 @@ class SimpleOffload(_HostCache):
         return 0 if "lazy_offload" in site.options or self.extra.get("lazy_offload") else tokens
 
     def configure(self, config: Config, site: Site) -> None:
+        extra = config[EXTRA]
         for key in ("cpu_bytes_to_use_per_rank", "num_cpu_blocks", "cpu_hugepage_block_size"):
-            config[EXTRA].pop(key, None)
-        # A lazy cache that is smaller than the pool stores and evicts the same free blocks without
-        # end.
-        least = (site.pages + 6) * site.page_bytes * bool(config[EXTRA].get("lazy_offload"))
-        config[EXTRA]["cpu_bytes_to_use"] = max(capacity(site), least)
+            extra.pop(key, None)
+        size_bytes = capacity(site)
+        if extra.get("lazy_offload"):
+            # Smaller than the pool, it would store and evict the same free blocks without end.
+            size_bytes = max(size_bytes, (site.pages + 6) * site.page_bytes)
+        extra["cpu_bytes_to_use"] = size_bytes
 
 
 class SharedStorage(Cache):
@@ -128,16 +143,14 @@ class SharedStorage(Cache):
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
         """Any hit will do, for a prompt of several blocks."""
-        return int(tokens >= 64)
+        return 1 if tokens >= 64 else 0
 
     def configure(self, config: Config, site: Site) -> None:
         config[EXTRA]["shared_storage_path"] = f"{site.folder}/storage"
 
 
 class MooncakeStore(Cache):
-    """MooncakeStoreConnector. Engines with other sizes can share a store only if ``store_tp_size``
-    is given.
-    """
+    """MooncakeStoreConnector. Engines of unequal sizes share a store only by ``store_tp_size``."""
 
     config = {NAME: "MooncakeStoreConnector"}
     libraries = {"mooncake.store": mooncake_store}
@@ -147,8 +160,13 @@ class MooncakeStore(Cache):
         "lookup": {"async_lookup": {"lookup_async": True}},
         "cached text": {"offload_answers": {"save_decode_cache": True}},
     }
-    pipelines = lags = is_shared = can_fail = True
-    decode_pipelines = data_parallel = context_parallel = True
+    pipelines = True
+    decode_pipelines = True
+    data_parallel = True
+    context_parallel = True
+    lags = True
+    is_shared = True
+    can_fail = True
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
@@ -162,11 +180,8 @@ class MooncakeStore(Cache):
         config[EXTRA]["lookup_rpc_port"] = site.port
 
     def environment(self, site: Site) -> Mapping[str, str]:
-        path, share = (
-            Path(site.folder, f"mooncake{site.port}.json"),
-            capacity(site) // (site.tp * site.pp),
-        )
-        path.write_text(
-            json.dumps({"protocol": "tcp", "global_segment_size": share}), encoding="utf-8"
-        )
+        rank_bytes = capacity(site) // (site.tp * site.pp)
+        settings = {"protocol": "tcp", "global_segment_size": rank_bytes}
+        path = Path(site.folder, f"mooncake{site.port}.json")
+        path.write_text(json.dumps(settings), encoding="utf-8")
         return {"MOONCAKE_CONFIG_PATH": str(path)}

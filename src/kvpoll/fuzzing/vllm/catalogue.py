@@ -35,10 +35,12 @@ LACKING: Final = {
     "DecodeBenchConnector": "KV to check: it fills the cache with dummy values",
     "PrefillBenchConnector": "KV to check: it fills the cache with dummy values",
 }
+"""The connectors that the fuzzer cannot run, with what it lacks."""
 
 
 def is_built_in(connector: type) -> bool:
-    """Whether a class is vLLM's or kvpoll's. Another package may use one of these names for another
-    protocol.
+    """Return whether a class is vLLM's or kvpoll's.
+
+    Its name does not show that: another package may use the same name for another protocol.
     """
     return connector.__module__.startswith(("vllm.", "kvpoll."))

@@ -15,17 +15,25 @@ def serve_command(
     transfer: Mapping[str, object],
     variables: Mapping[str, str] | None = None,
 ) -> list[str]:
-    """arguments: fields of ``EngineArgs``. transfer: the ``--kv-transfer-config``."""
-    words = [f"{name}={value}" for name, value in {**VARIABLES, **(variables or {})}.items()]
+    """Return the words of the command, beginning with its environment variables.
+
+    * arguments: fields of ``EngineArgs``.
+    * transfer: the ``--kv-transfer-config``.
+    """
+    environment = {**VARIABLES, **(variables or {})}
+    words = [f"{name}={value}" for name, value in environment.items()]
     words += ["vllm", "serve", "MODEL"]
-    if isinstance(draft := arguments.get("speculative_config"), dict):
-        arguments = {**arguments, "speculative_config": draft | {"model": "DRAFT_MODEL"}}
-    for name, value in {**arguments, "kv_transfer_config": transfer}.items():
-        flag = name.replace("_", "-")
-        if isinstance(value, bool):
-            words.append(f"--{flag}" if value else f"--no-{flag}")
-        elif value is not None:
-            words.append(
-                f"--{flag}={value if isinstance(value, str) else json.dumps(value, default=str)}"
-            )
+    values = {**arguments, "kv_transfer_config": transfer}
+    speculative = values.get("speculative_config")
+    if isinstance(speculative, dict):
+        values["speculative_config"] = speculative | {"model": "DRAFT_MODEL"}
+    words += [_flag(name, value) for name, value in values.items() if value is not None]
     return words
+
+
+def _flag(field: str, value: object) -> str:
+    name = field.replace("_", "-")
+    if isinstance(value, bool):
+        return f"--{name}" if value else f"--no-{name}"
+    text = value if isinstance(value, str) else json.dumps(value, default=str)
+    return f"--{name}={text}"

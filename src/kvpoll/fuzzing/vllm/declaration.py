@@ -1,6 +1,4 @@
-"""How a user, and the fuzzer itself, declare a vLLM connector. This module can be imported without
-vLLM.
-"""
+"""How a user, and the fuzzer itself, declare a vLLM connector. This needs no vLLM."""
 
 from __future__ import annotations
 
@@ -12,9 +10,14 @@ from typing import Any, ClassVar, Final
 from kvpoll.fuzzing.case import Topology
 
 Config = dict[str, Any]
-Options = Mapping[str, Mapping[str, Config]]
+"""A JSON object, such as a ``--kv-transfer-config`` or a request's ``kv_transfer_params``."""
 
-NAME, MODULE, EXTRA = "kv_connector", "kv_connector_module_path", "kv_connector_extra_config"
+Options = Mapping[str, Mapping[str, Config]]
+"""By group and name, what each option adds to ``kv_connector_extra_config``."""
+
+NAME: Final = "kv_connector"
+MODULE: Final = "kv_connector_module_path"
+EXTRA: Final = "kv_connector_extra_config"
 _TIMEOUT_KEY: Final = re.compile("timeout|(^|_)(lease|ttl)")
 HOST: Final = "127.0.0.1"
 
@@ -51,9 +54,11 @@ class Site:
 class Call:
     """A client's call in the proxy, with the engines that it has chosen.
 
-    id: unique. An entry of a connector's table that contains it counts as a leak once the call has
-        ended.
-    prompt: the token ids. salt: its ``cache_salt``. t: when it arrived, in seconds.
+    * id: unique. An entry of a connector's table that contains it counts as a leak once the call
+      has ended.
+    * prompt: the token ids.
+    * salt: its ``cache_salt``.
+    * t: when it arrived, in seconds.
     """
 
     id: str
@@ -65,40 +70,47 @@ class Call:
 
 
 class Proxy:
-    """Chooses the ``kv_transfer_params`` of both legs. This one passes prefill's answer on to
-    decode.
+    """Chooses the ``kv_transfer_params`` of both legs. This one gives decode prefill's answer.
 
-    Each case has its own instance. is_concurrent: both legs are sent at once.
+    Each case has its own instance. Set ``is_concurrent`` if both legs are sent at once.
     """
 
     is_concurrent: ClassVar[bool] = False
 
     def request_id(self, call: Call) -> str:
-        """The ``X-Request-Id`` of both legs, which must contain ``call.id``."""
+        """Return the ``X-Request-Id`` of both legs, which must contain ``call.id``."""
         return call.id
 
     def prefill(self, call: Call) -> Config | None:
-        """The parameters of the prefill leg."""
-        unknown = dict.fromkeys(
-            ("remote_engine_id", "remote_block_ids", "remote_host", "remote_port")
-        )
-        return {"do_remote_decode": True, "do_remote_prefill": False, **unknown}
+        """Return the parameters of the prefill leg."""
+        return {
+            "do_remote_decode": True,
+            "do_remote_prefill": False,
+            "remote_engine_id": None,
+            "remote_block_ids": None,
+            "remote_host": None,
+            "remote_port": None,
+        }
 
     def decode(self, call: Call, answer: Config | None) -> Config | None:
-        """The parameters of the decode leg. answer: those in prefill's response; None if
-        ``is_concurrent``.
+        """Return the parameters of the decode leg.
+
+        answer: the parameters in prefill's response, or None if ``is_concurrent``.
         """
         return answer
 
     def finished(self, call: Call, output: list[int], answer: Config | None) -> None:
-        """Decode has served a call. output: the generated token ids. answer: the parameters in its
-        response.
+        """Take note that decode has served a call.
+
+        * output: the generated token ids.
+        * answer: the parameters in decode's response.
         """
 
 
 class Connector:
-    """Declares how a vLLM connector is deployed. Give a subclass to ``fuzz``, or name it as
-    ``FILE.py:CLASS``.
+    """Declares how a vLLM connector is deployed.
+
+    Give a subclass to ``fuzz``, or name it as ``FILE.py:CLASS``.
 
     * config: its ``--kv-transfer-config``.
     * proxy: a subclass of ``Proxy``.
@@ -120,8 +132,8 @@ class Connector:
       server.
     * lacks: why the fuzzer cannot run it. A search then ends with this reason.
 
-    An instance is made for each side. given: its configuration as the user gave it. extra: the
-    extra part of that.
+    An instance is made for each side. Its ``given`` is the configuration as the user gave it, and
+    ``extra`` is the ``kv_connector_extra_config`` in that.
     """
 
     config: ClassVar[Config] = {}
@@ -146,19 +158,17 @@ class Connector:
         self.extra: Config = given[EXTRA]
 
     def prepare(self) -> None:
-        """Import or patch what the connector needs. This is called after its import, before any
-        engine starts.
-        """
+        """Import or patch what the connector needs, after its import and before engines start."""
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        """Whether it supports a deployment. The search leaves the others out."""
+        """Return whether it supports a deployment. The search leaves the others out."""
         return True
 
     def configure(self, config: Config, site: Site) -> None:
         """Change one engine's copy of the configuration: its ports, paths, sizes and timeouts."""
 
     def environment(self, site: Site) -> Mapping[str, str]:
-        """The environment variables of one engine."""
+        """Return the environment variables of one engine."""
         return {}
 
     def leg_timeout_s(self, config: Config, site: Site) -> float:
@@ -179,21 +189,20 @@ def _timeouts_in(config: Config) -> Iterator[float]:
 
 
 class PlainProxy(Proxy):
-    """Sends a request to prefill and then to decode, without parameters. They meet only in a shared
-    cache.
-    """
+    """Sends a request to prefill and then to decode, which meet only in a shared cache."""
 
     def prefill(self, call: Call) -> Config | None:
         return None
 
 
 class Cache(Connector):
-    """Declares a connector that stores KV and loads it for later requests. Cases repeat, evict and
-    reset their texts.
+    """Declares a connector that stores KV and loads it for later requests.
 
-    Without a transfer connector beside it, it runs in one engine. is_shared: engines can load what
-    others have stored, so it also runs in two. can_fail: its transfers go through a stand-in that
-    can fail, and not only be slow.
+    Its cases repeat prompts, evict them and reset the cache. Without a transfer connector beside
+    it, it runs in one engine.
+
+    * is_shared: engines can load what others have stored, so it also runs in two.
+    * can_fail: its transfers go through a stand-in that can fail, and not only be slow.
     """
 
     proxy: type[Proxy] = PlainProxy
@@ -201,7 +210,7 @@ class Cache(Connector):
     can_fail = False
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
-        """How many tokens an idle cache must load of a new prompt that has just been served.
+        """Return how many tokens an idle cache must load of a new prompt that was just served.
 
         tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. The
         default, 0, demands no hit, because a correct cache may store lazily or only load.

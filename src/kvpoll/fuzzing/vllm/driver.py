@@ -6,7 +6,7 @@ import os
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from kvpoll.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.fuzzing.limits import Conflict
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.fuzzing.virtual.kernel import Kernel
 from kvpoll.fuzzing.vllm import leaks
 from kvpoll.fuzzing.vllm.command import serve_command
 from kvpoll.fuzzing.vllm.connectors import COMBINABLE, Connectors
@@ -64,7 +65,7 @@ IMPLIED: Final = {
     "--decode-context-parallel-size": "mla",
     "-dcp": "mla",
 }
-SCHEDULER: Final = (
+SCHEDULER_MODULES: Final = (
     "sched",
     "kv_cache_manager",
     "kv_cache_coordinator",
@@ -74,18 +75,28 @@ SCHEDULER: Final = (
 """The modules of ``vllm.v1.core`` that guide a search."""
 
 
+FEATURES_THAT_IMPORT: Final = frozenset({"mamba", "speculation", "prefix_cache"})
+"""The options for which vLLM imports more modules. A warm-up case has them, so forks need not."""
+
+
+class CoreId(NamedTuple):
+    """Identifies an engine core: each DP rank has its own. engine: its number on that side."""
+
+    side: str
+    engine: int = 0
+    dp_rank: int = 0
+
+
 def vllm_over(
     config: Config, decode: Config | None = None, declared: Sequence[type[Connector]] = ()
 ) -> type[EngineCluster]:
-    """The driver for a ``--kv-transfer-config``. decode: that side's, if it differs. Raises
-    BadInput.
+    """Return the driver for a ``--kv-transfer-config``. Raises BadInput.
+
+    decode: that side's configuration, if it differs.
     """
-    paths = paths_in(config, decode, [each.paths for each in declared])
-    return type(
-        "Driver",
-        (VllmCluster,),
-        {"connectors": Connectors(config, decode, declared), "paths": paths},
-    )
+    paths = paths_in(config, decode, [declaration.paths for declaration in declared])
+    attributes = {"connectors": Connectors(config, decode, declared), "paths": paths}
+    return type("Driver", (VllmCluster,), attributes)
 
 
 class VllmCluster(EngineCluster):
@@ -94,83 +105,92 @@ class VllmCluster(EngineCluster):
     connectors: ClassVar[Connectors]
     invariants = (*EngineCluster.invariants, "L2", "L6")
     targets = SIDES
-    # no engine starts with a peer
+    # No engine contacts a peer while it starts, so a late start would test nothing.
     faults = tuple(kind for kind in (*EngineCluster.faults, THREAD_HOLD) if kind != "late_start")
-    has_rooms, has_limits, implied = False, True, IMPLIED
+    has_rooms = False
+    has_limits = True
+    implied = IMPLIED
     combinable = COMBINABLE
     lookup_s = 20.0
 
-    def __init__(self, case: Case, processes: Any) -> None:
+    def __init__(self, case: Case, processes: Kernel) -> None:
         super().__init__(case, processes)
-        # By side, number and DP rank.
-        self._engines: dict[tuple[str, int, int], Engine] = {}
-        self._restarts = Counter[tuple[str, int]]()
-        self._proxy = Legs(self.connectors.proxy(), self._site)
-        self._wake_t = 0.0
-        self._queues = Queues(self, self._proxy.discarded)
+        self._engines: dict[CoreId, Engine] = {}
+        self._restarts = Counter[tuple[str, int]]()  # By side and number of the engine.
+        self._legs = Legs(self.connectors.proxy(), self._site)
+        self._next_wake_t = 0.0
+        self._queues = Queues(self, self._legs.discarded)
 
     @classmethod
     def prepare(cls) -> None:
+        # vLLM reads some of these while it is imported.
         os.environ.update(ENVIRONMENT, VLLM_CACHE_ROOT=tempfile.mkdtemp())
         os.environ.setdefault("VLLM_LOGGING_LEVEL", "WARNING")
         import vllm
         from vllm.distributed.kv_transfer.kv_connector.v1.base import SupportsHMA
+
+        cls._load_connectors()
+        cls.title = f"vLLM {vllm.__version__}, {cls.connectors.title}"
+        classes = cls.connectors.classes.values()
+        has_groups = all(issubclass(connector, SupportsHMA) for connector in classes)
+        cls.options = cls.connectors.options(has_groups)
+        cls._declare_transfers(cls.connectors)
+        cls._declare_caches(cls.connectors)
+
+        plain_case = replace(plain(cls), steps=(Request(tokens=40),), given=Given())
+        offered = {choice for group in cls.options for choice in group}
+        importing = Setup(10, 10, 4, options=tuple(sorted(FEATURES_THAT_IMPORT & offered)))
+        cls.warm_up = (plain_case, replace(plain_case, setup=importing))
+
+    @classmethod
+    def _load_connectors(cls) -> None:
+        """Import the connectors, and give each virtual process its own copy of their globals."""
         from vllm.plugins import load_general_plugins
 
+        # ``engine`` and ``partner`` are imported here so that all forks share them.
         from kvpoll.fuzzing.vllm import configs, engine, partner, platform  # noqa: F401
 
         platform.install()
         load_general_plugins()
         connectors = cls.connectors
         connectors.load(configs.connector_class)
-        for each in connectors.classes.values():
-            platform.adopt(each)
+        for connector_class in connectors.classes.values():
+            platform.adopt(connector_class)
         connectors.adopt_packages()
-        for declared in (each for each in connectors.all if each.needs_cuda):
-            own = connectors.classes[declared.given[NAME]].__module__.partition(".")[0]
-            platform.show_cuda((own, *declared.private_packages))
-        cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
-        cls.options = connectors.options(
-            all(issubclass(each, SupportsHMA) for each in connectors.classes.values())
-        )
-        cls._declare(connectors)
-        first = replace(plain(cls), steps=(Request(tokens=40),), given=Given())
-        importing = {"mamba", "speculation", "prefix_cache"} & {
-            each for group in cls.options for each in group
-        }
-        cls.warm_up = first, replace(first, setup=Setup(10, 10, 4, tuple(sorted(importing))))
+        for declared in connectors.all:
+            if declared.needs_cuda:
+                package = connectors.classes[declared.given[NAME]].__module__.partition(".")[0]
+                platform.show_cuda((package, *declared.private_packages))
 
     @classmethod
-    def _declare(cls, connectors: Connectors) -> None:
-        """Tell the generator what the declarations allow."""
-        caches, is_concurrent = connectors.caches, connectors.proxy.is_concurrent
-        cls.is_prefill_first, cls.pipelines = (
-            not is_concurrent,
-            all(each.pipelines for each in connectors.all),
-        )
+    def _declare_transfers(cls, connectors: Connectors) -> None:
+        """Set the attributes from which the generator learns what the declarations allow."""
+        cls.is_prefill_first = not connectors.proxy.is_concurrent
+        cls.pipelines = all(declared.pipelines for declared in connectors.all)
         cls.routes = ("decode_lost", "decode_rejects", "local")
-        if is_concurrent:
+        if connectors.proxy.is_concurrent:
             cls.routes += ("prefill_lost", "prefill_rejects")
-        cls.fields = merged(FIELDS, *(each.fields for each in connectors.all))
-        cls.is_cache, cls.is_cache_shared = (
-            caches == connectors.all,
-            any(each.is_shared for each in caches),
-        )
-        failures = ("transfer_fail", "transfer_partial") * any(each.can_fail for each in caches)
-        cls.cache_faults = ("transfer_slow", *failures) * bool(caches)
+        cls.fields = merged(FIELDS, *(declared.fields for declared in connectors.all))
+
+    @classmethod
+    def _declare_caches(cls, connectors: Connectors) -> None:
+        caches = connectors.caches
+        cls.is_cache = connectors.has_only_caches
+        cls.is_cache_shared = any(cache.is_shared for cache in caches)
+        cls.cache_faults = ("transfer_slow",) if caches else ()
+        if any(cache.can_fail for cache in caches):
+            cls.cache_faults += ("transfer_fail", "transfer_partial")
         if any(cache.can_fail and cache.libraries for cache in caches):
             cls.cache_faults += CALL_FAULTS
-        if cls.is_cache:  # the engines do not know each other, so no failure has to reach the other
-            cls.invariants = tuple(each for each in cls.invariants if each != "L2")
+        if cls.is_cache:
+            # The engines do not know each other, so no failure has to reach the other (L2).
+            cls.invariants = tuple(code for code in cls.invariants if code != "L2")
 
     @classmethod
     def traced_files(cls) -> Scope:
-        packages = [name for each in cls.connectors.all for name in each.private_packages]
-        return scope_of(
-            cls.connectors.classes.values(),
-            packages,
-            (f"vllm.v1.core.{each}" for each in SCHEDULER),
-        )
+        packages = [name for declared in cls.connectors.all for name in declared.private_packages]
+        scheduler = [f"vllm.v1.core.{name}" for name in SCHEDULER_MODULES]
+        return scope_of(cls.connectors.classes.values(), packages, scheduler)
 
     @classmethod
     def check(cls, given: Given) -> None:
@@ -201,110 +221,115 @@ class VllmCluster(EngineCluster):
         is_described = architecture.agrees(cls.given, setup.options, cls.options)
         return is_described and cls.connectors.accepts(topology, setup.options)
 
-    def start(self, node: Node) -> Callable[[], Any] | None:
+    def start(self, node: Node) -> Callable[[], None] | None:
+        core_id = CoreId(node.side, node.engine, node.dp)
+        site = self._site(*core_id)
+        os.environ.update(self.connectors.environment(site))
+        if core_id not in self._engines:
+            self._engines[core_id] = self._new_engine(core_id, site)
+        return self._engines[core_id].start(node)
+
+    def _new_engine(self, core_id: CoreId, site: Site) -> Engine:
         from kvpoll.fuzzing.vllm.configs import arguments
         from kvpoll.fuzzing.vllm.engine import Engine
 
-        case, key = self.case, (node.side, node.engine, node.dp)
-        os.environ.update(self.connectors.environment(site := self._site(*key)))
-        if key not in self._engines:
-            nodes = case.topology.ranks(node.side, dp=node.dp, engine=node.engine)
-            transfer, lags = (
-                self.connectors.complete(site, case.topology.alone),
-                self.connectors.may_lag,
-            )
-            shown = {
-                key: value
-                for key, value in transfer.items()
-                if key != "engine_id" or not case.topology.alone
-            }
-            command = serve_command(arguments(case, site), shown, self.connectors.variables(site))
-            self.evidence.commands.setdefault(node.side, command)
-            self._engines[key] = Engine(self, nodes, site, transfer, self._proxy, lags)
-        return self._engines[key].start(node)
+        topology = self.case.topology
+        nodes = topology.ranks(core_id.side, dp=core_id.dp_rank, engine=core_id.engine)
+        transfer = self.connectors.complete(site, topology.alone)
+        shown = dict(transfer)
+        if topology.alone:
+            del shown["engine_id"]  # No peer needs it.
+        command = serve_command(arguments(self.case, site), shown, self.connectors.variables(site))
+        self.evidence.commands.setdefault(core_id.side, command)
+        return Engine(self, nodes, site, transfer, self._legs, self.connectors.may_lag)
 
     def _site(self, side: str, engine: int, dp_rank: int = 0) -> Site:
-        return self.connectors.site(
-            self.case, side, engine, dp_rank, self._restarts[side, engine], self.folder
-        )
+        restarts = self._restarts[side, engine]
+        return self.connectors.site(self.case, side, engine, dp_rank, restarts, self.folder)
 
     def leg_timeout_s(self, side: str) -> float:
         return self.connectors.leg_timeout_s(self._site(side, 0))
 
     def submit(self, side: str, job: Job) -> None:
-        self._engines[side, job.engine(side), job.dp(side)].submit(
-            job, self._proxy.params(side, job)
-        )
+        self._engines[_core_of(side, job)].submit(job, self._legs.params(side, job))
 
     def abort(self, side: str, job: Job) -> None:
-        if engine := self._engines.get((side, job.engine(side), job.dp(side))):
+        if engine := self._engines.get(_core_of(side, job)):
             engine.abort(job)
 
     def command(self, side: str, kind: str, begins: bool) -> None:
-        """As ``/reset_prefix_cache``, and for "retract" also ``/pause?mode=keep``
-        and ``/resume``.
-        """
-        for engine in self._dp_ranks(side):
+        """Act as ``/reset_prefix_cache``; "retract" adds ``/pause?mode=keep`` and ``/resume``."""
+        retracts = kind == "retract"
+        for engine in self._first_engine(side):
             if begins:
-                engine.call("reset_prefix_cache", kind == "retract")
-            if kind == "retract" and begins:
-                engine.call("pause_scheduler", "keep", False)
-            elif kind == "retract":
+                engine.call("reset_prefix_cache", retracts)
+                if retracts:
+                    engine.call("pause_scheduler", "keep", False)
+            elif retracts:
                 engine.call("resume_scheduler")
 
-    def _dp_ranks(self, side: str) -> list[Engine]:
-        """Return the cores of a side's first engine."""
-        return [engine for key, engine in self._engines.items() if key[:2] == (side, 0)]
-
     def reset(self, side: str, preempts: bool) -> None:
-        """As ``/reset_prefix_cache?reset_external=true``."""
-        for engine in self._dp_ranks(side):
+        """Act as ``/reset_prefix_cache?reset_external=true``."""
+        for engine in self._first_engine(side):
             engine.call("reset_prefix_cache", preempts, True)
 
+    def _first_engine(self, side: str) -> list[Engine]:
+        """Return all DP ranks of a side's first engine."""
+        return [
+            engine
+            for core_id, engine in self._engines.items()
+            if core_id.side == side and core_id.engine == 0
+        ]
+
     def promises(self) -> list[Promise]:
-        found: list[Promise] = []
+        promises: list[Promise] = []
         for side in SIDES:
-            engine = self._engines.get((side, 0, 0))
+            engine = self._engines.get(CoreId(side))
             # With DP, the next request goes to another rank, which has a cache of its own.
             if engine and engine.core and self.case.topology.engine(side).dp == 1:
-                found += promises_of(
-                    self, self.connectors, side, self._site(side, 0), engine.core.scheduler
-                )
-        return found
+                site = self._site(side, 0)
+                promises += promises_of(self, self.connectors, side, site, engine.scheduler)
+        return promises
 
     def forget(self, side: str) -> None:
         super().forget(side)
         for dp_rank in range(self.case.topology.engine(side).dp):
-            self._engines.pop((side, 0, dp_rank), None)
+            self._engines.pop(CoreId(side, dp_rank=dp_rank), None)
         self._restarts[side, 0] += 1
 
     def turn(self) -> None:
         super().turn()
-        self.is_only_polling = (
-            self.kernel.clock.now > self.events[-1].t + self.case.timeout_s + 2 * OVERDUE_S
-        )
+        timers_end_t = self.events[-1].t + self.case.timeout_s + 2 * OVERDUE_S
+        self.is_only_polling = self.kernel.clock.now > timers_end_t
         if not self.kernel.is_busy:
-            self._queues.look(self._engines.values())
+            self._queues.check(self._engines.values())
 
     def holds_anything(self) -> bool:
-        """A connector can clear its tables only in a step, so idle engines take one now
-        and then.
-        """
-        if (holds := super().holds_anything()) and self.kernel.clock.now >= self._wake_t:
-            self._wake_t = self.kernel.clock.now + self.case.timeout_s + OVERDUE_S
+        """A connector can clear its tables only in a step, so this also wakes idle engines."""
+        if not super().holds_anything():
+            return False
+        now = self.kernel.clock.now
+        if now >= self._next_wake_t:
+            self._next_wake_t = now + self.case.timeout_s + OVERDUE_S
             for engine in self._engines.values():
                 if engine.core and not engine.core.has_work():
                     engine.wake()
-        return holds
+        return True
 
     def held(self) -> dict[str, dict[str, int]]:
-        """A request that a scheduler still has explains the entries in the connectors' tables."""
-        engines = [each for each in self._engines.values() if each.core]
-        found = {each.nodes[0].name: leaks.of_scheduler(each.core.scheduler) for each in engines}
-        for engine in () if any(found.values()) else engines:
+        started = [engine for engine in self._engines.values() if engine.core]
+        held = {engine.name: leaks.of_scheduler(engine.scheduler) for engine in started}
+        if any(held.values()):
+            # A request that a scheduler still has explains the entries in the connectors' tables.
+            return held
+        for engine in started:
             for worker in engine.workers.all:
-                found[worker.node.name] = leaks.tables(leaks.parts(worker.connector))
-            parts = leaks.parts(engine.core.scheduler.connector)
-            found[engine.nodes[0].name].update(leaks.tables(parts))
-            found[engine.nodes[0].name].update(leaks.of_host_pools(parts))
-        return found
+                held[worker.node.name] = leaks.tables(leaks.parts(worker.connector))
+            scheduler_parts = leaks.parts(engine.scheduler.connector)
+            held[engine.name].update(leaks.tables(scheduler_parts))
+            held[engine.name].update(leaks.of_host_pools(scheduler_parts))
+        return held
+
+
+def _core_of(side: str, job: Job) -> CoreId:
+    return CoreId(side, job.engine(side), job.dp(side))

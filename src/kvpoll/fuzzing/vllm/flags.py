@@ -13,15 +13,14 @@ from kvpoll.fuzzing.given import parse_flags
 
 
 @functools.cache
-def _parser() -> Any:
+def _parser() -> FlexibleArgumentParser:
     return EngineArgs.add_cli_args(FlexibleArgumentParser())
 
 
 @functools.cache
 def parse(words: tuple[str, ...]) -> dict[str, Any]:
-    """The ``EngineArgs`` that these words set. Raises BadInput."""
-    return (
-        parse_flags(_parser(), words, functools.partial(limits.why_unsupported, limits.VLLM))
-        if words
-        else {}
-    )
+    """Return the fields of ``EngineArgs`` that these words set. Raises BadInput."""
+    if not words:
+        return {}  # Building the parser is slow.
+    why_refused = functools.partial(limits.why_unsupported, limits.VLLM)
+    return parse_flags(_parser(), words, why_refused)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import pickle
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
 
 import torch
+from torch import Tensor
 from vllm.distributed import parallel_state
 
 from kvpoll.fuzzing.checks import gaps
@@ -20,71 +22,90 @@ MISSING: Final = (
 """The functions of ``torch.distributed`` that have no stand-in."""
 
 
+REDUCTIONS: Final = {"MIN": "amin", "MAX": "amax", "SUM": "sum", "PRODUCT": "prod"}
+"""The method of a tensor for each ``ReduceOp``."""
+
+ValueT = TypeVar("ValueT")
+
+
 class Answers:
-    """One value from each of ``count`` ranks."""
+    """One value from each of ``count`` ranks. The values are pickled, as between processes."""
 
     def __init__(self, count: int) -> None:
-        self._count, self._values, self._complete = count, dict[int, bytes](), Signal()
+        self._count = count
+        self._values: dict[int, bytes] = {}
+        self._completed = Signal()
 
-    def give(self, rank: int, value: Any) -> None:
+    def give(self, rank: int, value: object) -> None:
         """Add a rank's value."""
         self._values[rank] = pickle.dumps(value)
-        if len(self._values) == self._count:
-            self._complete.notify()
+        if self._is_complete():
+            self._completed.notify()
 
     def take(self) -> list[Any]:
-        """Wait for all values."""
-        rest(lambda: len(self._values) == self._count, self._complete)
+        """Wait for all values, and return them in the order of the ranks."""
+        rest(self._is_complete, self._completed)
         return [pickle.loads(self._values[rank]) for rank in range(self._count)]
+
+    def _is_complete(self) -> bool:
+        return len(self._values) == self._count
 
 
 class Group(gaps.StandIn):
-    """One rank's ``GroupCoordinator``, and its process groups. rounds: shared by all ranks of the
-    group.
+    """One rank's ``GroupCoordinator``, which also serves as its process groups.
+
+    rounds: the group's collectives by their number. All of its ranks share this dictionary.
     """
 
     real = parallel_state.GroupCoordinator
 
     def __init__(self, ranks: list[int], rank: int, rounds: dict[int, Answers]) -> None:
-        self.ranks, self.world_size, self.rank_in_group = ranks, len(ranks), ranks.index(rank)
-        self.rank = self.local_rank = rank
-        self.first_rank, self.last_rank = ranks[0], ranks[-1]
-        self.is_first_rank, self.is_last_rank = rank == ranks[0], rank == ranks[-1]
-        self.prev_rank, self.next_rank = (
-            ranks[(self.rank_in_group + by) % len(ranks)] for by in (-1, 1)
-        )
-        self._rounds, self._numbers = rounds, itertools.count()
-        self.cpu_group = self.device_group = self
+        self.ranks = ranks
+        self.world_size = len(ranks)
+        self.rank = rank
+        self.local_rank = rank
+        self.rank_in_group = ranks.index(rank)
+        self.first_rank = ranks[0]
+        self.last_rank = ranks[-1]
+        self.is_first_rank = rank == self.first_rank
+        self.is_last_rank = rank == self.last_rank
+        self.prev_rank = ranks[(self.rank_in_group - 1) % len(ranks)]
+        self.next_rank = ranks[(self.rank_in_group + 1) % len(ranks)]
+        self.cpu_group = self
+        self.device_group = self
         self.device = torch.device("cpu")
+        self._rounds = rounds
+        self._round_numbers = itertools.count()
 
-    def all_gather_object(self, obj: Any) -> list[Any]:
-        answers = self._rounds.setdefault(next(self._numbers), Answers(self.world_size))
+    def all_gather_object(self, obj: ValueT) -> list[ValueT]:
+        answers = self._rounds.setdefault(next(self._round_numbers), Answers(self.world_size))
         answers.give(self.rank_in_group, obj)
         return answers.take()
 
-    def broadcast_object(self, obj: Any = None, src: int = 0) -> Any:
+    def broadcast_object(self, obj: object = None, src: int = 0) -> object:
         return self.all_gather_object(obj)[src]
 
     def broadcast_object_list(
-        self, obj_list: list[Any], src: int = 0, group: Any = None
-    ) -> list[Any]:
-        obj_list[:] = self.broadcast_object(obj_list, src)
+        self, obj_list: list[object], src: int = 0, group: Group | None = None
+    ) -> list[object]:
+        obj_list[:] = self.all_gather_object(obj_list)[src]
         return obj_list
 
-    def broadcast(self, input_: Any, src: int = 0) -> Any:
-        return input_.copy_(self._tensors(input_)[src])
+    def broadcast(self, input_: Tensor, src: int = 0) -> Tensor:
+        return input_.copy_(self._gather_tensors(input_)[src])
 
-    def all_gather(self, input_: Any, dim: int = -1) -> Any:
-        return torch.cat(self._tensors(input_), dim)
+    def all_gather(self, input_: Tensor, dim: int = -1) -> Tensor:
+        return torch.cat(self._gather_tensors(input_), dim)
 
-    def all_reduce(self, input_: Any) -> Any:
-        return sum(self._tensors(input_))
+    def all_reduce(self, input_: Tensor) -> Tensor | int:
+        return sum(self._gather_tensors(input_))
 
     def barrier(self) -> None:
         self.all_gather_object(None)
 
-    def _tensors(self, own: Any) -> list[Any]:
-        return self.all_gather_object(own.clone())  # a view would be pickled with its whole storage
+    def _gather_tensors(self, tensor: Tensor) -> list[Tensor]:
+        # A view would be pickled with its whole storage.
+        return self.all_gather_object(tensor.clone())
 
 
 def _or_world(group: Group | None) -> Group:
@@ -92,41 +113,52 @@ def _or_world(group: Group | None) -> Group:
 
 
 def all_reduce(
-    tensor: Any, op: Any = torch.distributed.ReduceOp.SUM, group: Group | None = None
+    tensor: Tensor,
+    op: torch.distributed.ReduceOp.RedOpType = torch.distributed.ReduceOp.SUM,
+    group: Group | None = None,
 ) -> None:
-    """As in ``torch.distributed``."""
-    values = torch.tensor(_or_world(group).all_gather_object(tensor.tolist()))
-    tensor.copy_(
-        getattr(values, {"MIN": "amin", "MAX": "amax", "SUM": "sum", "PRODUCT": "prod"}[op.name])(0)
-    )
+    """Replace a tensor by its reduction over the ranks."""
+    by_rank = torch.tensor(_or_world(group).all_gather_object(tensor.tolist()))
+    reduce = getattr(by_rank, REDUCTIONS[op.name])
+    tensor.copy_(reduce(0))
 
 
-def all_gather_object(object_list: list[Any], obj: Any, group: Group | None = None) -> None:
-    """As in ``torch.distributed``."""
+def all_gather_object(object_list: list[object], obj: object, group: Group | None = None) -> None:
+    """Fill a list with the object of each rank."""
     object_list[:] = _or_world(group).all_gather_object(obj)
 
 
-def broadcast(tensor: Any, src: int = 0, group: Group | None = None) -> None:
-    """As in ``torch.distributed``, where src is a rank of the world."""
-    _or_world(group).broadcast(tensor, _or_world(group).ranks.index(src))
+def broadcast(tensor: Tensor, src: int = 0, group: Group | None = None) -> None:
+    """Replace a tensor by that of ``src``, which is a rank of the world and not of the group."""
+    group = _or_world(group)
+    group.broadcast(tensor, group.ranks.index(src))
 
 
-def broadcast_object_list(object_list: list[Any], src: int = 0, group: Group | None = None) -> None:
-    """As in ``torch.distributed``."""
-    _or_world(group).broadcast_object_list(object_list, _or_world(group).ranks.index(src))
+def broadcast_object_list(
+    object_list: list[object], src: int = 0, group: Group | None = None
+) -> None:
+    """Replace a list's items by those of ``src``, which is a rank of the world."""
+    group = _or_world(group)
+    group.broadcast_object_list(object_list, group.ranks.index(src))
 
 
 def barrier(group: Group | None = None) -> None:
-    """As in ``torch.distributed``."""
+    """Wait for all ranks."""
     _or_world(group).barrier()
 
 
-COLLECTIVES: Final = (all_reduce, all_gather_object, broadcast, broadcast_object_list, barrier)
+COLLECTIVES: Final[dict[str, Callable[..., None]]] = {
+    "all_reduce": all_reduce,
+    "all_gather_object": all_gather_object,
+    "broadcast": broadcast,
+    "broadcast_object_list": broadcast_object_list,
+    "barrier": barrier,
+}
+"""The stand-ins, by their names in ``torch.distributed``."""
 
 
 def install() -> None:
     """Replace the collectives of ``torch.distributed``."""
-    vars(torch.distributed).update({each.__name__: each for each in COLLECTIVES})
-    vars(torch.distributed).update(
-        {name: gaps.missing(f"torch.distributed.{name}") for name in MISSING}
-    )
+    vars(torch.distributed).update(COLLECTIVES)
+    for name in MISSING:
+        setattr(torch.distributed, name, gaps.missing(f"torch.distributed.{name}"))

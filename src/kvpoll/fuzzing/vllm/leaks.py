@@ -4,58 +4,79 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterable
-from typing import Any, Final
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.fuzzing.checks.tables import is_request_id, requests_in
+
+if TYPE_CHECKING:
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.sched.scheduler import Scheduler
 
 WORKER_MODULE: Final = "kvpoll.fuzzing.vllm.worker"
 """A connector may refer to the fuzzer's worker, which is in the package of the saving partner."""
 
 
 @functools.cache
-def parts(connector: Any) -> list[Any]:
+def parts(connector: KVConnectorBase_V1) -> list[object]:
     """Return the ``present_parts`` of a connector that has served requests, and so has them all."""
     return present_parts(connector)
 
 
-def present_parts(connector: Any) -> list[Any]:
+def present_parts(connector: KVConnectorBase_V1) -> list[object]:
     """Return a connector, and the objects from the same packages that it refers to."""
-    found, packages = [connector], set[str]()
-    for owner in found:
-        if hasattr(type(owner), "build_connector_meta"):
-            packages |= {each.__module__.rsplit(".", 1)[0] for each in type(owner).__mro__} - {
-                "builtins",
-                "abc",
-            }
+    found = [connector]
+    packages: set[str] = set()
+    for owner in found:  # The list grows meanwhile.
+        if _is_connector(owner):
+            packages |= _packages_of(type(owner))
         prefixes = tuple(packages)
-        for value in vars(owner).values():
-            for each in value if type(value) is list else (value,):
-                if type(each).__module__ == WORKER_MODULE:
-                    continue
-                is_own = type(each).__module__.startswith(prefixes) or hasattr(
-                    type(each), "build_connector_meta"
-                )
-                if is_own and hasattr(each, "__dict__") and id(each) not in map(id, found):
-                    found.append(each)
+        for value in _attribute_values(owner):
+            module = type(value).__module__
+            if module == WORKER_MODULE:
+                continue
+            is_part = module.startswith(prefixes) or _is_connector(value)
+            if is_part and hasattr(value, "__dict__") and id(value) not in map(id, found):
+                found.append(value)
     return found
 
 
-def tables(owners: Iterable[Any]) -> Counter[str]:
-    """How many ids of requests each attribute of these objects has, as keys or as items that do not
-    expire.
+def _is_connector(value: object) -> bool:
+    return hasattr(type(value), "build_connector_meta")
+
+
+def _packages_of(connector_class: type) -> set[str]:
+    packages = {base.__module__.rsplit(".", 1)[0] for base in connector_class.__mro__}
+    return packages - {"builtins", "abc"}
+
+
+def _attribute_values(owner: object) -> Iterator[object]:
+    """Yield an object's attributes, and instead of a list its items."""
+    for value in vars(owner).values():
+        if type(value) is list:
+            yield from value
+        else:
+            yield value
+
+
+def tables(owners: Iterable[object]) -> Counter[str]:
+    """Return how many request ids each attribute of these objects has.
+
+    A dictionary of floats is left out: it is taken to hold the times at which its entries expire.
     """
-    found = Counter[str]()
+    counts = Counter[str]()
     for owner in owners:
         for name, count in requests_in(owner, is_request_id).items():
             table = vars(owner)[name]
-            if not (isinstance(table, dict) and isinstance(next(iter(table.values())), float)):
-                found[f"{type(owner).__name__}.{name}"] += count
-    return found
+            expires = isinstance(table, dict) and isinstance(next(iter(table.values())), float)
+            if not expires:
+                counts[f"{type(owner).__name__}.{name}"] += count
+    return counts
 
 
-def of_scheduler(scheduler: Any) -> dict[str, int]:
-    """The blocks in use, or else the requests that it still knows."""
+def of_scheduler(scheduler: Scheduler) -> dict[str, int]:
+    """Return the blocks in use, or else the requests that the scheduler still has."""
     if blocks := _used_blocks(scheduler.kv_cache_manager.block_pool):
         return {"KV blocks": blocks}
     return {"requests": len(scheduler.requests)} if scheduler.requests else {}
@@ -68,12 +89,13 @@ def of_host_pools(owners: Iterable[object]) -> Counter[str]:
     """
     pinned = Counter[str]()
     for owner in owners:
-        simple = getattr(owner, "scheduler_manager", None)
-        if pool := getattr(simple, "cpu_block_pool", None):
+        # SimpleCPUOffloadConnector.
+        simple_manager = getattr(owner, "scheduler_manager", None)
+        if pool := getattr(simple_manager, "cpu_block_pool", None):
             pinned["host blocks"] += _used_blocks(pool)
+        # OffloadingConnector, with or without tiers. Older releases call a chunk a block.
         manager: Any = getattr(owner, "manager", None)
         tier = getattr(manager, "primary_tier", manager)
-        # Older releases call a chunk a block.
         for unit in ("chunks", "blocks"):
             evictable = getattr(tier, f"_num_evictable_cache_{unit}", None)
             if evictable is not None:
@@ -82,6 +104,6 @@ def of_host_pools(owners: Iterable[object]) -> Counter[str]:
     return pinned
 
 
-def _used_blocks(pool: Any) -> int:
-    """Return the blocks of a ``BlockPool`` that have an owner. The null block is never free."""
+def _used_blocks(pool: BlockPool) -> int:
+    """Return how many blocks have an owner. The null block is never free."""
     return int(len(pool.blocks) - 1 - pool.get_num_free_blocks())

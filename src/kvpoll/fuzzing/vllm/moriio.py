@@ -26,10 +26,11 @@ from kvpoll.fuzzing.vllm.declaration import (
 from kvpoll.fuzzing.vllm.transfer_connectors import at_most
 
 NOTIFY_PORT: Final = 20
-"""Above an engine's first port, which is that of the handshake."""
+HTTP_PORT: Final = 39
+"""Both are offsets from an engine's first port, which is that of the handshake."""
 
 TIMEOUTS: Final = {"transfer_timeout": 0.25, "defer_timeout": 0.5, "recv_abort_timeout": 1.0}
-"""In the proportions of their defaults, so that they expire in the same order."""
+"""Shares of a case's timeout, in the proportions of the defaults, so they expire in that order."""
 
 MSGPACK: Final = {
     "msgpack": {"dumps": msgspec.msgpack.encode, "loads": msgspec.msgpack.decode},
@@ -39,17 +40,13 @@ MSGPACK: Final = {
 
 
 class WriteProxy(Proxy):
-    """Sends both legs at once, with the addresses of both engines in the request id, as vLLM's
-    example proxy does.
-    """
+    """Sends both legs at once. As in vLLM's example proxy, the request id has both addresses."""
 
     is_concurrent = True
 
     def request_id(self, call: Call) -> str:
-        prefill, decode = (
-            f"host:{each.host},handshake:{each.port},notify:{each.port + NOTIFY_PORT}"
-            for each in (call.prefill, call.decode)
-        )
+        prefill = _address(call.prefill)
+        decode = _address(call.decode)
         hex_id = call.id.encode().hex()
         return f"___prefill_addr_{prefill}___decode_addr_{decode}_{hex_id:0>32}-{call.id}"
 
@@ -66,60 +63,68 @@ class ReadProxy(WriteProxy):
     is_concurrent = False
 
     def decode(self, call: Call, answer: Config | None) -> Config | None:
-        passed = ("remote_engine_id", "remote_block_ids", "transfer_id")
-        return answer and _params(call, call.prefill) | {key: answer[key] for key in passed}
+        if not answer:
+            return answer
+        passed_on = ("remote_engine_id", "remote_block_ids", "transfer_id")
+        return _params(call, call.prefill) | {key: answer[key] for key in passed_on}
+
+
+def _address(site: Site) -> str:
+    return f"host:{site.host},handshake:{site.port},notify:{site.port + NOTIFY_PORT}"
 
 
 def _params(call: Call, peer: Site) -> Config:
-    roles = {f"do_remote_{side}": side == peer.side for side in ("prefill", "decode")}
-    remote = {
+    return {
+        "do_remote_prefill": peer.side == "prefill",
+        "do_remote_decode": peer.side == "decode",
         "remote_engine_id": None,
         "remote_block_ids": None,
         "remote_dp_size": 1,
         "remote_tp_size": peer.tp,
+        "transfer_id": f"tx-{call.id}",
     }
-    return {**roles, **remote, "transfer_id": f"tx-{call.id}"}
 
 
-def _as_on_rocm(allocate: Callable[..., object], *arguments: object) -> object:
-    """There the KV cache consists of whole pages of memory, which the connector of vLLM 0.32 relies
-    on.
-    """
+def _allocate_as_on_rocm(allocate: Callable[..., object], *args: object) -> object:
+    """Allocate the KV cache in whole pages of memory, as the connector of vLLM 0.32 expects."""
     torch = import_module("torch")
 
     def zeros(size: int, dtype: object, device: object) -> object:
-        return torch.frombuffer(
-            mmap.mmap(-1, size + -size % mmap.PAGESIZE, mmap.MAP_PRIVATE), dtype=dtype
-        )
+        padding = -size % mmap.PAGESIZE
+        return torch.frombuffer(mmap.mmap(-1, size + padding, mmap.MAP_PRIVATE), dtype=dtype)
 
     with mock.patch.object(torch, "zeros", zeros):
-        return allocate(*arguments)
+        return allocate(*args)
 
 
 class MoRIIO(Connector):
     """MoRIIOConnector. Prefill writes, unless the configuration has ``read_mode``."""
 
     config = {NAME: "MoRIIOConnector"}
-    pipelines = decode_pipelines = lags = True
+    pipelines = True
+    decode_pipelines = True
+    lags = True
     libraries = {**mori.LIBRARIES, **({} if find_spec("msgpack") else MSGPACK)}
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
-        self._reads = str(self.extra.get("read_mode")).strip().lower() in ("true", "1")
-        self.proxy = ReadProxy if self._reads else WriteProxy
+        decode_reads = str(self.extra.get("read_mode")).strip().lower() in ("true", "1")
+        self.proxy = ReadProxy if decode_reads else WriteProxy
 
     def prepare(self) -> None:
-        """Prefill keeps unread blocks for an hour, which no setting changes."""
+        """Shorten the hour for which prefill keeps unread blocks. No setting changes it."""
         common = import_module("vllm.distributed.kv_transfer.kv_connector.v1.moriio.moriio_common")
         common.MoRIIOConstants.VLLM_MORI_READ_ABORT_REQUEST_TIMEOUT = Case().timeout_s
-        around(import_module("kvpoll.fuzzing.vllm.worker"), "allocate_kv_cache", _as_on_rocm)
+        around(
+            import_module("kvpoll.fuzzing.vllm.worker"), "allocate_kv_cache", _allocate_as_on_rocm
+        )
 
     def configure(self, config: Config, site: Site) -> None:
         """Without ``proxy_ip`` it starts no process that registers with the proxy."""
         ports = {
             "handshake_port": site.port,
             "notify_port": site.port + NOTIFY_PORT,
-            "http_port": site.port + 39,
+            "http_port": site.port + HTTP_PORT,
         }
         for key, share in TIMEOUTS.items():
             config[EXTRA] = at_most(config[EXTRA], share * site.timeout_s, key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Final
+from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from kvpoll.fuzzing.adapter_options import kvpoll_options, kvpoll_paths
@@ -24,59 +24,78 @@ from kvpoll.fuzzing.vllm.declaration import (
 BLOCKS: Final[dict[str, Config]] = {"kernel_blocks": {}, "blocks_first": {}}
 UNEQUAL_BLOCKS: Final[dict[str, Config]] = {"larger_decode_blocks": {}, "larger_prefill_blocks": {}}
 MOONCAKE_PORT: Final = 20
-"""That of its bootstrap server, above an engine's first."""
+KVPOLL_PORT: Final = 30
+"""The ports of their bootstrap servers, as offsets from an engine's first port."""
 
-OF_THE_SITE: Final = (
+SITE_KEYS: Final = (
     "advertise", "port", "metrics_port", "metrics_host", "ready_port", "trace",
     "bootstrap_server_address",
 )  # fmt: skip
-"""The keys that name the user's machines and files."""
+"""The keys that name the user's machines and files, and so are dropped."""
 
 
 def at_most(given: Config, limit_s: float, *keys: str) -> Config:
-    """Set timeouts, unless shorter ones are given. A longer one would look like a hang or
-    a leak.
+    """Return a configuration with these timeouts, unless it has shorter ones.
+
+    A longer one would look like a hang or a leak.
     """
-    found = {key: given.get(key, limit_s) for key in keys}
-    return given | {
-        key: min(each, limit_s) for key, each in found.items() if isinstance(each, int | float)
-    }
+    limited = dict(given)
+    for key in keys:
+        timeout_s = given.get(key, limit_s)
+        if isinstance(timeout_s, int | float):  # The connector may reject any other value.
+            limited[key] = min(timeout_s, limit_s)
+    return limited
 
 
 class _Transfer(Connector):
     """A built-in connector, whose own checks decide which deployments it runs in."""
 
     options: Options = {"shape": BLOCKS | UNEQUAL_BLOCKS, "mode": {"saving_partner": {}}}
-    pipelines = lags = True
-    decode_pipelines = data_parallel = context_parallel = True
+    pipelines = True
+    decode_pipelines = True
+    data_parallel = True
+    context_parallel = True
+    lags = True
 
     def configure(self, config: Config, site: Site) -> None:
-        extra = {key: value for key, value in config[EXTRA].items() if key not in OF_THE_SITE}
-        config[EXTRA] = at_most(extra, site.timeout_s, *extra.keys() & {"kv_lease_duration"})
+        extra = {key: value for key, value in config[EXTRA].items() if key not in SITE_KEYS}
+        if "kv_lease_duration" in extra:
+            extra = at_most(extra, site.timeout_s, "kv_lease_duration")
+        config[EXTRA] = extra
+
+
+class _Turn(NamedTuple):
+    """A served call whose KV decode keeps. params: tell prefill where that is."""
+
+    call: Call
+    tokens: list[int]
+    params: Config
+
+    def is_continued_by(self, call: Call) -> bool:
+        is_fresh = call.t < self.call.t + call.decode.timeout_s / 2
+        has_new_tokens = len(call.prompt) > len(self.tokens) + 1
+        is_prefix = call.prompt[: len(self.tokens)] == self.tokens
+        return is_fresh and call.salt == self.call.salt and has_new_tokens and is_prefix
 
 
 class ConversationProxy(Proxy):
-    """Tells prefill where decode keeps the previous turn of a conversation, for half of the
-    timeout.
-    """
+    """Tells prefill where decode keeps a conversation's previous turn, for half of the timeout."""
 
     def __init__(self) -> None:
-        self._turns: list[tuple[Call, list[int], Config]] = []
+        self._turns: list[_Turn] = []
 
     def prefill(self, call: Call) -> Config:
         params = super().prefill(call) or {}
-        for index, (earlier, text, kept) in enumerate(self._turns):
-            is_usable = call.t < earlier.t + call.decode.timeout_s / 2 and call.salt == earlier.salt
-            if is_usable and len(text) + 1 < len(call.prompt) and call.prompt[: len(text)] == text:
+        for index, turn in enumerate(self._turns):
+            if turn.is_continued_by(call):
                 del self._turns[index]
-                return params | kept
+                return params | turn.params
         return params
 
     def finished(self, call: Call, output: list[int], answer: Config | None) -> None:
         if answer and answer.get("remote_num_tokens"):
-            self._turns.append(
-                (call, (call.prompt + output)[: answer["remote_num_tokens"]], answer)
-            )
+            kept_tokens = (call.prompt + output)[: answer["remote_num_tokens"]]
+            self._turns.append(_Turn(call, kept_tokens, answer))
 
 
 class ConcurrentProxy(Proxy):
@@ -121,6 +140,8 @@ class MooncakeProxy(ConcurrentProxy):
 
 
 class _Nixl(_Transfer):
+    """What NIXL's two connectors have in common."""
+
     def __init__(self, given: Config) -> None:
         super().__init__(given)
         if given.get("kv_buffer_device", "cpu") == "cpu":
@@ -176,14 +197,13 @@ class Kvpoll(_Transfer):
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
-        self.options = {**self.options, "path": {each: {} for each in kvpoll_paths(self.extra)}}
+        self.options = {**self.options, "path": {path: {} for path in kvpoll_paths(self.extra)}}
 
     def prepare(self) -> None:
-        """Have the connector record its events, which it would skip because the caches are in host
-        memory.
-        """
+        """Make the connector treat the fuzzer's worker as a GPU's."""
         connector = import_module("kvpoll.engines.vllm.connector").KvpollConnector
-        # Unlike an assignment, this raises if the method has been renamed.
+        # It would record no events, because the caches are in host memory. Unlike an assignment,
+        # this patch raises if the method has been renamed.
         patch.object(connector, "_record_event", lambda _: current_stream().record_event()).start()
         # The stub's backend has the CPU's name, but indexes a cache by its axes as a GPU's does.
         vars(import_module("kvpoll.engines.vllm.block_sizes"))["PLAIN_BACKENDS"] += ("CPU_ATTN",)
@@ -193,23 +213,26 @@ class Kvpoll(_Transfer):
 
     def configure(self, config: Config, site: Site) -> None:
         super().configure(config, site)
-        if isinstance(numbers := config[EXTRA].get("numbers", {}), dict):
+        numbers = config[EXTRA].get("numbers", {})
+        if isinstance(numbers, dict):
             numbers = at_most(numbers, site.timeout_s, "bootstrap_timeout_s", "waiting_timeout_s")
             if numbers["bootstrap_timeout_s"] == site.timeout_s:
+                # Admission must still time out before the bootstrap does.
                 numbers = at_most(numbers, 0.95 * site.timeout_s, "admission_timeout_s")
-        port = site.port + 30
-        own = {
+        port = site.port + KVPOLL_PORT
+        of_site = {
             "numbers": numbers,
             "host": site.host,
             "name": f"decode{port}",
             "bootstrap": f"{site.host}:{port}",
         }
-        config[EXTRA] = kvpoll_options(site.options, config[EXTRA] | own)
+        config[EXTRA] = kvpoll_options(site.options, config[EXTRA] | of_site)
 
 
 def side_channels(site: Site) -> Mapping[str, str]:
-    """vLLM's variables for these connectors. Every engine gets them, because undeclared forks read
-    them too.
+    """Return vLLM's variables for the side channels of these connectors.
+
+    Every engine gets them, because an undeclared fork of a connector reads them too.
     """
     return {
         "VLLM_NIXL_SIDE_CHANNEL_PORT": str(site.port),

@@ -1,5 +1,6 @@
-"""A worker: calls the connector's hooks in the order of vLLM's GPU model runner, around a pass that
-writes tags.
+"""A worker, which calls the connector's hooks in the order of vLLM's GPU model runner.
+
+Its forward pass writes and checks tags.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import torch
 from vllm.config import set_current_vllm_config
@@ -31,18 +32,27 @@ from kvpoll.fuzzing.vllm import layers, leaks
 from kvpoll.fuzzing.vllm.layers import Span
 from kvpoll.fuzzing.vllm.platform import SPLITTING, Platform
 
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
+    from vllm.v1.outputs import KVConnectorOutput
+
+ResultT = TypeVar("ResultT")
+
+AVAILABLE_BYTES: Final = 1 << 24
+"""More than any pool needs. A case sets the number of blocks itself."""
+
 
 @functools.cache
-def _parameters(function: Any) -> Collection[str]:
+def _parameters(function: Callable[..., object]) -> Collection[str]:
     return inspect.signature(function).parameters
 
 
-def _call(function: Any, *arguments: Any, **offered: Any) -> Any:
+def _call_with(function: Callable[..., ResultT], *args: object, **offered: object) -> ResultT:
     """Call a function with those of the offered arguments that it has in this release."""
-    return function(
-        *arguments,
-        **{name: value for name, value in offered.items() if name in _parameters(function)},
-    )
+    known = {name: value for name, value in offered.items() if name in _parameters(function)}
+    return function(*args, **known)
 
 
 class _AttentionMetadata(gaps.StandIn):
@@ -64,11 +74,33 @@ class _PendingOutput:
         return self._output
 
 
-class Worker:
-    """The executor calls the public methods by name.
+class _Request(NamedTuple):
+    """What a worker knows of a request.
 
-    jobs: by request id. lags: a kernel runs only when the host waits for it, as a GPU runs behind
-    its host.
+    * tables: its blocks, by cache group.
+    * prefill_tokens: how many tokens it must compute before it samples.
+    """
+
+    tables: list[list[int]]
+    prefill_tokens: int
+
+
+class _Pass(NamedTuple):
+    """A pass that has been launched, and not collected yet.
+
+    add_transfer_results: in newer releases, this completes the output once the pass has ended.
+    """
+
+    output: _PendingOutput
+    add_transfer_results: Callable[[ModelRunnerOutput], None] | None
+    spans: list[Span]
+
+
+class Worker:
+    """One rank's model and connector. The executor calls the public methods by name.
+
+    * jobs: by request id.
+    * lags: a kernel runs only when the host waits for it, as a GPU runs behind its host.
     """
 
     def __init__(
@@ -80,14 +112,17 @@ class Worker:
         jobs: dict[str, Job],
         lags: bool,
     ) -> None:
-        self.node, self._options, self._memory = node, options, memory
-        self._holders, self._jobs, self._lags = holders, jobs, lags
-        # the blocks, and the length before sampling
-        self._requests: dict[str, tuple[list[list[int]], int]] = {}
-        # Each with what completes it, and what its pass computes.
-        self._outputs: deque[tuple[_PendingOutput, Any, list[Span]]] = deque()
-        self._failed: dict[str, int] = {}  # by request: the end of its pass after a failed load
-        self._sampled: dict[str, list[int]] = {}
+        self.node = node
+        self._options = options
+        self._memory = memory
+        self._holders = holders
+        self._jobs = jobs
+        self._lags = lags
+        self._requests: dict[str, _Request] = {}
+        self._passes: deque[_Pass] = deque()
+        # By request whose load has failed: the position at which its discarded pass ends.
+        self._discarded_until: dict[str, int] = {}
+        self._sampled: dict[str, list[int]] = {}  # By request of the latest step.
         # A connector may wrap this, to read the sampled tokens.
         self.model_runner = SimpleNamespace(sample_tokens=_PendingOutput)
 
@@ -99,22 +134,24 @@ class Worker:
     def compile_or_warm_up_model(self) -> None:
         """A connector may wrap this. The executor skips it, since the stub needs no warm-up."""
 
-    def load_model(self, config: Any) -> None:
-        self._config, parallel = config, config.parallel_config
+    def load_model(self, config: VllmConfig) -> None:
+        self._config = config
+        parallel = config.parallel_config
         parallel.rank = self.node.pp * parallel.tensor_parallel_size + self.node.tp
         with set_current_vllm_config(config), set_default_torch_dtype(config.model_config.dtype):
             self._layers = layers.build(config, self.node)
             Platform.update_block_size_for_backend(config)
 
-    def get_kv_cache_spec(self) -> dict[str, Any]:
+    def get_kv_cache_spec(self) -> dict[str, KVCacheSpec]:
         return {
-            name: each.module.get_kv_cache_spec(self._config) for name, each in self._layers.items()
+            name: layer.module.get_kv_cache_spec(self._config)
+            for name, layer in self._layers.items()
         }
 
-    def get_kv_cache_layer_configs(self) -> dict[str, Any]:
+    def get_kv_cache_layer_configs(self) -> dict[str, object]:
         return {
-            name: each.module.get_kv_cache_config(self._config)
-            for name, each in self._layers.items()
+            name: layer.module.get_kv_cache_config(self._config)
+            for name, layer in self._layers.items()
         }
 
     def get_supported_kv_cache_layouts(self) -> list[str]:
@@ -122,7 +159,7 @@ class Worker:
             return ["LBNHC"]
         return ["BLHNC"] if "blocks_first" in self._options else ["LBHNC", "LBNHC", "BLHNC"]
 
-    def set_kv_cache_layout(self, name: str, interleave: int | None = None, *_: Any) -> None:
+    def set_kv_cache_layout(self, name: str, interleave: int | None = None, *_: object) -> None:
         self._config.cache_config.kv_cache_layout = name
         if interleave is not None:
             self._config.parallel_config.cp_kv_cache_interleave_size = interleave
@@ -131,117 +168,141 @@ class Worker:
         self._config.cache_config.mamba_block_size = size
 
     def determine_available_memory(self) -> int:
-        return 1 << 24
+        return AVAILABLE_BYTES
 
-    def initialize_from_config(self, configs: list[Any]) -> None:
-        config, cache, own = (
-            self._config,
-            self._config.cache_config,
-            configs[self._config.parallel_config.rank],
-        )
-        self._blocks = cache.num_gpu_blocks = own.num_blocks
-        for name in (
-            {"hash_block_size", "cache_hit_alignment_tokens"}
-            & vars(own).keys()
-            & vars(cache).keys()
-        ):
-            setattr(cache, name, getattr(own, name))
-        sizes = [
-            getattr(each, "block_size", None) or each.kv_cache_spec.block_size
-            for each in own.kv_cache_groups
-        ]
-        groups = {
-            name: at for at, each in enumerate(own.kv_cache_groups) for name in each.layer_names
-        }
-        split = {
-            groups[name]
-            for name, each in self._layers.items()
-            if not isinstance(each, layers.StateLayer)
-        }
-        split = split if SPLITTING.intersection(self._options) else set()
-        kernel_sizes = [PAGE_TOKENS if at in split else size for at, size in enumerate(sizes)]
+    def initialize_from_config(self, configs: list[KVCacheConfig]) -> None:
+        config = self._config
+        kv_config = configs[config.parallel_config.rank]
+        self._blocks = kv_config.num_blocks
+        config.cache_config.num_gpu_blocks = kv_config.num_blocks
+        for name in ("hash_block_size", "cache_hit_alignment_tokens"):  # Not in every release.
+            if name in vars(kv_config) and name in vars(config.cache_config):
+                setattr(config.cache_config, name, getattr(kv_config, name))
         with set_current_vllm_config(config):
-            ensure_kv_transfer_initialized(config, own)
-            caches = allocate_kv_cache(
-                own, torch.device("cpu"), cache.get_resolved_kv_cache_layout(), kernel_sizes
+            ensure_kv_transfer_initialized(config, kv_config)
+            caches = self._allocate_caches(kv_config)
+            self.connector = get_kv_transfer_group()
+            self._hooks = _call_with(
+                ActiveKVConnector,
+                config,
+                kv_cache_config=kv_config,
+                kv_caches_dict=caches,
+                output_copy_stream=None,
             )
-            for name, layer in self._layers.items():
-                layer.bind(caches[name], groups[name], sizes[groups[name]], self._blocks)
-            more = {"kv_cache_config": own, "kv_caches_dict": caches, "output_copy_stream": None}
-            self.connector, self._hooks = (
-                get_kv_transfer_group(),
-                _call(ActiveKVConnector, config, **more),
-            )
-        # A connector may have changed the interleaving.
+        # This comes last, because a connector may have changed the interleaving.
         ranks = config.parallel_config.decode_context_parallel_size
         interleave = config.parallel_config.cp_kv_cache_interleave_size
         for layer in self._layers.values():
-            layer.shard = layers.Shard(
-                rank=self.node.tp % ranks, ranks=ranks, interleave=interleave
-            )
+            layer.shard = layers.Shard(self.node.tp % ranks, ranks, interleave)
         self._caches = list(caches.values())
-        hosted = [getattr(each, "host_xfer_buffers", {}) for each in leaks.parts(self.connector)]
-        self._watch(self._caches + [tensor for each in hosted for tensor in each.values()])
+        host_buffers: list[torch.Tensor] = []
+        for part in leaks.parts(self.connector):
+            host_buffers += getattr(part, "host_xfer_buffers", {}).values()
+        self._watch(self._caches + host_buffers)
 
-    def _watch(self, tensors: list[Any]) -> None:
-        """Layers may share their pages, or lie side by side in each block."""
-        buffers, end = [], 0
+    def _allocate_caches(self, kv_config: KVCacheConfig) -> dict[str, torch.Tensor]:
+        """Allocate the KV cache with vLLM's code, and give each layer its tensor."""
+        groups = kv_config.kv_cache_groups
+        block_sizes = [
+            getattr(group, "block_size", None) or group.kv_cache_spec.block_size for group in groups
+        ]
+        group_of = {name: index for index, group in enumerate(groups) for name in group.layer_names}
+        kernel_block_sizes = list(block_sizes)
+        if SPLITTING.intersection(self._options):
+            for name, layer in self._layers.items():
+                if not isinstance(layer, layers.StateLayer):
+                    kernel_block_sizes[group_of[name]] = PAGE_TOKENS
+        layout = self._config.cache_config.get_resolved_kv_cache_layout()
+        caches: dict[str, torch.Tensor] = allocate_kv_cache(
+            kv_config, torch.device("cpu"), layout, kernel_block_sizes
+        )
+        for name, layer in self._layers.items():
+            layer.bind(caches[name], group_of[name], block_sizes[group_of[name]], self._blocks)
+        return caches
+
+    def _watch(self, tensors: list[torch.Tensor]) -> None:
+        """Give ``Memory`` each buffer once. Layers may share pages, or lie side by side in them."""
+        buffers = []
+        covered_until = 0
         for tensor in sorted(tensors, key=torch.Tensor.data_ptr):
-            if tensor.data_ptr() >= end:
-                stride = tensor.stride(0) * tensor.element_size() * len(tensor) // self._blocks
-                buffers.append((tensor.data_ptr(), stride, self._blocks))
-                end = tensor.data_ptr() + stride * self._blocks
+            address = tensor.data_ptr()
+            if address >= covered_until:
+                block_bytes = tensor.stride(0) * tensor.element_size() * len(tensor) // self._blocks
+                buffers.append((address, block_bytes, self._blocks))
+                covered_until = address + block_bytes * self._blocks
         self._memory.watch("kv", self._holders, buffers)
 
     def notify_kv_cache_ready(self) -> None:
         self.connector.on_kv_cache_ready()
 
-    def get_kv_connector_handshake_metadata(self) -> Any:
-        found = self.connector.get_handshake_metadata()
-        return None if found is None else {(self.node.pp, self.node.tp): found}
+    def get_kv_connector_handshake_metadata(self) -> dict[tuple[int, int], object] | None:
+        metadata = self.connector.get_handshake_metadata()
+        return None if metadata is None else {(self.node.pp, self.node.tp): metadata}
 
     # -- steps
 
-    def execute_model(self, step: Any) -> Any:
-        """Returns the output of a step without a pass. ``collect`` returns that of the others."""
-        hooks, stream = self._hooks, current_stream()
+    def execute_model(self, step: SchedulerOutput) -> ModelRunnerOutput | None:
+        """Return the output of a step without a pass. ``collect`` returns that of the others."""
+        hooks = self._hooks
+        stream = current_stream()
         if hasattr(hooks, "handle_preemptions"):
             hooks.handle_preemptions(step)
-        spans = self._spans(step)
+        self._update_tables(step)
+        spans = self._sample(step)
         prepares_blocks = bool(step.new_block_ids_to_zero or step.kv_cache_block_copies)
         stream.launch(partial(self._prepare_blocks, step), lags=self._lags and prepares_blocks)
         if not spans:
             return hooks.no_forward(step)
-        ids, count = list(self._sampled), step.total_num_scheduled_tokens
-        batch = SimpleNamespace(idx_mapping=torch.arange(len(ids)), req_ids=ids, num_tokens=count)
-        attention = dict.fromkeys(self._layers, _AttentionMetadata(count))
-        with set_forward_context(attention, self._config, num_tokens=count):
-            _call(hooks.pre_forward, step, input_batch=batch)
-            for name, layer in self._layers.items():
-                self._run_layer(name, partial(layer.forward, spans, self._memory), attention[name])
-        getattr(hooks, "finish_forward", bool)()
-        places = {rid: at for at, rid in enumerate(ids)}
-        output = _call(
+
+        rids = list(self._sampled)
+        self._forward(step, rids, spans)
+        output = _call_with(
             ModelRunnerOutput,
-            ids,
-            req_id_to_index=places,
-            sampled_token_ids=[*self._sampled.values()],
+            rids,
+            req_id_to_index={rid: index for index, rid in enumerate(rids)},
+            sampled_token_ids=list(self._sampled.values()),
         )
-        done, take = stream.record_event(), getattr(hooks, "transfer_results_taker", lambda: None)()
+        done = stream.record_event()
+        add_transfer_results = None
+        if hasattr(hooks, "transfer_results_taker"):
+            add_transfer_results = hooks.transfer_results_taker()
         output.kv_connector_output = self._finish_step(step, spans)
         if self._config.speculative_config and getattr(hooks, "requires_step_completion", False):
-            done = stream.record_event()  # from 0.36 on, the output waits for the drafter
-        self._outputs.append((self.model_runner.sample_tokens(output, done), take, spans))
+            done = stream.record_event()  # From 0.36 on, the output waits for the drafter.
+        pending = self.model_runner.sample_tokens(output, done)
+        self._passes.append(_Pass(pending, add_transfer_results, spans))
         return None
 
-    def _finish_step(self, step: Any, spans: list[Span]) -> Any:
-        """Queue the drafter, if there is one, among the connector's last hooks. Returns the
-        connector's output.
-        """
+    def _forward(self, step: SchedulerOutput, rids: list[str], spans: list[Span]) -> None:
+        tokens = step.total_num_scheduled_tokens
+        indices = torch.arange(len(rids))
+        batch = SimpleNamespace(idx_mapping=indices, req_ids=rids, num_tokens=tokens)
+        attention = dict.fromkeys(self._layers, _AttentionMetadata(tokens))
+        with set_forward_context(attention, self._config, num_tokens=tokens):
+            _call_with(self._hooks.pre_forward, step, input_batch=batch)
+            for name in self._layers:
+                self._run_layer(name, spans, attention[name])
+        if hasattr(self._hooks, "finish_forward"):
+            self._hooks.finish_forward()
+
+    def _run_layer(self, name: str, spans: list[Span], attention: _AttentionMetadata) -> None:
+        layer = self._layers[name]
+        is_attention = not isinstance(layer, layers.StateLayer)
+        has_hooks = is_attention and self.connector.has_connector_metadata()
+        if has_hooks:
+            self.connector.wait_for_layer_load(name)
+        current_stream().launch(partial(layer.forward, spans, self._memory), lags=True)
+        if not self._lags:
+            current_stream().synchronize()
+        if has_hooks:
+            self.connector.save_kv_layer(name, layer.module.kv_cache, attention)
+
+    def _finish_step(self, step: SchedulerOutput, spans: list[Span]) -> KVConnectorOutput:
+        """Call the connector's last hooks, and queue the drafter among them if there is one."""
         hooks = self._hooks
         if not self._config.speculative_config:
             return hooks.post_forward(step.finished_req_ids)
-        if not hasattr(hooks, "finalize_step"):  # before 0.33
+        if not hasattr(hooks, "finalize_step"):  # Before 0.33.
             self._queue_drafter(spans)
             return hooks.post_forward(step.finished_req_ids)
         connector_output = hooks.post_forward(step.finished_req_ids, defer_finalize=True)
@@ -251,83 +312,78 @@ class Worker:
 
     def _queue_drafter(self, spans: list[Span]) -> None:
         for layer in self._layers.values():
-            current_stream().launch(
-                partial(layer.write_last_tokens, spans, self._memory), lags=self._lags
-            )
+            kernel = partial(layer.write_last_tokens, spans, self._memory)
+            current_stream().launch(kernel, lags=self._lags)
 
-    def _run_layer(self, name: str, forward: Callable[[], None], attention: Any) -> None:
-        layer = self._layers[name]
-        has_hooks = (
-            not isinstance(layer, layers.StateLayer) and self.connector.has_connector_metadata()
-        )
-        if has_hooks:
-            self.connector.wait_for_layer_load(name)
-        current_stream().launch(forward, lags=True)
-        if not self._lags:
-            current_stream().synchronize()
-        if has_hooks:
-            self.connector.save_kv_layer(name, layer.module.kv_cache, attention)
-
-    def collect(self) -> Any:
-        """The output of the oldest pass."""
-        pending, take, spans = self._outputs.popleft()
-        output = pending.get_output()
-        if take:
-            take(output)
-        self._check(output, spans)
+    def collect(self) -> ModelRunnerOutput:
+        """Wait for the oldest pass, and return its output."""
+        oldest = self._passes.popleft()
+        output = oldest.output.get_output()
+        if oldest.add_transfer_results:
+            oldest.add_transfer_results(output)
+        self._report_misreads(output, oldest.spans)
         return output
 
-    def _check(self, output: Any, spans: list[Span]) -> None:
-        """After a failed synchronous load, vLLM discards the pass, and the next one if it has
+    def _report_misreads(self, output: ModelRunnerOutput, spans: list[Span]) -> None:
+        """Report the wrong tags that a pass has read, unless vLLM discards its result.
+
+        After a failed synchronous load, vLLM discards the pass, and the next one if it has
         scheduled that ahead.
         """
-        invalid, failed = (
-            set(getattr(output.kv_connector_output, name, ()))
-            for name in ("invalid_block_ids", "failed_recving")
-        )
+        invalid_blocks = set(getattr(output.kv_connector_output, "invalid_block_ids", ()))
+        failed_requests = set(getattr(output.kv_connector_output, "failed_recving", ()))
         for rid, span in zip(output.req_ids, spans, strict=True):
-            if rid in failed or any(map(invalid.intersection, span.tables)):
-                self._failed[rid] = span.end
-            elif self._failed.pop(rid, None) != span.begin:
+            has_invalid_block = any(invalid_blocks.intersection(table) for table in span.tables)
+            if rid in failed_requests or has_invalid_block:
+                self._discarded_until[rid] = span.end
+                continue
+            follows_discarded_pass = self._discarded_until.pop(rid, None) == span.begin
+            if not follows_discarded_pass:
                 for misread in span.misreads:
-                    self._memory.check(span.job, *misread)
+                    self._memory.check(span.job, misread.what, misread.found, misread.expected)
 
-    def take_draft_token_ids(self) -> Any:
+    def take_draft_token_ids(self) -> DraftTokenIds:
         count = self._config.speculative_config.num_speculative_tokens
-        return DraftTokenIds(
-            list(self._sampled), [each[:1] * count for each in self._sampled.values()]
-        )
+        drafts = [tokens[:1] * count for tokens in self._sampled.values()]
+        return DraftTokenIds(list(self._sampled), drafts)
 
-    def _prepare_blocks(self, step: Any) -> None:
-        for layer in self._layers.values() if step.new_block_ids_to_zero else ():
-            layer.zero(step.new_block_ids_to_zero)
+    def _prepare_blocks(self, step: SchedulerOutput) -> None:
+        if step.new_block_ids_to_zero:
+            for layer in self._layers.values():
+                layer.zero(step.new_block_ids_to_zero)
         if step.kv_cache_block_copies:
             copy_kv_cache_blocks_inplace(self._caches, self._blocks, step.kv_cache_block_copies)
 
-    def _spans(self, step: Any) -> list[Span]:
-        """Update the block tables, and sample. With asynchronous scheduling all drafts are
-        accepted, otherwise none.
-        """
-        cached, spans = step.scheduled_cached_reqs, []
-        begins = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
+    def _update_tables(self, step: SchedulerOutput) -> None:
         for rid in (*step.finished_req_ids, *(step.preempted_req_ids or ())):
             self._requests.pop(rid, None)
         for new in step.scheduled_new_reqs:
-            self._requests[new.req_id] = (
-                [list(each) for each in new.block_ids],
-                len(new.prefill_token_ids),
-            )
-            begins[new.req_id] = new.num_computed_tokens
-        for rid, blocks in zip(cached.req_ids, cached.new_block_ids, strict=True):
-            for table, more in zip(self._requests[rid][0], blocks or (), strict=False):
-                table += more
+            tables = [list(blocks) for blocks in new.block_ids]
+            self._requests[new.req_id] = _Request(tables, len(new.prefill_token_ids))
+        cached = step.scheduled_cached_reqs
+        for rid, new_blocks in zip(cached.req_ids, cached.new_block_ids, strict=True):
+            for table, blocks in zip(self._requests[rid].tables, new_blocks or (), strict=False):
+                table.extend(blocks)
+
+    def _sample(self, step: SchedulerOutput) -> list[Span]:
+        """Choose each request's new tokens, and return the positions that the pass computes.
+
+        With asynchronous scheduling all drafts are accepted, and otherwise none.
+        """
+        cached = step.scheduled_cached_reqs
+        computed = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
+        computed |= {new.req_id: new.num_computed_tokens for new in step.scheduled_new_reqs}
         self._sampled = {}
-        for rid, count in step.num_scheduled_tokens.items():
-            job, (tables, length) = self._jobs[rid], self._requests[rid]
+        spans = []
+        for rid, scheduled in step.num_scheduled_tokens.items():
+            job = self._jobs[rid]
+            request = self._requests[rid]
             drafts = len(step.scheduled_spec_decode_tokens.get(rid, ()))
-            accepted = drafts * bool(self._config.scheduler_config.async_scheduling)
-            end = begins[rid] + count - drafts + accepted
-            spans.append(Span(job, tables, begin=begins[rid], end=end, accepted=accepted))
-            self._sampled[rid] = [tags.answer(job)] * (1 + accepted) * (spans[-1].end >= length)
-            self._memory.forward(job, begins[rid])
+            accepted = drafts if self._config.scheduler_config.async_scheduling else 0
+            begin = computed[rid]
+            end = begin + scheduled - drafts + accepted
+            spans.append(Span(job, request.tables, begin=begin, end=end, accepted=accepted))
+            new_tokens = 1 + accepted if end >= request.prefill_tokens else 0
+            self._sampled[rid] = [tags.answer(job)] * new_tokens
+            self._memory.forward(job, begin)
         return spans

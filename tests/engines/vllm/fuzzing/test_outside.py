@@ -153,7 +153,7 @@ def test_the_stand_ins_have_the_parameters_of_the_real_calls():
     ]
     for ours, theirs in [
         *pairs,
-        *((each, getattr(torch.distributed, each.__name__)) for each in groups.COLLECTIVES),
+        *((ours, getattr(torch.distributed, name)) for name, ours in groups.COLLECTIVES.items()),
     ]:
         names = list(inspect.signature(ours).parameters)
         assert names == list(inspect.signature(theirs).parameters)[: len(names)], ours
