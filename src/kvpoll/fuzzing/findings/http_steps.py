@@ -1,13 +1,11 @@
-"""The steps of a case as the HTTP calls and commands with which a maintainer repeats them on real
-servers.
-"""
+"""Writes the steps of a case as the HTTP calls and commands that repeat them on real servers."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
 from itertools import groupby
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvpoll.fuzzing.case import (
     KINDS,
@@ -22,13 +20,17 @@ from kvpoll.fuzzing.case import (
     describe,
     node_of,
 )
-from kvpoll.fuzzing.checks.evidence import Evidence, Sent
+from kvpoll.fuzzing.checks.evidence import Evidence, Missed, Sent
 from kvpoll.fuzzing.playing.player import GRACE_S
 
 
 class Api(NamedTuple):
-    """The routes of an engine. flush, preempt, resume, reset: the calls for an
-    operator's commands.
+    """The HTTP API of an engine.
+
+    * generate: the route for a request.
+    * prompt: the field for its token ids.
+    * flush, preempt, resume: the calls for an operator's commands, as Markdown.
+    * reset: the route that also resets a connector's cache.
     """
 
     generate: str
@@ -40,171 +42,192 @@ class Api(NamedTuple):
 
 
 VLLM: Final = Api(
-    "/v1/completions",
-    "prompt",
-    "`POST /reset_prefix_cache`",
-    "`POST /reset_prefix_cache?reset_running_requests=true` and `POST "
-    "/pause?mode=keep&clear_cache=false`",
-    "`POST /resume`",
-    "/reset_prefix_cache?reset_external=true",
+    generate="/v1/completions",
+    prompt="prompt",
+    flush="`POST /reset_prefix_cache`",
+    preempt=(
+        "`POST /reset_prefix_cache?reset_running_requests=true` and "
+        "`POST /pause?mode=keep&clear_cache=false`"
+    ),
+    resume="`POST /resume`",
+    reset="/reset_prefix_cache?reset_external=true",
 )
 SGLANG: Final = Api(
-    "/generate",
-    "input_ids",
-    "`POST /flush_cache`",
-    '`POST /pause_generation {"mode": "retract"}`',
-    "`POST /continue_generation {}`",
+    generate="/generate",
+    prompt="input_ids",
+    flush="`POST /flush_cache`",
+    preempt='`POST /pause_generation {"mode": "retract"}`',
+    resume="`POST /continue_generation {}`",
 )
 SAMPLING: Final = ("stop_token_ids",)
 """The generated fields that SGLang takes inside ``sampling_params``."""
 
-HOLDING, RESETTING = "drop", "meta l4proto tcp reject with tcp reset"
+GREEDY: Final = {"temperature": 0, "ignore_eos": True}
+
+HOLDING: Final = "drop"
+RESETTING: Final = "meta l4proto tcp reject with tcp reset"
 LINK_ACTIONS: Final = {"hold": HOLDING, "reset": RESETTING}
 LINK_RULES: Final = {
     name: LINK_ACTIONS[kind.fuzz["link"]] for name, kind in KINDS.items() if "link" in kind.fuzz
 }
-"""The nftables rules that come closest to a fault, if the library runs over TCP. They hit all
-traffic to the peer.
+"""The nftables rule that comes closest to each fault, if the library runs over TCP.
+
+Unlike the fault, a rule hits all traffic to the peer.
 """
 
 LINK_RESTORED: Final = "nft delete table ip fault"
 
 
 def link_command(rule: str) -> str:
-    """The command that applies one of ``LINK_RULES`` to the packets for the address PEER."""
+    """Return the command that applies one of ``LINK_RULES`` to the packets for the address PEER."""
     chain = "add chain ip fault out { type filter hook output priority 0; }"
     return f"nft 'add table ip fault; {chain}; add rule ip fault out ip daddr PEER {rule}'"
 
 
 def api_of(evidence: Evidence) -> Api | None:
-    """The API of the engine that has run, if that was vLLM or SGLang."""
-    words = next(iter(evidence.commands.values()), None)
-    return None if words is None else VLLM if "vllm" in words else SGLANG
+    """Return the API of the engine that has run, if that was vLLM or SGLang."""
+    if not evidence.commands:
+        return None
+    command = next(iter(evidence.commands.values()))
+    return VLLM if "vllm" in command else SGLANG
 
 
 def steps(
     case: Case, evidence: Evidence, probes: frozenset[int], repeated: frozenset[int]
 ) -> Iterator[str]:
-    """One line for each step, and for the probe requests with these rooms. repeated: those after a
-    failed probe.
+    """Yield a line for each step of a case, and for the probe requests that matter.
+
+    * probes: the rooms of those requests.
+    * repeated: those of the rooms that were sent after a failed probe.
     """
-    api, words = api_of(evidence), describe(case)[1:]
+    api = api_of(evidence)
     if api is None:
-        yield from (*words, "plain requests, as a health check")
+        yield from describe(case)[1:]
+        yield "plain requests, as a health check"
         return
-    sent, rooms = list(evidence.requests), list[int]()
-    for step, text in zip(case.steps, words, strict=True):
-        if isinstance(step, Request):
-            rooms.append(ROOM_BASE + step.room)
-            found = next((each for each in sent if each.room == rooms[-1]), None)
-            yield (
-                text
-                if found is None
-                else f"{text}: {_request(api, case, sent.pop(sent.index(found)))}"
-            )
+    script = _Script(api, case, evidence)
+    yield from script.case_steps()
+    if evidence.missed and probes.intersection(evidence.missed.rooms):
+        yield from script.cache_probes(evidence.missed)
+    elif probes:
+        yield from script.health_probes(probes, repeated)
+
+
+class _Script:
+    """Writes the lines for one case. The case's own steps must be written first."""
+
+    def __init__(self, api: Api, case: Case, evidence: Evidence) -> None:
+        self._api = api
+        self._case = case
+        self._evidence = evidence
+        self._unwritten = list(evidence.requests)  # After the case's steps, these are the probes.
+        self._rooms: list[int] = []  # Of the requests and retries so far, for ``Abort.back``.
+
+    def case_steps(self) -> Iterator[str]:
+        _, *descriptions = describe(self._case)
+        for step, description in zip(self._case.steps, descriptions, strict=True):
+            if isinstance(step, Request):
+                yield self._request_step(step, description)
+                continue
+            yield self._command(step) or description + _link_advice(step)
+            if isinstance(step, Retry) and step.back < len(self._rooms):
+                self._rooms.append(self._rooms[-1 - step.back])
+
+    def cache_probes(self, missed: Missed) -> Iterator[str]:
+        """Yield the requests that store a prompt, push it out of the pool, and should load it."""
+        *storing, loading = [sent for sent in self._unwritten if sent.room in missed.rooms]
+        store = self._post(storing[0], "prefill" if loading.is_local else "the proxy")
+        delay = f"{missed.wait_s:g} s after its answer"
+        if missed.evicting:
+            then = f"wait {delay}"
         else:
-            yield _command(api, case, step, rooms) or text + _on_a_link(step)
-            rooms += (
-                [rooms[-1 - step.back]]
-                if isinstance(step, Retry) and step.back < len(rooms)
-                else []
-            )
-    if (missed := evidence.missed) and probes.intersection(missed.rooms):
-        *storing, last = (each for each in sent if each.room in missed.rooms)
-        flush = f"{missed.wait_s:g} s after its answer {api.flush} to {_server(case, missed.side)}"
-        flush = f"wait {missed.wait_s:g} s after its answer" if missed.evicting else flush
-        stores = _request(api, case, storing[0], "prefill" if last.is_local else "the proxy")
-        yield (
-            f"when all requests and faults have ended, {len(storing)} times: {stores}, and {flush}"
-        )
-        for each in (each for each in sent if each.room in missed.evicting):
-            yield (
-                f"request in room {each.room}, which evicts; wait for its answer: "
-                f"{_request(api, case, each)}"
-            )
-        yield (
-            f"request in room {last.room}, which should load its prompt: "
-            f"{_request(api, case, last)}"
-        )
-        return
-    if probes:
+            then = f"{delay} {self._api.flush} to {self._server(missed.side)}"
+        yield f"when all requests and faults have ended, {len(storing)} times: {store}, and {then}"
+        for sent in self._unwritten:
+            if sent.room in missed.evicting:
+                label = f"request in room {sent.room}, which evicts; wait for its answer"
+                yield f"{label}: {self._post(sent)}"
+        label = f"request in room {loading.room}, which should load its prompt"
+        yield f"{label}: {self._post(loading)}"
+
+    def health_probes(self, probes: frozenset[int], repeated: frozenset[int]) -> Iterator[str]:
         yield "wait until all requests and faults have ended"
-        yield from [f"{api.flush} to {_server(case, 'decode')}"] * evidence.flushes_before_probes
-    for each in sent:
-        yield from [f"wait {GRACE_S:g} s"] * (each.room == min(repeated, default=None))
-        yield from [f"request in room {each.room}: {_request(api, case, each)}"] * (
-            each.room in probes
-        )
+        if self._evidence.flushes_before_probes:
+            yield f"{self._api.flush} to {self._server('decode')}"
+        first_repeated = min(repeated, default=None)
+        for sent in self._unwritten:
+            if sent.room == first_repeated:
+                yield f"wait {GRACE_S:g} s"
+            if sent.room in probes:
+                yield f"request in room {sent.room}: {self._post(sent)}"
 
+    def _request_step(self, step: Request, description: str) -> str:
+        room = ROOM_BASE + step.room
+        self._rooms.append(room)
+        for sent in self._unwritten:
+            if sent.room == room:
+                self._unwritten.remove(sent)
+                return f"{description}: {self._post(sent)}"
+        return description  # The run had ended before this step.
 
-def _server(case: Case, side: str) -> str:
-    return "the server" if case.topology.alone else side
+    def _post(self, sent: Sent, remote: str = "the proxy") -> str:
+        """Return a request's call. Its prompt is written as a Python expression, to be short."""
+        runs = [f"[{token}] * {len(list(run))}" for token, run in groupby(sent.prompt)]
+        fields = _sglang_fields(sent) if self._api is SGLANG else _vllm_fields(sent)
+        other_fields = json.dumps(fields, default=str).removeprefix("{")
+        body = f'{{"{self._api.prompt}": {" + ".join(runs)}, {other_fields}'
+        target = self._server("decode" if sent.is_local else remote)
+        return f"`POST {self._api.generate} {body}` to {target}"
 
+    def _command(self, step: Step) -> str | None:
+        """Return what an operator does for a step, or None if there is no such command."""
+        if isinstance(step, Abort | Retry) and step.back < len(self._rooms):
+            call = f"the call to {self._server(step.side)} for room {self._rooms[-1 - step.back]}"
+            if isinstance(step, Abort):
+                return f"close the HTTP connection of {call}"
+            return f"repeat {call}, with its body"
+        if isinstance(step, Reset):
+            preempting = "&reset_running_requests=true" if step.preempts else ""
+            return f"`POST {self._api.reset}{preempting}` to {self._server(step.side)}"
+        if isinstance(step, Fault) and step.target != "bootstrap":
+            return self._fault_command(step)
+        return None
 
-def _request(api: Api, case: Case, sent: Sent, remote: str = "the proxy") -> str:
-    body: Mapping[str, Any] = {
-        "max_tokens": sent.answer,
-        "temperature": 0,
-        "ignore_eos": True,
-        **sent.fields,
-    }
-    if api is SGLANG:
-        inner = {name: value for name, value in sent.fields.items() if name in SAMPLING}
-        sampling = {
-            "max_new_tokens": sent.answer,
-            "temperature": 0,
-            "ignore_eos": True,
-            **sent.fields.get("sampling_params", {}),
-            **inner,
+    def _fault_command(self, fault: Fault) -> str | None:
+        api = self._api
+        server = self._server(fault.target)
+        rank = node_of(fault, self._case.topology).name
+        later = f"{fault.for_s:g} s later"
+        commands = {
+            "flush": f"{api.flush} to {server}",
+            "retract": f"{api.preempt} to {server}, and {later} {api.resume}",
+            "crash": f"`kill -KILL` all processes of {server}, and start it again {later}",
+            "pause": f"`kill -STOP` the process of {rank}, and `kill -CONT` it {later}",
         }
-        body = {name: sent.fields[name] for name in sent.fields if name not in inner} | {
-            "sampling_params": sampling
-        }
-    prompt = " + ".join(f"[{token}] * {len(list(run))}" for token, run in groupby(sent.prompt))
-    target = _server(case, "decode" if sent.is_local else remote)
-    return (
-        f"`POST {api.generate} "
-        f'{{"{api.prompt}": {prompt}, {json.dumps(body, default=str)[1:]}` to {target}'
-    )
+        return commands.get(fault.kind)
+
+    def _server(self, side: str) -> str:
+        return "the server" if self._case.topology.alone else side
 
 
-def _on_a_link(step: Step) -> str:
-    if (
-        not isinstance(step, Fault)
-        or step.kind not in LINK_RULES
-        or step.part == "cache"
-        or step.target == "bootstrap"
-    ):
+def _vllm_fields(sent: Sent) -> Mapping[str, object]:
+    return {"max_tokens": sent.answer, **GREEDY, **sent.fields}
+
+
+def _sglang_fields(sent: Sent) -> Mapping[str, object]:
+    sampling = {"max_new_tokens": sent.answer, **GREEDY, **sent.fields.get("sampling_params", {})}
+    sampling |= {name: value for name, value in sent.fields.items() if name in SAMPLING}
+    others = {name: value for name, value in sent.fields.items() if name not in SAMPLING}
+    return others | {"sampling_params": sampling}
+
+
+def _link_advice(step: Step) -> str:
+    """Return the sentence that says how to imitate a fault on the network, or ""."""
+    if not isinstance(step, Fault) or step.kind not in LINK_RULES:
+        return ""
+    if step.part == "cache" or step.target == "bootstrap":
         return ""
     rule = LINK_RULES[step.kind]
     until = f"{step.for_s:g} s into the transfer" if rule == HOLDING else "when the error is logged"
     begin = f"`{link_command(rule)}` on {step.target}'s host, where PEER is the other server"
     return f". Over TCP, the closest is {begin}, and `{LINK_RESTORED}` {until}"
-
-
-def _command(api: Api, case: Case, step: Step, rooms: list[int]) -> str | None:
-    if isinstance(step, Abort | Retry) and step.back < len(rooms):
-        call = f"the call to {_server(case, step.side)} for room {rooms[-1 - step.back]}"
-        return (
-            f"close the HTTP connection of {call}"
-            if isinstance(step, Abort)
-            else f"repeat {call}, with its body"
-        )
-    if isinstance(step, Reset):
-        return (
-            f"`POST {api.reset}{'&reset_running_requests=true' * step.preempts}` to "
-            f"{_server(case, step.side)}"
-        )
-    if not isinstance(step, Fault) or step.target == "bootstrap":
-        return None
-    server, rank, later = (
-        _server(case, step.target),
-        node_of(step, case.topology).name,
-        f"{step.for_s:g} s later",
-    )
-    return {
-        "flush": f"{api.flush} to {server}",
-        "retract": f"{api.preempt} to {server}, and {later} {api.resume}",
-        "crash": f"`kill -KILL` all processes of {server}, and start it again {later}",
-        "pause": f"`kill -STOP` the process of {rank}, and `kill -CONT` it {later}",
-    }.get(step.kind)

@@ -24,16 +24,18 @@ from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, nearest
 
 FORMATS: Final = (1, 2)
-"""The second adds ``code`` and ``cases``. Its ``needs`` name families of faults, and it has no
-``logs``.
-"""
+"""The second adds ``code`` and ``cases``, names families of faults, and has no ``logs``."""
 
 CASES_MAX: Final = 50_000
+"""A file keeps the outcomes of at most this many cases."""
 
 
 class Known(Data, frozen=True):
-    """The contents of a file. cases: by ``digest``, the ids of the invariants that a case has
-    violated.
+    """The contents of a file.
+
+    * kvpoll_known: its format.
+    * known: its entries.
+    * cases: by ``digest``, the ids of the invariants that a case has violated.
     """
 
     kvpoll_known: int
@@ -41,53 +43,51 @@ class Known(Data, frozen=True):
     cases: dict[str, list[str]] = msgspec.field(default_factory=dict)
 
     def entry_for(self, cause: Cause, run: Run) -> Cause | None:
-        """The first entry that explains a cause in a run."""
+        """Return the first entry that explains a cause in a run."""
         for entry in self.known:
-            if entry.matches(cause) if entry.code is None else entry.covers(cause):
+            # The first format stored whole causes, which have to be reduced to entries first.
+            fits = entry.matches(cause) if entry.code is None else entry.covers(cause)
+            if fits:
                 return entry
-        # The first format had no rules of the contract, and lists what follows from breaking one.
-        later = (
-            [key for each in run.violations for key in symptoms(each)]
-            if cause.invariant == "S10"
-            else []
-        )
-        old = (
-            each
-            for each in self.known
-            if each.code is None and each.key in later[later.index(cause.key) :]
-        )
-        return next(old, None) if later else None
+        return self._old_entry_for_effect(cause, run) if cause.invariant == "S10" else None
+
+    def _old_entry_for_effect(self, cause: Cause, run: Run) -> Cause | None:
+        """The first format had no rules of the contract, and lists what follows from a breach."""
+        old_entries = [entry for entry in self.known if entry.code is None]
+        keys = [key for violated in run.violations for key in symptoms(violated)]
+        if not old_entries or not keys:
+            return None
+        from_cause_on = keys[keys.index(cause.key) :]
+        return next((entry for entry in old_entries if entry.key in from_cause_on), None)
 
 
 def digest(tested: str, case: Case) -> str:
-    """Identifies a case of a connector, in any release of its engine. Another kvpoll may play it
-    differently.
+    """Identify a case of a connector, in any release of its engine.
+
+    kvpoll's release is a part of it, because another one may play the case differently.
     """
-    text = msgspec.json.encode([RELEASE, tested.partition(", ")[2], repr(case)])
+    _, _, connector = tested.partition(", ")
+    text = msgspec.json.encode([RELEASE, connector, repr(case)])
     return hashlib.blake2b(text, digest_size=6).hexdigest()
 
 
 def describe_entry(entry: Cause) -> str:
-    """An entry in one line."""
-    code = f" in {entry.code}" if entry.code and entry.code not in entry.symptom else ""
-    needs = f"; needs {', '.join(entry.needs)}" * bool(entry.needs)
-    age = " (from kvpoll 0.3, so it can hide a new bug; delete it, and use --update-known)" * (
-        entry.code is None
-    )
-    return (
-        f"{entry.invariant} {INVARIANTS[entry.invariant].name}, "
-        f"{entry.symptom or 'a client'}{code}{needs}{age}"
-    )
+    """Return an entry in one line."""
+    text = f"{entry.invariant} {INVARIANTS[entry.invariant].name}, {entry.symptom or 'a client'}"
+    if entry.code and entry.code not in entry.symptom:
+        text += f" in {entry.code}"
+    if entry.needs:
+        text += f"; needs {', '.join(entry.needs)}"
+    if entry.code is None:
+        text += " (from kvpoll 0.3, so it can hide a new bug; delete it, and use --update-known)"
+    return text
 
 
 def load_known(path: Path) -> Known:
     """Read a file of known findings. Raises BadInput."""
     remedy = "write it with `kvpoll fuzz BACKEND --known FILE --update-known`"
     try:
-        data = file_limits.KNOWN_FINDINGS.read(path)
-        found = json.loads(data) if data.strip() else {"kvpoll_known": FORMATS[-1], "known": []}
-        is_readable = not isinstance(found, dict) or found.get("kvpoll_known", 1) in FORMATS
-        known = msgspec.convert(found, Known) if is_readable else None
+        known = _decode(path, file_limits.KNOWN_FINDINGS.read(path))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
     except BadInput:
@@ -96,45 +96,61 @@ def load_known(path: Path) -> Known:
         raise BadInput(
             f"{path}: not a file of known findings ({error}); fix that, or {remedy}"
         ) from None
-    if known is None:
-        raise BadInput(
-            f"{path}: has format {found['kvpoll_known']!r}, and this kvpoll reads only 1 and 2"
-        )
-    for name in sorted({each.invariant for each in known.known} - INVARIANTS.keys()):
+    for name in sorted({entry.invariant for entry in known.known} - INVARIANTS.keys()):
         raise BadInput(f"{path}: {name!r} is not an invariant{nearest(name, INVARIANTS)}")
     return known
 
 
+def _decode(path: Path, data: bytes) -> Known:
+    if not data.strip():
+        return Known(FORMATS[-1], [])
+    document = json.loads(data)
+    # Check the format first: a newer file would otherwise be reported as malformed.
+    if isinstance(document, dict) and document.get("kvpoll_known", 1) not in FORMATS:
+        raise BadInput(
+            f"{path}: has format {document['kvpoll_known']!r}, and this kvpoll reads only 1 and 2"
+        )
+    return msgspec.convert(document, Known)
+
+
 def read_known(path: Path) -> list[Cause]:
-    """The entries of a file of known findings. Raises BadInput."""
+    """Return the entries of a file of known findings. Raises BadInput."""
     return load_known(path).known
 
 
 def add_known(
     path: Path, causes: Iterable[Cause], cases: Mapping[str, list[str]] | None = None
 ) -> None:
-    """Add the causes of findings and the outcomes of cases to a file, or create it. Raises
-    BadInput.
-    """
+    """Add causes and the outcomes of cases to a file, or create it. Raises BadInput."""
     before = load_known(path) if path.exists() else Known(FORMATS[-1], [])
     entries = before.known
-    for entry in (each.entry() for each in causes if each.is_listed and each not in before.known):
-        if not any(each.covers(entry) for each in entries):
-            entries = [*(each for each in entries if each.note or not entry.covers(each)), entry]
-    lines = ",".join(
-        "\n  " + json.dumps(msgspec.to_builtins(each), ensure_ascii=False) for each in entries
-    )
-    outcomes = json.dumps(
-        dict([*{**before.cases, **(cases or {})}.items()][-CASES_MAX:]), sort_keys=True
-    )
+    for cause in causes:
+        if cause.is_listed and cause not in before.known:
+            entries = _with_entry(entries, cause.entry())
+    outcomes = list({**before.cases, **(cases or {})}.items())
+    text = _encode(entries, dict(outcomes[-CASES_MAX:]))
     try:
-        new = path.resolve().with_name(f"{path.name}.new")
-        new.write_text(
-            f'{{"kvpoll_known": {FORMATS[-1]}, "known": [{lines}\n],\n"cases": {outcomes}}}\n',
-            "utf-8",
-        )
-        new.replace(path.resolve())
+        # Replace the file in one step, so that an interruption cannot truncate it.
+        temporary = path.resolve().with_name(f"{path.name}.new")
+        temporary.write_text(text, "utf-8")
+        temporary.replace(path.resolve())
     except OSError as error:
         raise BadInput(
             f"{path}: cannot be written: {error.strerror}; choose another path"
         ) from None
+
+
+def _with_entry(entries: list[Cause], new: Cause) -> list[Cause]:
+    """Add an entry unless one covers it. Drop those that it covers, unless they have a note."""
+    if any(entry.covers(new) for entry in entries):
+        return entries
+    kept = [entry for entry in entries if entry.note or not new.covers(entry)]
+    return [*kept, new]
+
+
+def _encode(entries: list[Cause], cases: Mapping[str, list[str]]) -> str:
+    """Return the file's JSON, with a line for each entry, so that it can be reviewed and edited."""
+    encoded = [json.dumps(msgspec.to_builtins(entry), ensure_ascii=False) for entry in entries]
+    lines = ",".join(f"\n  {entry}" for entry in encoded)
+    outcomes = json.dumps(cases, sort_keys=True)
+    return f'{{"kvpoll_known": {FORMATS[-1]}, "known": [{lines}\n],\n"cases": {outcomes}}}\n'

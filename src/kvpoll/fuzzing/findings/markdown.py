@@ -1,5 +1,6 @@
-"""Writes a finding as a bug report for the engine's maintainers. It needs no other file, and no
-knowledge of kvpoll.
+"""Writes a finding as a bug report for the engine's maintainers.
+
+Its reader needs no other file, and no knowledge of kvpoll.
 """
 
 from __future__ import annotations
@@ -10,67 +11,23 @@ import platform
 import re
 import shlex
 from collections.abc import Iterable, Iterator
-from itertools import groupby
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from kvpoll.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe, ingredients
-from kvpoll.fuzzing.checks.calls import STORE
-from kvpoll.fuzzing.checks.sources import without_line
+from kvpoll.fuzzing.case import WINDOW_TOKENS, Case, describe
 from kvpoll.fuzzing.findings import http_steps
-from kvpoll.fuzzing.findings.causes import any_of
 from kvpoll.fuzzing.findings.finding import FORMATS, Finding
-from kvpoll.fuzzing.findings.symptoms import broken_rule, symptoms
-from kvpoll.fuzzing.playing.player import PROBE_ROOMS
-from kvpoll.reports.viewer import wording
+from kvpoll.fuzzing.findings.outcomes import is_probe
+from kvpoll.fuzzing.findings.symptoms import broken_rule
+from kvpoll.fuzzing.findings.timeline import room_of, timeline
+from kvpoll.fuzzing.findings.titles import headline as headline
+from kvpoll.fuzzing.findings.titles import title_of
 from kvpoll.spec import RELEASE, trace
-from kvpoll.spec.evidence import liveness, safety, upkeep
 from kvpoll.spec.node_name import NodeName
 
-LINES_MAX: Final = 100
-"""An issue on GitHub holds 65,536 characters."""
+COMMAND_WIDTH: Final = 110
 
-HEADLINE_MAX: Final = 120
-"""A longer title loses its details, which the report has too."""
-
-TITLES: Final = {
-    "S1": "a transfer writes to KV memory that has been freed",
-    "S3": "a request's KVPoll leaves a final state",
-    "S4": "a late message brings back a room that has been cleared",
-    "S5": "the model reads wrong KV",
-    "S6": "a room without a request is never removed",
-    "S7": "ranks enter different collectives",
-    "S10": "an exception is not handled",
-    "S12": "two requests are admitted with one bootstrap_room",
-    "L1": "a request never ends",
-    "L2": "a failure does not reach the other side",
-    "L4": "later requests keep failing",
-    "L6": "a scheduler step blocks",
-    "L8": "a request fails without any fault",
-    "L10": "a request fails or stalls because of another one's fault",
-    "R1": "ended requests leak memory",
-}
-TRIGGERS: Final = {
-    "abort;": "an abort",
-    "rejects;": "a rejection",
-    "init_fail;": "a failed initialisation",
-    "register_fail;": "a failed memory registration",
-    "crash;": "a restart",
-    "call_fail;": "a failed library call",
-    f"(?={any_of('in_library')};){any_of('errs')};": "a transfer error",
-    "(lost|drop);": "a lost message",
-    "retry;|room reuse": "a retry",
-    "retract;": "a preemption",
-    "(flush|reset);": "a cache reset",
-    any_of("delays", "very late", "late_start") + ";": "a delay",
-}
-"""The disturbances that a title names, by patterns of ingredients."""
-
-OPERATOR: Final = {
-    "flush": "the operator resets the cache",
-    "preemption": "the operator preempts all requests",
-}
 OPTIONS: Final = {
     "window": f"some of the model's layers have a sliding window of {WINDOW_TOKENS} tokens",
     "local_chunks": (
@@ -94,87 +51,41 @@ OPTIONS: Final = {
 }
 """The options of a case that the flags do not show."""
 
-SHOWN: Final = (
-    trace.Called, trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.WriteLanded,
-    trace.WriteSettled, trace.Lost, trace.Resulted, trace.GivenUp,
-)  # fmt: skip
-
-
-def _replay_lines(finding: Finding, backend: str) -> list[str]:
-    """Return the commands that replay a finding without any other file."""
-    case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
-    return [
-        "In the engine's environment, with kvpoll. "
-        "Add `--real-time` for the real clock and transfer library.",
-        *_block(
-            "sh",
-            [
-                f"echo {shlex.quote(case)} > case.json",
-                f"kvpoll fuzz {backend} --replay case.json",
-            ],
-        ),
-    ]
-
 
 def report(finding: Finding, backend: str) -> str:
-    """The report of a finding that has violations. backend: the arguments of ``kvpoll fuzz`` that
-    name its code.
+    """Return the report of a finding that has violations.
+
+    backend: the arguments of ``kvpoll fuzz`` that name the tested code.
     """
-    evidence, is_alone = finding.evidence, finding.case.topology.alone
-    deployment = describe(finding.case)[0].replace("decode alone", "one server")
-    healed_t = next((each.t for each in finding.events if isinstance(each, trace.Healed)), math.inf)
-    earlier = {_room(each) for each in finding.events if each.t < healed_t}
-    steps = http_steps.steps(finding.case, evidence, probes := _probes(finding), probes - earlier)
-    commands = [
-        f"# {side}\n" * (not is_alone) + _wrapped(words)
-        for side, words in sorted(evidence.commands.items())
-    ]
-    names = (
-        "D0 is the server, and R its client"
-        if is_alone
-        else "P0 is prefill, D0 is decode, and R is the proxy"
-    )
-    versions = (
-        f"Python {platform.python_version()}; found by the fuzzer of kvpoll {RELEASE}, on a CPU"
-    )
+    tested = finding.tested or backend
+    tracebacks = dict.fromkeys(error.traceback.rstrip() for error in finding.evidence.raised)
+    warnings = [f"{place} on {text}" for place, text in finding.logged.items()]
     sections = {
-        "What happens": [
-            *(
-                f"- On {_node(each.node, is_alone)}, at {each.t:.3f} s, {_title(each)}"
-                + f": {_inline(each.text)}" * (not broken_rule(each))
-                for each in finding.violations
-            ),
-            *_remarks(finding),
-        ],
-        "Versions and flags": [
-            f"{finding.tested or backend}; {versions}. "
-            "The model is a stub that checks the KV that it reads.",
-            f"\nDeployment: {deployment}.",
-            *(
-                f"- `{each}`: {OPTIONS[each]}."
-                for each in finding.case.setup.options
-                if each in OPTIONS
-            ),
-            *_block("sh", commands[::-1]),
-        ],
-        "Requests and faults": [
-            *(f"{number}. {step}" for number, step in enumerate(steps, 1)),
-            f"\nNo step waits unless it says so. A room is the number of a request. {names}.",
-        ],
-        "Connector calls": _block("text", _timeline(finding)),
-        "Traceback": _block(
-            "text", dict.fromkeys(each.traceback.rstrip() for each in evidence.raised)
-        ),
-        "Warnings": _block(
-            "text", (f"{where} on {text}" for where, text in finding.logged.items())
-        ),
+        "What happens": [*_violations(finding), *_remarks(finding)],
+        "Versions and flags": list(_versions_and_flags(finding, tested)),
+        "Requests and faults": list(_steps(finding)),
+        "Connector calls": _block("text", timeline(finding)),
+        "Traceback": _block("text", tracebacks),
+        "Warnings": _block("text", warnings),
         "Other symptoms, probably of the same cause": list(_other_symptoms(finding)),
         "To reproduce": _replay_lines(finding, backend),
     }
-    parts = [
-        f"## {name}\n\n" + "\n".join(lines).strip() for name, lines in sections.items() if lines
-    ]
-    return "\n\n".join([f"# {finding.tested or backend}: {headline(finding)}", *parts]) + "\n"
+    parts = [f"# {tested}: {headline(finding)}"]
+    for heading, lines in sections.items():
+        if lines:
+            parts.append(f"## {heading}\n\n" + "\n".join(lines).strip())
+    return "\n\n".join(parts) + "\n"
+
+
+# -- the sections
+
+
+def _violations(finding: Finding) -> Iterator[str]:
+    for violated in finding.violations:
+        node = _node(violated.node, finding.case.topology.alone)
+        line = f"- On {node}, at {violated.t:.3f} s, {title_of(violated)}"
+        # The title of a broken rule already says it all.
+        yield line if broken_rule(violated) else f"{line}: {_inline(violated.text)}"
 
 
 def _remarks(finding: Finding) -> Iterator[str]:
@@ -189,77 +100,86 @@ def _remarks(finding: Finding) -> Iterator[str]:
         yield "- It showed once, and not when the case was repeated."
 
 
-def _probes(finding: Finding) -> frozenset[int]:
-    """The rooms of the probe requests that were sent before the first violation, unless it is
-    another request's.
+def _versions_and_flags(finding: Finding, tested: str) -> Iterator[str]:
+    yield (
+        f"{tested}; Python {platform.python_version()}; found by the fuzzer of kvpoll {RELEASE}, "
+        "on a CPU. The model is a stub that checks the KV that it reads."
+    )
+    yield f"\nDeployment: {_deployment(finding.case)}."
+    for option in finding.case.setup.options:
+        if option in OPTIONS:
+            yield f"- `{option}`: {OPTIONS[option]}."
+    commands = []
+    prefill_first = sorted(finding.evidence.commands.items(), reverse=True)
+    for side, words in prefill_first:
+        if not finding.case.topology.alone:
+            commands.append(f"# {side}")
+        commands.append(_shell_command(words))
+    yield from _block("sh", commands)
+
+
+def _steps(finding: Finding) -> Iterator[str]:
+    probes = _relevant_probes(finding)
+    healings = (event.t for event in finding.events if isinstance(event, trace.Healed))
+    healed_t = next(healings, math.inf)
+    rooms_before_healing = {room_of(event) for event in finding.events if event.t < healed_t}
+    repeated = probes - rooms_before_healing
+    lines = http_steps.steps(finding.case, finding.evidence, probes, repeated)
+    for number, line in enumerate(lines, 1):
+        yield f"{number}. {line}"
+    if finding.case.topology.alone:
+        names = "D0 is the server, and R its client"
+    else:
+        names = "P0 is prefill, D0 is decode, and R is the proxy"
+    yield f"\nNo step waits unless it says so. A room is the number of a request. {names}."
+
+
+def _relevant_probes(finding: Finding) -> frozenset[int]:
+    """Return the rooms of the probe requests that the first violation needs.
+
+    Those are its own. If it names no request, they are all that were sent before it.
     """
     first = finding.violations[0]
     rooms = {first.pair[0]} if first.pair else set[int]().union(*finding.evidence.left.values())
-    if not rooms or first.invariant == "L4":  # it is reported only for a second probe
-        rooms = {_room(each) for each in finding.events if each.t <= first.t}
-    return frozenset(room for room in rooms if room >= ROOM_BASE + PROBE_ROOMS)
+    # An outage (L4) is reported only for a second probe, so it needs the earlier ones too.
+    if not rooms or first.invariant == "L4":
+        rooms = {room_of(event) for event in finding.events if event.t <= first.t}
+    return frozenset(room for room in rooms if is_probe(room))
 
 
 def _other_symptoms(finding: Finding) -> Iterator[str]:
-    """One variant for each invariant that the finding itself does not break."""
+    """Yield one variant for each invariant that the finding itself does not violate."""
     shown = set(finding.broken)
     for variant in finding.variants:
-        for each in variant.violations:
-            if each.invariant not in shown:
-                shown.add(each.invariant)
-                deployment, *steps = describe(variant.case)
-                what = f"{_title(each)}: {_inline(each.text)}"
-                yield f"- On {_node(each.node, variant.case.topology.alone)}, {what}"
-                yield (
-                    f"  Deployment: {deployment.replace('decode alone', 'one server')}. Steps: "
-                    f"{'; '.join(steps)}."
-                )
+        _, *steps = describe(variant.case)
+        for violated in variant.violations:
+            if violated.invariant in shown:
+                continue
+            shown.add(violated.invariant)
+            node = _node(violated.node, variant.case.topology.alone)
+            yield f"- On {node}, {title_of(violated)}: {_inline(violated.text)}"
+            yield f"  Deployment: {_deployment(variant.case)}. Steps: {'; '.join(steps)}."
 
 
-def headline(finding: Finding) -> str:
-    """What goes wrong, where, and after what."""
-    first, case = finding.violations[0], finding.case
-    what = broken_rule(first) or _title(first)
-    code = next((each.code for each in finding.causes if each.key in symptoms(first)), None)
-    match first.evidence:
-        case safety.LoopEnded(cause=cause):
-            if raised := re.search(r"(\w+) in (\S+ \(\S+\)):", without_line(cause)):
-                what = raised[1]
-                code = code or raised[2]
-        case upkeep.Leftovers(tables=tables):
-            code = " and ".join(entries.table for entries in tables[:2])
-        case safety.PageOverwritten(posted_by=place) | liveness.StepBlocked(on=place):
-            code = without_line(place)
-    side = (
-        ""
-        if case.topology.alone
-        else {"prefill": " on prefill", "decode": " on decode"}.get(
-            NodeName.parse(first.node).role or "", ""
-        )
-    )
-    has = " ".join(f"{each};" for each in ingredients(case))
-    triggers = [name for pattern, name in TRIGGERS.items() if re.search(pattern, has)]
-    # beside another, it only widens the race
-    triggers = [each for each in triggers if each != "a delay"] or triggers
-    after = " after " + " and ".join(triggers[:2]) if triggers else ""
-    after = " after a preemption" if finding.follows_preemption else after
-    fields = sorted({name for step in case.steps for name in getattr(step, "fields", ())})
-    needs = " and ".join([*case.setup.options, *fields]) * finding.is_shrunk
-    place, options = f" in {code}" * bool(code), f", with {needs}" * bool(needs)
-    function = re.sub(r" \(\S+\)", "", place)
-    titles = [
-        what + where + side + after + more
-        for where, more in ((place, options), (function, options))
+def _replay_lines(finding: Finding, backend: str) -> list[str]:
+    """Return the commands that replay a finding without any other file."""
+    case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
+    commands = [
+        f"echo {shlex.quote(case)} > case.json",
+        f"kvpoll fuzz {backend} --replay case.json",
     ]
-    return next(
-        (each for each in titles if len(each) <= HEADLINE_MAX), what + function + side + after
-    )
+    return [
+        "In the engine's environment, with kvpoll. "
+        "Add `--real-time` for the real clock and transfer library.",
+        *_block("sh", commands),
+    ]
 
 
-def _title(violated: trace.Violated) -> str:
-    if rule := broken_rule(violated):
-        return f"the connector breaks its contract by {rule}"
-    return TITLES.get(violated.invariant, f"{violated.invariant} is violated")
+# -- words and formatting
+
+
+def _deployment(case: Case) -> str:
+    return describe(case)[0].replace("decode alone", "one server")
 
 
 def _node(name: str, is_alone: bool) -> str:
@@ -271,78 +191,22 @@ def _node(name: str, is_alone: bool) -> str:
     return "the bootstrap server" if node.is_bootstrap else "the proxy"
 
 
-def _timeline(finding: Finding) -> Iterator[str]:
-    """The calls up to the last violation. A driver that records none has its requests' states
-    instead.
-    """
-    has_calls, end_t = (
-        any(isinstance(each, trace.Called) for each in finding.events),
-        finding.violations[-1].t,
-    )
-    kinds: tuple[type, ...] = SHOWN if has_calls else (*SHOWN, trace.Stepped)
-    events: list[Any] = [each for each in finding.events if isinstance(each, kinds)]
-    events = sorted(
-        [*(each for each in events if each.t <= end_t), *finding.violations],
-        key=lambda each: each.t,
-    )
-    events = [each for each in events if not (isinstance(each, trace.WriteSettled) and each.ok)]
-    events = [
-        each
-        for each in events
-        if not (isinstance(each, trace.FaultEnded) and each.kind in OPERATOR)
-    ]
-    events = [
-        next(same)
-        for _, same in groupby(
-            events, lambda each: (each.node, _room(each), each.t, wording.label(each))
-        )
-    ]
-    rooms = {_room(each) for each in finding.violations}.union(*finding.evidence.left.values()) - {
-        0
-    }
-    if rooms and max(rooms) < ROOM_BASE + PROBE_ROOMS:
-        events = [each for each in events if _room(each) < ROOM_BASE + PROBE_ROOMS]
-    if len(events) > LINES_MAX and rooms:
-        events = [each for each in events if _room(each) in (0, *rooms)]
-        yield "(only the affected requests)"
-    begin = (
-        max(0, events.index(finding.violations[0]) - LINES_MAX * 3 // 4)
-        if len(events) > LINES_MAX
-        else 0
-    )
-    width = max(4, *(len(each.node) for each in events))
-    yield f"time (s)  {'rank':{width}}  room"
-    yield from [f"({begin} earlier lines)"] * bool(begin)
-    for each in events[begin : begin + LINES_MAX]:
-        text = f">>> {_title(each)}" if isinstance(each, trace.Violated) else wording.label(each)
-        text = OPERATOR.get(each.kind, text) if isinstance(each, trace.FaultBegan) else text
-        text += f", by {each.code}" if getattr(each, "call", "") == STORE else ""
-        yield f"{each.t:8.3f}  {each.node:{width}}  {_room(each) or '':4}  {text}"
-    yield from [f"({len(events) - begin - LINES_MAX} later lines)"] * (
-        len(events) > begin + LINES_MAX
-    )
-
-
-def _room(event: Any) -> int:
-    return int((getattr(event, "incarnation", None) or getattr(event, "pair", None) or (0,))[0])
-
-
-def _wrapped(words: list[str]) -> str:
+def _shell_command(words: list[str]) -> str:
+    """Quote the words of a command, and wrap them into continued lines."""
     lines = [""]
     for word in map(_quoted, words):
-        lines += ["   "] * (len(lines[-1]) + len(word) > 110)
+        if len(lines[-1]) + len(word) > COMMAND_WIDTH:
+            lines.append("   ")
         lines[-1] += f" {word}"
     return " \\\n".join(lines).strip()
 
 
 def _quoted(word: str) -> str:
-    """A shell takes a word as an assignment only if its name is not quoted."""
-    name, _, value = word.partition("=")
-    return (
-        f"{name}={shlex.quote(value)}"
-        if re.match(r"[A-Z_][A-Z0-9_]*=", word)
-        else shlex.quote(word)
-    )
+    # A shell takes a word as an assignment only if the variable's name is not quoted.
+    if re.match(r"[A-Z_][A-Z0-9_]*=", word):
+        name, _, value = word.partition("=")
+        return f"{name}={shlex.quote(value)}"
+    return shlex.quote(word)
 
 
 def _inline(text: str) -> str:
@@ -350,7 +214,11 @@ def _inline(text: str) -> str:
 
 
 def _block(language: str, lines: Iterable[str]) -> list[str]:
-    """A code block, or nothing. Its fence is longer than any in the text."""
+    """Return a code block, or nothing if it would be empty."""
     text = "\n".join(lines)
-    fence = max(["``", *re.findall("`+", text)], key=len) + "`"
-    return [f"\n{fence}{language}\n{text}\n{fence}"] if text else []
+    if not text:
+        return []
+    # The fence must be longer than any run of backticks in the text.
+    longest_run = max(["``", *re.findall("`+", text)], key=len)
+    fence = longest_run + "`"
+    return [f"\n{fence}{language}\n{text}\n{fence}"]

@@ -15,11 +15,11 @@ from kvpoll.spec import trace
 class Outcome:
     """What the client of one request has got.
 
-    attempt: counts the requests and retries of its room from 0.
-    is_probe: the fuzzer has sent it after the case's steps.
-    after_s: the time from sending it to its answer.
-    cause: why it has failed.
-    excuse: what was done to this request before its answer that allows it to fail.
+    * attempt: counts the requests and retries of its room from 0.
+    * is_probe: the fuzzer has sent it after the case's steps.
+    * after_s: the time from sending it to its answer.
+    * cause: why it has failed.
+    * excuse: what was done to this request before its answer that allows it to fail.
     """
 
     room: int
@@ -44,6 +44,11 @@ class Outcome:
         return text
 
 
+def is_probe(room: int) -> bool:
+    """Return whether a room is that of a request which the fuzzer sends after a case's steps."""
+    return room >= ROOM_BASE + PROBE_ROOMS
+
+
 def outcomes_in(events: Iterable[object]) -> list[Outcome]:
     """Return the outcome of each request, in the order in which they were sent."""
     outcomes: list[Outcome] = []
@@ -51,7 +56,7 @@ def outcomes_in(events: Iterable[object]) -> list[Outcome]:
     for event in events:
         if isinstance(event, trace.Admitted):
             room, attempt = event.pair
-            outcome = Outcome(room=room, attempt=attempt, is_probe=room >= ROOM_BASE + PROBE_ROOMS)
+            outcome = Outcome(room=room, attempt=attempt, is_probe=is_probe(room))
             outcomes.append(outcome)
             unanswered[event.pair] = outcome, event.t
         elif isinstance(event, trace.GivenUp) and event.pair in unanswered:

@@ -1,0 +1,120 @@
+"""Says in one line what a violation or a finding is, without kvpoll's own terms."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvpoll.fuzzing.case import ingredients
+from kvpoll.fuzzing.checks.sources import without_line
+from kvpoll.fuzzing.findings.causes import any_of
+from kvpoll.fuzzing.findings.finding import Finding
+from kvpoll.fuzzing.findings.symptoms import broken_rule, symptoms
+from kvpoll.spec import trace
+from kvpoll.spec.evidence import liveness, safety, upkeep
+from kvpoll.spec.node_name import NodeName
+
+HEADLINE_MAX: Final = 120
+"""A longer title loses its details, which the report has too."""
+
+TITLES: Final = {
+    "S1": "a transfer writes to KV memory that has been freed",
+    "S3": "a request's KVPoll leaves a final state",
+    "S4": "a late message brings back a room that has been cleared",
+    "S5": "the model reads wrong KV",
+    "S6": "a room without a request is never removed",
+    "S7": "ranks enter different collectives",
+    "S10": "an exception is not handled",
+    "S12": "two requests are admitted with one bootstrap_room",
+    "L1": "a request never ends",
+    "L2": "a failure does not reach the other side",
+    "L4": "later requests keep failing",
+    "L6": "a scheduler step blocks",
+    "L8": "a request fails without any fault",
+    "L10": "a request fails or stalls because of another one's fault",
+    "R1": "ended requests leak memory",
+}
+"""What a violation of each invariant means to an engine's maintainer."""
+
+DELAY: Final = "a delay"
+TRIGGERS: Final = {
+    "abort;": "an abort",
+    "rejects;": "a rejection",
+    "init_fail;": "a failed initialisation",
+    "register_fail;": "a failed memory registration",
+    "crash;": "a restart",
+    "call_fail;": "a failed library call",
+    f"(?={any_of('in_library')};){any_of('errs')};": "a transfer error",
+    "(lost|drop);": "a lost message",
+    "retry;|room reuse": "a retry",
+    "retract;": "a preemption",
+    "(flush|reset);": "a cache reset",
+    any_of("delays", "very late", "late_start") + ";": DELAY,
+}
+"""The disturbances that a title names, by patterns of ingredients. ";" ends an ingredient."""
+
+_EXCEPTION: Final = re.compile(r"(?P<kind>\w+) in (?P<place>\S+ \(\S+\)):")
+"""The start of ``LoopEnded.cause``. A trace stores an exception only in this form."""
+
+
+def title_of(violated: trace.Violated) -> str:
+    """Return what a violation means."""
+    if rule := broken_rule(violated):
+        return f"the connector breaks its contract by {rule}"
+    return TITLES.get(violated.invariant, f"{violated.invariant} is violated")
+
+
+def headline(finding: Finding) -> str:
+    """Return what goes wrong, where and after what, with as many details as fit."""
+    what, code = _what_and_code(finding)
+    place = f" in {code}" if code else ""
+    function = re.sub(r" \(\S+\)", "", place)  # Without its file.
+    circumstances = _side(finding) + _trigger(finding)
+    options = _options(finding)
+    for where in (place, function):
+        title = what + where + circumstances + options
+        if len(title) <= HEADLINE_MAX:
+            return title
+    return what + function + circumstances
+
+
+def _what_and_code(finding: Finding) -> tuple[str, str | None]:
+    first = finding.violations[0]
+    what = broken_rule(first) or title_of(first)
+    code = next((cause.code for cause in finding.causes if cause.key in symptoms(first)), None)
+    match first.evidence:
+        case safety.LoopEnded(cause=cause):
+            if exception := _EXCEPTION.search(without_line(cause)):
+                return exception["kind"], code or exception["place"]
+        case upkeep.Leftovers(tables=tables):
+            return what, " and ".join(entries.table for entries in tables[:2])
+        case safety.PageOverwritten(posted_by=place) | liveness.StepBlocked(on=place):
+            return what, without_line(place)
+    return what, code
+
+
+def _side(finding: Finding) -> str:
+    if finding.case.topology.alone:
+        return ""
+    role = NodeName.parse(finding.violations[0].node).role
+    return f" on {role}" if role in ("prefill", "decode") else ""
+
+
+def _trigger(finding: Finding) -> str:
+    if finding.follows_preemption:
+        return " after a preemption"
+    listed = " ".join(f"{ingredient};" for ingredient in ingredients(finding.case))
+    triggers = [name for pattern, name in TRIGGERS.items() if re.search(pattern, listed)]
+    if len(triggers) > 1 and DELAY in triggers:
+        triggers.remove(DELAY)  # Beside another trigger, it only widens the race.
+    return " after " + " and ".join(triggers[:2]) if triggers else ""
+
+
+def _options(finding: Finding) -> str:
+    """Name the options and request fields. Only those of a shrunk case are known to be needed."""
+    case = finding.case
+    fields = {name for step in case.steps for name in getattr(step, "fields", ())}
+    needed = [*case.setup.options, *sorted(fields)]
+    if not finding.is_shrunk or not needed:
+        return ""
+    return ", with " + " and ".join(needed)
