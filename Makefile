@@ -28,8 +28,8 @@ BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/pla
 RUN := $(VENV_PYTHON) -P -m
 # Runs a module of docs/builders, which is not installed.
 BUILD := PYTHONPATH=docs $(RUN)
-# The tools are packages below tests/.
-WITH_TESTS := PYTHONPATH='$(abspath tests)'
+# The tools are packages below tests/. Those that write a page also import from docs/builders.
+WITH_TESTS := PYTHONPATH='$(abspath tests):$(abspath docs)'
 TOOL := $(WITH_TESTS) $(RUN)
 PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 
@@ -157,7 +157,7 @@ docs: $(FULL_STAMP)
 	@$(VENV_PYTHON) tests/tools/release/check_release.py --table
 
 matrix: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.pages.matrix reports/results $(ARGS)
+	@$(BUILD) builders.matrix_page reports/results $(ARGS)
 
 check-matrix: $(FULL_STAMP)
 	@$(RUN) pytest tests/verification/test_matrix.py

@@ -1,6 +1,8 @@
 """Writes the API reference in docs/api from the docstrings, so that it can be read in a checkout.
 
-``make docs`` runs this file. On each page, it replaces everything after the line ``MARK``.
+    python -m builders.api_pages
+
+On each page, it replaces everything after the line ``MARK``.
 """
 
 from __future__ import annotations
@@ -8,12 +10,12 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from kvpoll.reports.pages.invariant_names import named
+from builders.invariant_names import named
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "api"
 MARK: Final = "<!-- The rest is generated from the docstrings by `make docs`. -->\n"
@@ -71,64 +73,71 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 def refreshed(page: str) -> str:
     """Return the text of a page, with its generated part written anew."""
-    introduction = (FOLDER / page).read_text(encoding="utf-8").partition(MARK)[0]
+    introduction, _, _ = (FOLDER / page).read_text(encoding="utf-8").partition(MARK)
     blocks: list[str] = []
     for module, names in CONTENTS[page].items():
         blocks.append(f"## Names in `{module}`")
         for name in names.split():
             blocks += _section(name, getattr(import_module(module), name))
-    generated = named("\n\n".join(filter(None, blocks)))
+    generated = named("\n\n".join(block for block in blocks if block))
     return f"{introduction}{MARK}\n{generated}\n"
 
 
-def _section(name: str, thing: Any) -> Iterator[str]:
+def _section(name: str, exported: type | Callable[..., object]) -> Iterator[str]:
     yield f"### `{name}`"
-    if thing.__module__ == "builtins":
-        yield f"This is another name for `{thing.__name__}`."
+    if exported.__module__ == "builtins":
+        yield f"This is another name for `{exported.__name__}`."
         return
     # The source has annotations and defaults as they were written, which `inspect.signature` loses.
-    module = ast.parse(inspect.getsource(import_module(thing.__module__)))
-    node = [each for each in module.body if getattr(each, "name", None) == thing.__name__][-1]
+    module = ast.parse(inspect.getsource(import_module(exported.__module__)))
+    definitions = [node for node in module.body if getattr(node, "name", None) == exported.__name__]
+    node = definitions[-1]  # Any earlier ones are overloads.
     if isinstance(node, Function):
         yield from _function(node, name)
     elif isinstance(node, ast.ClassDef):
-        yield from _class(node)
+        yield _code(_declaration(node))
+        yield _docstring(node)
+        yield from _methods(node)
 
 
-def _class(node: ast.ClassDef) -> Iterator[str]:
+def _declaration(node: ast.ClassDef) -> str:
+    """Return a class's first line and its public fields."""
     bases = ", ".join(ast.unparse(base) for base in node.bases)
     lines = [f"class {node.name}({bases})" if bases else f"class {node.name}"]
-    fields = [
-        ast.unparse(each) for each in node.body if isinstance(each, ast.AnnAssign | ast.Assign)
-    ]
-    lines += [f"    {field}" for field in fields if not field.startswith("_")]
-    yield _code("\n".join(lines))
-    yield _docstring(node)
+    for statement in node.body:
+        if isinstance(statement, ast.AnnAssign | ast.Assign):
+            field = ast.unparse(statement)
+            if not field.startswith("_"):
+                lines.append(f"    {field}")
+    return "\n".join(lines)
 
-    methods = [
-        each for each in node.body if isinstance(each, Function) and _is_shown(each, node.name)
-    ]
+
+def _methods(node: ast.ClassDef) -> Iterator[str]:
+    methods = [statement for statement in node.body if isinstance(statement, Function)]
+    shown = [method for method in methods if _is_shown(method, node.name)]
     older_names = OLDER_NAMES.get(node.name, "").split()
-    older = [each for each in methods if each.name in older_names]
-    for method in methods:
+    older = [method for method in shown if method.name in older_names]
+    for method in shown:
         if method not in older:
             yield from _function(method, f"{node.name}.{method.name}".removesuffix(".__init__"))
-    if older:
-        yield f"### Older names of `{node.name}`"
-        yield (
-            "These keep working, but none of them shows that pages can be freed. "
-            "Use `pages_reusable`."
-        )
+    if not older:
+        return
+    yield f"### Older names of `{node.name}`"
+    yield (
+        "These keep working, but none of them shows that pages can be freed. Use `pages_reusable`."
+    )
     for method in older:
         yield from _function(method, f"{node.name}.{method.name}")
 
 
 def _is_shown(method: Function, owner: str) -> bool:
-    if method.name in INTERNAL.get(owner, "").split():
-        return False
-    if any(ast.unparse(each).endswith(".setter") for each in method.decorator_list):
+    if method.name in INTERNAL.get(owner, "").split() or _has_decorator(method, ".setter"):
         return False
     return method.name == "__init__" or not method.name.startswith(("_", "test_"))
+
+
+def _has_decorator(node: Function, suffix: str) -> bool:
+    return any(ast.unparse(decorator).endswith(suffix) for decorator in node.decorator_list)
 
 
 def _function(node: Function, name: str) -> Iterator[str]:
@@ -138,7 +147,7 @@ def _function(node: Function, name: str) -> Iterator[str]:
 
 def _signature(node: Function, name: str) -> str:
     result = ast.unparse(node.returns) if node.returns else "None"
-    if any(ast.unparse(each).endswith("property") for each in node.decorator_list):
+    if _has_decorator(node, "property"):
         return f"{name}: {result}"
     prefix = "async " if isinstance(node, ast.AsyncFunctionDef) else ""
     suffix = "" if result == "None" else f" -> {result}"
@@ -166,5 +175,5 @@ def _docstring(node: Function | ast.ClassDef) -> str:
 
 
 if __name__ == "__main__":
-    for each_page in CONTENTS:
-        (FOLDER / each_page).write_text(refreshed(each_page), encoding="utf-8")
+    for page_name in CONTENTS:
+        (FOLDER / page_name).write_text(refreshed(page_name), encoding="utf-8")

@@ -1,7 +1,6 @@
-"""Generates docs/commands.md, the command reference, from the argument parsers.
+"""Writes the command reference from the argument parsers.
 
-``make docs`` runs ``python -m builders.command_reference docs/commands.md``; a test fails when the
-page is stale.
+python -m builders.command_reference docs/commands.md
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from builders.markdown import code_spans, compact_table
 from kvpoll.commands.verbs import EXAMPLES, EXIT_STATUSES, VERBS, parser_of
 
 HEAD: Final = """\
@@ -43,53 +43,61 @@ file names and its output as UTF-8.
 
 
 def page() -> str:
-    """The whole reference as Markdown."""
-    index = [f"| [`{name}`](#kvpoll-{name}) | {summary} |" for name, summary in VERBS.items()]
-    statuses = [f"| {status} | {meaning} |" for status, meaning in EXIT_STATUSES.items()]
-    parts = [HEAD, "| subcommand | purpose |", "|---|---|", *index, "", COMMON]
-    parts += ["| exit status | meaning |", "|---|---|", *statuses]
-    return "\n".join([*parts, *(line for name in VERBS for line in _section(name))]) + "\n"
+    """Return the whole reference as Markdown."""
+    index = [(f"[`{name}`](#kvpoll-{name})", summary) for name, summary in VERBS.items()]
+    statuses = [(str(status), meaning) for status, meaning in EXIT_STATUSES.items()]
+    lines = [
+        HEAD,
+        *compact_table(("subcommand", "purpose"), index),
+        "",
+        COMMON,
+        *compact_table(("exit status", "meaning"), statuses),
+    ]
+    for name in VERBS:
+        lines += _section(name)
+    return "\n".join(lines) + "\n"
 
 
-def _section(name: str) -> Iterator[str]:
+def _section(name: str) -> list[str]:
     parser = parser_of(name)
     actions = [action for action in parser._actions if action.dest not in ("help", "json")]
-    usage = " ".join(
-        [
-            parser.prog,
-            *(_spelling(each) for each in actions if not each.option_strings),
-            "[options]",
-        ]
-    )
-    yield from ("", f"## {parser.prog}", "", f"Usage: `{usage}`", "")
-    yield from ("| argument | meaning |", "|---|---|")
-    of_run = {_row(action) for action in parser_of("run")._actions} if name != "run" else set()
-    shared = [action for action in actions if action.option_strings and _row(action) in of_run]
-    yield from (_row(action) for action in actions if action not in shared)
-    if shared:
-        yield (
-            f"| {', '.join(f'`{each.option_strings[0]}`' for each in shared)} | as for "
-            "[`run`](#kvpoll-run) |"
-        )
+    positionals = [_spelling(action) for action in actions if not action.option_strings]
+    usage = " ".join([parser.prog, *positionals, "[options]"])
+    lines = ["", f"## {parser.prog}", "", f"Usage: `{usage}`", ""]
+    lines += compact_table(("argument", "meaning"), _rows(name, actions))
     if parser.notes:
-        yield from ("", parser.notes)
-    yield from ("", "```sh", *EXAMPLES[name], "```")
+        lines += ["", parser.notes]
+    return [*lines, "", "```sh", *EXAMPLES[name], "```"]
 
 
-def _row(action: argparse.Action) -> str:
-    return f"| `{_spelling(action)}` | {action.help} |"
+def _rows(name: str, actions: list[argparse.Action]) -> Iterator[tuple[str, str]]:
+    """Yield a row for each argument. The flags that are the same as those of ``run`` share one."""
+    rows_of_run = [] if name == "run" else [_row(action) for action in parser_of("run")._actions]
+    shared_flags = []
+    for action in actions:
+        if action.option_strings and _row(action) in rows_of_run:
+            shared_flags.append(action.option_strings[0])
+        else:
+            yield _row(action)
+    if shared_flags:
+        yield code_spans(shared_flags), "as for [`run`](#kvpoll-run)"
+
+
+def _row(action: argparse.Action) -> tuple[str, str]:
+    return f"`{_spelling(action)}`", str(action.help)
 
 
 def _spelling(action: argparse.Action) -> str:
-    """How an argument is written. argparse's own usage text differs between Python versions and
-    terminal widths.
+    """Return how an argument is written.
+
+    argparse's own usage text differs between Python versions and terminal widths.
     """
     value = f"{{{','.join(action.choices)}}}" if action.choices else str(action.metavar)
     if action.option_strings:
-        return ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")
-    return {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(
-        str(action.nargs), value
-    )
+        flags = ", ".join(action.option_strings)
+        return flags if action.nargs == 0 else f"{flags} {value}"
+    by_nargs = {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}
+    return by_nargs.get(str(action.nargs), value)
 
 
 if __name__ == "__main__":

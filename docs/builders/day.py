@@ -1,8 +1,8 @@
-"""The records of an operator's day with kvpoll and with a built-in connector: their comparison, and
-their page.
+"""Compares an operator's day with kvpoll and with a built-in connector, and writes its page.
 
-``python -m builders.day FOLDER`` makes ``day.md`` from ``day.json``, which ``make day``
-writes.
+    python -m builders.day FOLDER
+
+makes ``day.md`` from ``day.json``, which ``make day`` records.
 """
 
 from __future__ import annotations
@@ -15,15 +15,22 @@ from typing import Final
 
 import msgspec
 
-RIGHT, WRONG, ABORTED = "right", "wrong", "aborted"
-"""Outcomes of a request. ABORTED: it was open while the operator aborted all requests. Any other is
-an error's text.
+from builders.markdown import compact_table, escaped_row
+
+# The outcomes of a request. Any other outcome is the text of an error.
+RIGHT: Final = "right"
+WRONG: Final = "wrong"
+ABORTED: Final = "aborted"
+"""The request was open while the operator aborted all requests."""
+
+SLOWER_FACTOR: Final = 1.5
+SLOWER_S: Final = 5.0
+"""An operation is slower if it takes the built-in's time by this factor, plus these seconds.
+
+The seconds are there because SGLang checks only every five seconds whether it has drained.
 """
 
-SLOWER_FACTOR, SLOWER_S = 1.5, 5.0
-"""An operation is clearly slower if it takes more than the built-in connector's time by this
-factor, plus these seconds. SGLang checks only every five seconds whether it has drained.
-"""
+ERROR_CHARS_MAX: Final = 120
 
 TITLES: Final = {
     "vllm": "vLLM",
@@ -34,10 +41,13 @@ TITLES: Final = {
 
 
 class Episode(msgspec.Struct):
-    """What one fleet made of one episode.
+    """How one fleet has done in one episode.
 
-    outcomes: by request. took: seconds, by operation. failed_probes: by route. ended: the servers
-    that have exited without being told to. error: with which an operation has failed, or "".
+    * outcomes: by request.
+    * took: the seconds of each operation.
+    * probes: how many health probes were sent. failed_probes: how many failed, by route.
+    * ended: the servers that have exited by themselves.
+    * error: with which an operation has failed, or "".
     """
 
     name: str
@@ -55,82 +65,78 @@ Days = dict[str, list[tuple[Episode, Episode]]]
 
 
 def regressions(ours: Episode, theirs: Episode, slower_s: float = SLOWER_S) -> Iterator[str]:
-    """In what kvpoll has done worse than the built-in connector, and what keeps the two from being
-    compared.
-    """
+    """Yield each way in which kvpoll has done worse, or in which the two cannot be compared."""
     if RIGHT not in theirs.outcomes.values() or not ours.probes:
         yield (
             "nothing to compare: the built-in connector has answered no request, "
             "or no server was probed"
         )
     for request, outcome in ours.outcomes.items():
-        # Only kvpoll gets the steady requests of the time by which its episode is longer.
-        is_due = theirs.outcomes.get(request, RIGHT) == RIGHT
-        if outcome == WRONG or (is_due and outcome not in (RIGHT, ABORTED)):
+        # If kvpoll's episode lasts longer, it gets steady requests that the built-in does not.
+        should_succeed = theirs.outcomes.get(request, RIGHT) == RIGHT
+        if outcome == WRONG or (should_succeed and outcome not in (RIGHT, ABORTED)):
             yield f"request {request!r}: {outcome}"
-    for operation, seconds in ours.took.items():
-        if seconds > theirs.took.get(operation, seconds) * SLOWER_FACTOR + slower_s:
-            yield f"{operation}: {seconds:g} s instead of {theirs.took[operation]:g}"
-    # a probe may hit only one fleet's short pause
+    for operation, our_s in ours.took.items():
+        their_s = theirs.took.get(operation, our_s)
+        if our_s > their_s * SLOWER_FACTOR + slower_s:
+            yield f"{operation}: {our_s:g} s instead of {their_s:g}"
     has_pause = "pause" in ours.name or ours.name == "RL cycle"
     for route in ours.failed_probes.keys() - theirs.failed_probes.keys():
-        if route != "/ready" or not has_pause:  # a paused server may well be not ready
+        # A paused server may well be not ready, and a probe may hit only one fleet's short pause.
+        if not (route == "/ready" and has_pause):
             yield f"{route} has failed {ours.failed_probes[route]} times"
-    yield from (f"{server} has exited" for server in ours.ended)
+    for server in ours.ended:
+        yield f"{server} has exited"
     if ours.error:
         yield ours.error
 
 
 def cell(episode: Episode) -> str:
-    """An episode in a few words."""
+    """Return an episode in a few words."""
     kinds = Counter(
-        each if each in (RIGHT, WRONG, ABORTED) else "errors" for each in episode.outcomes.values()
+        outcome if outcome in (RIGHT, WRONG, ABORTED) else "errors"
+        for outcome in episode.outcomes.values()
     )
+    failed_probes = sorted(episode.failed_probes.items())
     parts = [
-        ", ".join(f"{count} {kind}" for kind, count in kinds.most_common()),
-        ", ".join(f"{operation} {seconds:g} s" for operation, seconds in episode.took.items()),
-        ", ".join(
-            f"`{route}` failed {count} times"
-            for route, count in sorted(episode.failed_probes.items())
-        ),
-        ", ".join(f"{server} exited" for server in episode.ended),
-        episode.error and f"`{episode.error[:120]}`",
+        [f"{count} {kind}" for kind, count in kinds.most_common()],
+        [f"{operation} {seconds:g} s" for operation, seconds in episode.took.items()],
+        [f"`{route}` failed {count} times" for route, count in failed_probes],
+        [f"{server} exited" for server in episode.ended],
     ]
-    return "; ".join(filter(None, parts))
+    if episode.error:
+        parts.append([f"`{episode.error[:ERROR_CHARS_MAX]}`"])
+    return "; ".join(", ".join(part) for part in parts if part)
 
 
 def read(path: Path) -> Days:
-    """The records in a file; none if it does not exist."""
+    """Return the records in a file, or none if it does not exist."""
     return msgspec.json.decode(path.read_bytes(), type=Days) if path.exists() else {}
 
 
 def store(path: Path, engine: str, played: tuple[Episode, Episode]) -> None:
-    """Add an episode to a file, in place of an earlier run of it. Each has a line of its own."""
+    """Add an episode to a file, in place of an earlier run of it."""
     days = read(path)
-    days[engine] = [*{each[0].name: each for each in (*days.get(engine, ()), played)}.values()]
-    lines = {
-        name: ",\n".join(msgspec.json.encode(each).decode() for each in day)
-        for name, day in days.items()
-    }
-    text = ",\n".join(
-        f'"{name}": [\n{episodes}\n]' for name, episodes in sorted(lines.items(), reverse=True)
-    )
-    path.write_text(f"{{{text}}}\n", encoding="utf-8")
+    by_name = {ours.name: (ours, theirs) for ours, theirs in (*days.get(engine, ()), played)}
+    days[engine] = list(by_name.values())
+    # Each episode has a line of its own, so that a diff shows which ones have changed.
+    sections = []
+    for name in sorted(days, reverse=True):
+        lines = ",\n".join(msgspec.json.encode(pair).decode() for pair in days[name])
+        sections.append(f'"{name}": [\n{lines}\n]')
+    path.write_text("{" + ",\n".join(sections) + "}\n", encoding="utf-8")
 
 
 def page(days: Mapping[str, Sequence[tuple[Episode, Episode]]]) -> str:
-    """The page in Markdown."""
+    """Return the page as Markdown."""
     lines = [INTRODUCTION]
     for engine, day in days.items():
-        lines += [
-            f"## {TITLES[engine]}",
-            "",
-            f"| episode | kvpoll | {TITLES[day[0][1].connector]} | kvpoll is worse |",
-        ]
-        lines.append("|---|---|---|---|")
+        _, built_in = day[0]
+        headings = ["episode", "kvpoll", TITLES[built_in.connector], "kvpoll is worse"]
+        lines += [f"## {TITLES[engine]}", "", *compact_table(headings, rows=())]
         for ours, theirs in day:
-            row = ours.name, cell(ours), cell(theirs), "; ".join(regressions(ours, theirs)) or "no"
-            lines.append("| " + " | ".join(each.replace("|", "\\|") for each in row) + " |")
+            worse = "; ".join(regressions(ours, theirs)) or "no"
+            lines.append(escaped_row([ours.name, cell(ours), cell(theirs), worse]))
         lines.append("")
     return "\n".join(lines)
 
@@ -156,6 +162,5 @@ share the cores with each other and with any other work, so compare the times on
 """
 
 if __name__ == "__main__":
-    Path(sys.argv[1], "day.md").write_text(
-        page(read(Path(sys.argv[1], "day.json"))), encoding="utf-8"
-    )
+    folder = Path(sys.argv[1])
+    (folder / "day.md").write_text(page(read(folder / "day.json")), encoding="utf-8")

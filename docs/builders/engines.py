@@ -1,50 +1,78 @@
-"""The results of each incident on real engines: a page and a picture of what ``make incidents`` has
-measured.
+"""Writes the page and the picture of what ``make incidents`` has measured on real engines.
 
-    python -m builders.engines REPORTS
+    python -m builders.engines FOLDER
 
-writes engines.md and figures/engines.png into that folder. It checks nothing: a cell shows what
-clients got, after how long, and what memory requests held when all was answered.
+makes ``engines.md`` and ``figures/engines.png`` from ``engines.json``. It checks nothing: a cell
+shows what clients got, after how long, and what memory requests held when all was answered.
 """
 
 from __future__ import annotations
 
-import json
+import enum
 import re
 import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+import msgspec
+
+from builders.markdown import Footnotes, compact_table
 from kvpoll.reports.drawing import style
 from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 
-LOOKS_S: Final = (1, 15, 60)
+SAMPLES_S: Final = (1, 15, 60)
+"""When the held memory was read, in seconds after the last answer."""
+
 COLUMNS: Final = {
-    ("vllm", "kvpoll"): "vLLM, kvpoll", ("vllm", "nixl"): "vLLM, NixlConnector",
-    ("sglang", "kvpoll"): "SGLang, kvpoll", ("sglang", "mooncake"): "SGLang, Mooncake",
-}  # fmt: skip
+    ("vllm", "kvpoll"): "vLLM, kvpoll",
+    ("vllm", "nixl"): "vLLM, NixlConnector",
+    ("sglang", "kvpoll"): "SGLang, kvpoll",
+    ("sglang", "mooncake"): "SGLang, Mooncake",
+}
+"""The heading for each engine and connector."""
+
 MANY: Final = 100
 """With more responses than this, a cell counts refused, missing and abandoned ones together."""
 
 SHORT: Final = {
-    "the right answer": "right", "the client has left": "left", "WRONG TOKENS": "WRONG",
+    "the right answer": "right",
+    "the client has left": "left",
+    "WRONG TOKENS": "WRONG",
     "a right answer, with another token at a tie": "tie",
-}  # fmt: skip
-LOOKS: Final = {
-    "sound": (style.GREEN, style.PAPER),
-    "told": (style.SKY, style.INK),
-    "held": (style.ORANGE, style.INK),
-    "bad": (style.VERMILLION, style.PAPER),
-    "none": (style.BAND, style.QUIET),
 }
-MEANS: Final = {
-    "sound": "right answers, memory free", "told": "error with a cause, memory free",
-    "held": "memory held after a second", "bad": "no answer, wrong tokens, or lasting damage",
-    "none": "fault cannot be injected",
-}  # fmt: skip
+"""The word for each response that is no error, as ``engines.json`` records it."""
+
+NO_ANSWER: Final = "no answer"
+REFUSED: Final = "refused"
+
+
+class Severity(enum.Enum):
+    """How an incident has gone. The values are the picture's legend."""
+
+    SOUND = "right answers, memory free"
+    REFUSED = "error with a cause, memory free"
+    HELD = "memory held after a second"
+    BAD = "no answer, wrong tokens, or lasting damage"
+    NONE = "fault cannot be injected"
+
+
+COLOURS: Final = {
+    Severity.SOUND: (style.GREEN, style.PAPER),
+    Severity.REFUSED: (style.SKY, style.INK),
+    Severity.HELD: (style.ORANGE, style.INK),
+    Severity.BAD: (style.VERMILLION, style.PAPER),
+    Severity.NONE: (style.BAND, style.QUIET),
+}
+"""The fill and the ink of a cell."""
+
+# The picture's grid, in points.
+GRID_LEFT: Final = 250.0
+GRID_TOP: Final = 46.0
+ROW_HEIGHT: Final = 27.0
 
 DIFFERENCES: Final = """\
 ## Two differences
@@ -66,78 +94,154 @@ most of [an ordinary day](day.md). These two differences are from one run each, 
 """This summary is not computed, so compare it with the cells after each new measurement."""
 
 
-class Said(NamedTuple):
-    """The text of a table cell. look: a key of LOOKS."""
+class Answer(msgspec.Struct):
+    """What one client has got, and after how long."""
 
-    look: str
+    text: str = msgspec.field(name="told")
+    took_s: float
+
+    @property
+    def word(self) -> str:
+        """The kind of the answer, as a cell names it."""
+        if self.text in SHORT:
+            return SHORT[self.text]
+        return NO_ANSWER if NO_ANSWER in self.text else REFUSED
+
+
+class Measurement(msgspec.Struct):
+    """One incident on one engine with one connector, as ``engines.json`` records it.
+
+    * why_not: why its fault cannot be injected. Then nothing was measured.
+    * held: by server, its tokens at each of ``SAMPLES_S``, or None while it was down.
+    * problems: all that went wrong. broken: those of them that are violated invariants.
+    * ended: the servers that have ended by themselves.
+    * kvpoll: the release that was measured, if the file records that for each cell.
+    """
+
+    scenario: str = ""
+    engine: str = ""
+    connector: str = ""
+    why_not: str = ""
+    answers: list[Answer] = []
+    held: dict[str, list[int | None]] = {}
+    problems: list[str] = []
+    broken: list[str] = []
+    ended: list[str] = []
+    kvpoll: str = ""
+
+    @property
+    def held_tokens(self) -> list[int]:
+        """The tokens that both servers held together, at each of ``SAMPLES_S``."""
+        return [
+            sum(samples[index] or 0 for samples in self.held.values())
+            for index in range(len(SAMPLES_S))
+        ]
+
+
+class Machine(msgspec.Struct):
+    """Where the incidents ran. kvpoll: the release of the cells that name none."""
+
+    cores: int | str = "?"
+    kvpoll: str = "0.4.0 or earlier"
+
+
+class Recording(msgspec.Struct):
+    """The contents of ``engines.json``."""
+
+    machine: Machine
+    cells: list[Measurement]
+
+    def row(self, scenario: str) -> list[Measurement | None]:
+        """Return an incident's measurement for each of ``COLUMNS``."""
+        of_scenario = [cell for cell in self.cells if cell.scenario == scenario]
+        by_column = {(cell.engine, cell.connector): cell for cell in of_scenario}
+        return [by_column.get(column) for column in COLUMNS]
+
+    def releases(self, engine: str) -> str:
+        """Name the releases of kvpoll that were measured in an engine."""
+        of_engine = [cell for cell in self.cells if cell.engine == engine]
+        return " or ".join(sorted({cell.kvpoll or self.machine.kvpoll for cell in of_engine}))
+
+
+class Summary(NamedTuple):
+    """A measurement in two short lines."""
+
+    severity: Severity
     answers: str
     memory: str
 
 
-def said(cell: Mapping[str, Any] | None) -> Said:
-    """Summarize one measurement as a cell."""
-    if cell is None or cell.get("why_not"):
-        return Said("none", "not measured" if cell is None else "not applicable", "")
-    answers, held = cell["answers"], [held_at(cell, look) for look in range(len(LOOKS_S))]
-    counts = Counter(
-        SHORT.get(each["told"], "no answer" if "no answer" in each["told"] else "refused")
-        for each in answers
-    )
-    look = (
-        "bad"
-        if set(cell["problems"]) - set(cell["broken"])
-        else "held"
-        if any(held)
-        else "told"
-        if counts["refused"]
-        else "sound"
-    )
+def summarize_cell(cell: Measurement | None) -> Summary:
+    """Return what the table and the picture show of a measurement."""
+    if cell is None:
+        return Summary(Severity.NONE, "not measured", "")
+    if cell.why_not:
+        return Summary(Severity.NONE, "not applicable", "")
+    memory = "a server ended by itself" if cell.ended else _describe_memory(cell.held_tokens)
+    return Summary(_severity(cell), _describe_answers(cell.answers), memory)
+
+
+def _severity(cell: Measurement) -> Severity:
+    if set(cell.problems) - set(cell.broken):
+        return Severity.BAD
+    if any(cell.held_tokens):
+        return Severity.HELD
+    if any(answer.word == REFUSED for answer in cell.answers):
+        return Severity.REFUSED
+    return Severity.SOUND
+
+
+def _describe_answers(answers: Sequence[Answer]) -> str:
+    counts = Counter(answer.word for answer in answers)
     if len(answers) > MANY:
-        apart = Counter({name: counts[name] for name in ("right", "tie", "WRONG")})
-        counts = apart + Counter({"not": len(answers) - apart.total()})
-    slowest_s = max(each["took_s"] for each in answers)
-    told = ", ".join(
-        name if len(answers) == 1 else f"{count:,} {name}" for name, count in counts.most_common()
-    )
-    harm = "a server ended by itself" if cell["ended"] else memory(held)
-    return Said(look, f"{told}, {slowest_s:.{1 if slowest_s < 100 else 0}f} s", harm)
+        answered = Counter({word: counts[word] for word in ("right", "tie", "WRONG")})
+        counts = answered + Counter({"not": len(answers) - answered.total()})
+    if len(answers) == 1:
+        words = answers[0].word
+    else:
+        words = ", ".join(f"{count:,} {word}" for word, count in counts.most_common())
+    slowest_s = max(answer.took_s for answer in answers)
+    decimals = 1 if slowest_s < 100 else 0
+    return f"{words}, {slowest_s:.{decimals}f} s"
 
 
-def held_at(cell: Mapping[str, Any], look: int) -> int:
-    """The tokens that both servers held after ``LOOKS_S[look]`` seconds. A server that is down
-    counts as 0.
-    """
-    return sum(held[look] or 0 for held in cell["held"].values())
+def _describe_memory(held_tokens: Sequence[int]) -> str:
+    """Describe the last sample at which any memory was held."""
+    for tokens, after_s in zip(reversed(held_tokens), reversed(SAMPLES_S), strict=True):
+        if tokens:
+            return f"{tokens:,} tokens held after {after_s} s"
+    return "memory free"
 
 
-def memory(held: Sequence[int]) -> str:
-    """Describe when the memory was free again."""
-    if held[-1]:
-        return f"{held[-1]:,} tokens held after {LOOKS_S[-1]} s"
-    last = max((place for place, tokens in enumerate(held) if tokens), default=None)
-    return "memory free" if last is None else f"{held[last]:,} tokens held after {LOOKS_S[last]} s"
+def _titles() -> dict[str, str]:
+    """Return the title of each incident, by the name of its scenario."""
+    return {name: load_scenario(find(name), load()).title for name in names_available("engines")}
 
 
-def _releases(
-    cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any], engine: str
-) -> str:
-    """Name the kvpoll releases of an engine's cells. Older files have one for all cells."""
-    default = machine.get("kvpoll", "0.4.0 or earlier")
-    own = [cell for (_, cell_engine, _), cell in cells.items() if cell_engine == engine]
-    return " or ".join(sorted({cell.get("kvpoll", default) for cell in own}))
+# -- the page
 
 
-def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) -> str:
-    """The whole page as Markdown."""
-    protocol = load()
-    lines = [
+def page(recording: Recording) -> str:
+    """Return the whole page as Markdown."""
+    notes = Footnotes()
+    rows = []
+    for scenario, title in _titles().items():
+        cells = [_cell_text(cell, notes) for cell in recording.row(scenario)]
+        rows.append([f"`{scenario}`: {title}", *cells])
+    lines = [*_introduction(recording), *compact_table(["incident", *COLUMNS.values()], rows), ""]
+    lines += [f"[{number}] {note}\n" for note, number in notes.numbers.items()]
+    return "\n".join(lines).rstrip() + "\n"
+
+
+def _introduction(recording: Recording) -> list[str]:
+    return [
         "# Incidents on real engines",
         "",
         "Generated by `make incidents`; do not edit.",
         "",
         "Each engine ran a prefill and a decode server with a tiny model on the CPU of one "
-        f"machine ({machine.get('cores', '?')} cores), with kvpoll "
-        f"{_releases(cells, machine, 'vllm')} in vLLM and {_releases(cells, machine, 'sglang')} in "
+        f"machine ({recording.machine.cores} cores), with kvpoll "
+        f"{recording.releases('vllm')} in vLLM and {recording.releases('sglang')} in "
         "SGLang. Other servers may share those cores, so "
         "times, and the counts of `storm`, are rough. Each row is a scenario; "
         "repeat it with `kvpoll run NAME --engine ENGINE --connector CONNECTOR`.",
@@ -158,7 +262,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "## All incidents",
         "",
         "A cell shows the responses, the longest wait, and the tokens of KV cache that both "
-        f"servers still held for finished requests after {', '.join(map(str, LOOKS_S))} s. "
+        f"servers still held for finished requests after {', '.join(map(str, SAMPLES_S))} s. "
         "`right` is a correct response, `refused` an error, and `left` a client that "
         "disconnected. A `tie` differs from a single server's response, but each of its tokens "
         "is within 0.001 of the best logit in float64. Clients time out after two minutes. "
@@ -168,101 +272,88 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "",
         "![What clients got](figures/engines.png)",
         "",
-        "| incident | " + " | ".join(COLUMNS.values()) + " |",
-        "|---" * (1 + len(COLUMNS)) + "|",
     ]
-    notes: dict[str, int] = {}
-    for name in names_available("engines"):
-        row = [whole(cells.get((name, *column)), notes) for column in COLUMNS]
-        lines.append(
-            f"| `{name}`: {load_scenario(find(name), protocol).title} | " + " | ".join(row) + " |"
-        )
-    return (
-        "\n".join([*lines, "", *(f"[{number}] {why}\n" for why, number in notes.items())]).rstrip()
-        + "\n"
-    )
 
 
-def whole(cell: Mapping[str, Any] | None, notes: dict[str, int]) -> str:
-    """The Markdown text of one table cell. notes: footnote text -> its number; new ones
-    are added.
-    """
-    found = said(cell)
-    if cell is None or found.look == "none":
-        return (
-            "- "
-            f"[{note(notes, 'not measured' if cell is None else without_advice(cell['why_not']))}]"
-        )
-    reasons = {
-        each["told"] for each in cell["answers"] if "no answer" not in each["told"]
-    } - SHORT.keys()
-    held = " / ".join(f"{held_at(cell, look):,}" for look in range(len(LOOKS_S)))
-    harm = [
-        text
-        for text in cell["problems"]
-        if text.startswith("probe") or "by itself" in text or text in cell["broken"]
-    ]
-    marks = "".join(f" [{note(notes, text)}]" for text in harm)
-    return f"{found.answers}{''.join(f' `{text}`' for text in sorted(reasons))}; held {held}{marks}"
+def _cell_text(cell: Measurement | None, notes: Footnotes) -> str:
+    if cell is None:
+        return f"- {notes.mark('not measured')}"
+    if cell.why_not:
+        return f"- {notes.mark(_without_advice(cell.why_not))}"
+    text = summarize_cell(cell).answers
+    for error in sorted({answer.text for answer in cell.answers if answer.word == REFUSED}):
+        text += f" `{error}`"
+    text += "; held " + " / ".join(f"{tokens:,}" for tokens in cell.held_tokens)
+    for problem in cell.problems:
+        # The answers already show the problems of the incident's own requests.
+        is_lasting = problem.startswith("probe") or "by itself" in problem
+        if is_lasting or problem in cell.broken:
+            text += f" {notes.mark(problem)}"
+    return text
 
 
-def without_advice(error: str) -> str:
-    """The reason in the error of a fault that cannot be injected, so that rows with one reason
-    share a note.
-    """
+def _without_advice(error: str) -> str:
+    """Keep only why a fault cannot be injected, so that the rows with one reason share a note."""
     return re.sub(r"^cannot inject fault '\w+': |; remove it.*", "", error)
 
 
-def note(notes: dict[str, int], text: str) -> int:
-    """The number of a note."""
-    return notes.setdefault(text, len(notes) + 1)
+# -- the picture
 
 
-def draw(cells: Mapping[tuple[str, str, str], Any], out: Path) -> None:
+def draw(recording: Recording, out: Path) -> None:
     """Draw the results as a coloured grid: a row for each incident, a column for each connector."""
-    protocol, left, top, height = load(), 250.0, 46.0, 27.0
+    titles = _titles()
     with style.dressed():
         sheet = style.Sheet()
-        width = (sheet.width - left - style.MARGIN) / len(COLUMNS)
+        width = (sheet.width - GRID_LEFT - style.MARGIN) / len(COLUMNS)
+        lefts = [GRID_LEFT + column * width for column in range(len(COLUMNS))]
         sheet.text(
             style.MARGIN, 14, "Incidents on real engines", size_pt=style.TITLE_PT, weight="bold"
         )
-        for place, title in enumerate(COLUMNS.values()):
-            sheet.text(
-                left + place * width + 4, top - 10, title, size_pt=style.HEADING_PT, weight="bold"
-            )
-        for row, name in enumerate(names_available("engines")):
-            y = top + row * height
-            words = style.wrapped(
-                load_scenario(find(name), protocol).title, left - style.MARGIN - 8
-            )
-            for line, text in enumerate(words):
-                sheet.text(style.MARGIN, y + height / 2 + (line - (len(words) - 1) / 2) * 10, text)
-            for place, column in enumerate(COLUMNS):
-                found, x = said(cells.get((name, *column))), left + place * width
-                fill, ink = LOOKS[found.look]
-                sheet.rectangle((x + 1, y + 1, x + width - 1, y + height - 1), fill)
-                size_pt = style.SMALL_PT * min(
-                    1, (width - 7) / style.text_width_pt(found.answers, weight="bold")
-                )
-                middle = y + height / 2 - (5 if found.memory else 0)
-                sheet.text(x + 5, middle, found.answers, ink, size_pt, weight="bold")
-                sheet.text(x + 5, y + height / 2 + 6, found.memory, ink)
-        y = top + len(names_available("engines")) * height + 14
-        samples = [
-            (MEANS[look], lambda x, y, fill=fill: sheet.rectangle((x, y - 4, x + 14, y + 4), fill))
-            for look, (fill, _) in LOOKS.items()
-        ]
-        y = style.flow(sheet, "", samples, y, style.MARGIN)
-        style.save(sheet.finish(y + 8), out)
+        for left, heading in zip(lefts, COLUMNS.values(), strict=True):
+            sheet.text(left + 4, GRID_TOP - 10, heading, size_pt=style.HEADING_PT, weight="bold")
+        for row, (scenario, title) in enumerate(titles.items()):
+            top = GRID_TOP + row * ROW_HEIGHT
+            _draw_title(sheet, title, top)
+            for left, cell in zip(lefts, recording.row(scenario), strict=True):
+                _draw_cell(sheet, summarize_cell(cell), left, top, width)
+        bottom = _draw_legend(sheet, top=GRID_TOP + len(titles) * ROW_HEIGHT + 14)
+        style.save(sheet.finish(bottom + 8), out)
+
+
+def _draw_title(sheet: style.Sheet, title: str, top: float) -> None:
+    lines = style.wrapped(title, GRID_LEFT - style.MARGIN - 8)
+    middle_line = (len(lines) - 1) / 2
+    for number, line in enumerate(lines):
+        sheet.text(style.MARGIN, top + ROW_HEIGHT / 2 + (number - middle_line) * 10, line)
+
+
+def _draw_cell(sheet: style.Sheet, summary: Summary, left: float, top: float, width: float) -> None:
+    fill, ink = COLOURS[summary.severity]
+    sheet.rectangle((left + 1, top + 1, left + width - 1, top + ROW_HEIGHT - 1), fill)
+    # Shrink the answers if they would not fit.
+    scale = min(1, (width - 7) / style.text_width_pt(summary.answers, weight="bold"))
+    middle = top + ROW_HEIGHT / 2
+    answers_y = middle - 5 if summary.memory else middle
+    sheet.text(left + 5, answers_y, summary.answers, ink, style.SMALL_PT * scale, weight="bold")
+    sheet.text(left + 5, middle + 6, summary.memory, ink)
+
+
+def _draw_legend(sheet: style.Sheet, top: float) -> float:
+    """Draw the legend, and return where it ends."""
+
+    def swatch(fill: str, x: float, y: float) -> None:
+        sheet.rectangle((x, y - 4, x + 14, y + 4), fill)
+
+    entries = [(severity.value, partial(swatch, fill)) for severity, (fill, _) in COLOURS.items()]
+    return style.flow(sheet, "", entries, top, style.MARGIN)
 
 
 def main(folder: Path) -> None:
     """Write the page and the picture."""
-    known = json.loads((folder / "engines.json").read_text(encoding="utf-8"))
-    cells = {(each["scenario"], each["engine"], each["connector"]): each for each in known["cells"]}
-    (folder / "engines.md").write_text(page(cells, known["machine"]), encoding="utf-8")
-    draw(cells, folder / "figures" / "engines.png")
+    recording = msgspec.json.decode((folder / "engines.json").read_bytes(), type=Recording)
+    (folder / "engines.md").write_text(page(recording), encoding="utf-8")
+    draw(recording, folder / "figures" / "engines.png")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvpoll.reports.pages.invariant_names import named
+from builders.invariant_names import named
+from builders.markdown import compact_table
 from kvpoll.spec.invariants import INVARIANTS, REMEMBERED
 from kvpoll.spec.invariants.coverage import Scope, scopes
 
@@ -23,29 +24,21 @@ about one rank counts requests by that rank's attempt numbers."""
 
 
 def page() -> str:
-    """The page as Markdown."""
+    """Return the page as Markdown."""
     parts = [PREFACE]
-    for name, invariant in INVARIANTS.items():
-        parts += [f"## {name}", f"{invariant.sentence} {_described(scopes()[name])}"]
+    for code, invariant in INVARIANTS.items():
+        parts += [f"## {code}", f"{invariant.sentence} {_describe(scopes()[code])}"]
     return named("\n\n".join(parts)) + "\n"
 
 
-def _described(scope: Scope) -> str:
-    rows = [
-        f"| `{name}` | {effect} | {each.when} | {each.bound} |"
-        for effect, table in (("Exempted", scope.exempts), ("Relaxed", scope.relaxes))
-        for name, each in table.items()
-    ]
-    text = f"It counts the {scope.unit} {scope.subject}"
+def _describe(scope: Scope) -> str:
+    rows = []
+    for effect, exemptions in (("Exempted", scope.exempts), ("Relaxed", scope.relaxes)):
+        for name, exemption in exemptions.items():
+            rows.append([f"`{name}`", effect, exemption.when, exemption.bound])
+    counted = f"It counts the {scope.unit} {scope.subject}"
     if not rows:
-        return f"{text}, and has no exemption."
-    shared = f" The exemptions of {scope.like} apply too." if scope.like else ""
-    return "\n".join(
-        [
-            f"{text}.{shared}",
-            "",
-            "| Exemption | Effect | When | Bound |",
-            "|---|---|---|---|",
-            *rows,
-        ]
-    )
+        return f"{counted}, and has no exemption."
+    inherited = f" The exemptions of {scope.like} apply too." if scope.like else ""
+    table = compact_table(["Exemption", "Effect", "When", "Bound"], rows)
+    return "\n".join([f"{counted}.{inherited}", "", *table])

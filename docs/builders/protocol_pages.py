@@ -1,21 +1,27 @@
-"""Writes the pages and diagrams that are generated from ``spec/``."""
+"""Writes the pages and diagrams that are generated from ``spec/``.
+
+    python -m builders.protocol_pages [ROOT]
+
+docs/protocol.md draws the machines, and does not repeat the rows of ``spec/protocol.toml``.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from builders import exemptions
+from builders.invariant_names import named
+from builders.markdown import table
 from builders.state_svg import svg
 from kvpoll.reports.pages.diagrams import mermaid, overview
-from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec import event_list
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load
+from kvpoll.spec.tables import Role
 
-HOUSE: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[2]
 COMMAND: Final = "make docs"
 
 PREFACE: Final = f"""# Protocol reference
@@ -37,54 +43,55 @@ a run. Some defects violate an invariant only in combination with others, becaus
 protocol has several safeguards."""
 
 
+TERMS: Final = (
+    "A *room* is the number of a request, an *epoch* identifies one run of a process, and an "
+    "*incarnation* is one attempt to use a room in one epoch. "
+    "For the cases that a check lets pass, see [Exemptions](exemptions.md)."
+)
+
+
 def page(protocol: Protocol) -> str:
-    """docs/protocol.md as text."""
-    roles = protocol.profile(REFERENCE).roles.values()
-    machines = (
-        f"### {role.name}\n\n{role.title[:1].upper()}{role.title[1:]}.\n\n"
-        f"![State diagram](diagrams/{role.name}.svg)\n\n[Mermaid source](diagrams/{role.name}.mmd)"
-        for role in roles
-    )
-    defects = [
-        (
-            f"[{defect.name}](../spec/defects/{defect.name}.toml)",
-            defect.title,
-            ", ".join(defect.breaks),
-            defect.source,
-        )
-        for defect in protocol.defects.values()
+    """Return the text of docs/protocol.md."""
+    invariants = [
+        (code, invariant.klass, invariant.sentence) for code, invariant in INVARIANTS.items()
     ]
-    invariants = [(name, each.klass, each.sentence) for name, each in INVARIANTS.items()]
+    defects = []
+    for defect in protocol.defects.values():
+        link = f"[{defect.name}](../spec/defects/{defect.name}.toml)"
+        defects.append((link, defect.title, ", ".join(defect.breaks), defect.source))
     parts = [
         PREFACE,
         "## Invariants",
-        "A *room* is the number of a request, an *epoch* identifies one run of a process, and an "
-        "*incarnation* is one attempt to use a room in one epoch. "
-        "For the cases that a check lets pass, see [Exemptions](exemptions.md).",
-        markdown(("invariant", "class", "what must hold"), invariants),
+        TERMS,
+        table(("invariant", "class", "what must hold"), invariants),
         "## Defects",
         DEFECTS,
-        markdown(("defect", "what happens", "violates", "source"), defects),
+        table(("defect", "what happens", "violates", "source"), defects),
         "## Machines",
         LEGEND,
-        *machines,
+        *map(_machine_section, protocol.profile(REFERENCE).roles.values()),
     ]
     return named("\n\n".join(parts)) + "\n"
 
 
-def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A Markdown table. Cells may hold any text without line breaks."""
-    lines = [head, ["---"] * len(head), *rows]
-    return "\n".join(
-        "| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines
+def _machine_section(role: Role) -> str:
+    paragraphs = (
+        f"### {role.name}",
+        f"{role.title[:1].upper()}{role.title[1:]}.",
+        f"![State diagram](diagrams/{role.name}.svg)",
+        f"[Mermaid source](diagrams/{role.name}.mmd)",
     )
+    return "\n\n".join(paragraphs)
 
 
 def documents(protocol: Protocol) -> dict[str, str]:
-    """Every generated file, by its path below the repository root, with its text."""
-    texts = {"docs/protocol.md": page(protocol), "docs/exemptions.md": exemptions.page()}
-    texts["docs/events.md"] = event_list.page()
-    texts["docs/diagrams/overview.mmd"] = overview(protocol.roles["sender"])
+    """Return the text of every generated file, by its path in the repository."""
+    texts = {
+        "docs/protocol.md": page(protocol),
+        "docs/exemptions.md": exemptions.page(),
+        "docs/events.md": event_list.page(),
+        "docs/diagrams/overview.mmd": overview(protocol.roles["sender"]),
+    }
     for name, role in protocol.profile(REFERENCE).roles.items():
         texts[f"docs/diagrams/{name}.svg"] = svg(role, REFERENCE)
         texts[f"docs/diagrams/{name}.mmd"] = mermaid(role)
@@ -92,9 +99,7 @@ def documents(protocol: Protocol) -> dict[str, str]:
 
 
 def write_docs(root: Path, protocol: Protocol | None = None) -> list[Path]:
-    """Write the generated pages and docs/diagrams/ below ``root``; returns the
-    files written.
-    """
+    """Write the generated files below ``root``, and return their paths."""
     written = []
     for name, text in documents(protocol or load()).items():
         path = Path(root) / name
@@ -105,4 +110,4 @@ def write_docs(root: Path, protocol: Protocol | None = None) -> list[Path]:
 
 
 if __name__ == "__main__":
-    print(*write_docs(Path(sys.argv[1]) if len(sys.argv) > 1 else HOUSE), sep="\n")
+    print(*write_docs(Path(sys.argv[1]) if len(sys.argv) > 1 else ROOT), sep="\n")

@@ -1,7 +1,6 @@
-"""Generates the tables of docs/races.md from the scenario files.
+"""Writes the table of docs/races.md from the scenario files.
 
-``make docs`` runs ``python -m builders.race_list docs/races.md``; a test fails when the
-page is stale.
+python -m builders.race_list docs/races.md
 """
 
 from __future__ import annotations
@@ -10,7 +9,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvpoll.reports.pages.invariant_names import named
+from builders.invariant_names import named
+from builders.markdown import compact_table
 from kvpoll.sim.inputs.scenario import SCENARIOS, find
 from kvpoll.sim.outcomes.catalogue import Race, known_races, link
 from kvpoll.spec.protocol import load
@@ -22,37 +22,36 @@ END: Final = "<!-- End of the generated part. -->"
 
 
 def tables() -> str:
-    """All races as Markdown."""
+    """Return all races as Markdown."""
     races = known_races(load())
-    analogues = sum(bool(race.analogue) for race in races)
-    lines = [
-        f"Of these {len(races)} scenarios, {len(races) - analogues} model the mechanism of their "
-        "report. Those marked *analogue* share only its symptom.",
-        "",
-        "| Report | Symptom | Cause | Violates | Scenario |",
-        "|---|---|---|---|---|",
-        *map(_row, races),
-    ]
-    return named("\n".join(lines))
-
-
-def _row(race: Race) -> str:
-    file = f"../sim/scenarios/{find(race.name).relative_to(SCENARIOS).as_posix()}"
-    cause = race.cause + (f" *Analogue:* {race.analogue}." if race.analogue else "")
-    symptom = f"[{race.symptom[0].upper()}{race.symptom[1:]}]({file})"
-    return (
-        f"| {_linked(race.upstream)} | {symptom} | {cause} | {', '.join(race.invariants)} | "
-        f"`{race.name}` |"
+    modelled = [race for race in races if not race.analogue]
+    introduction = (
+        f"Of these {len(races)} scenarios, {len(modelled)} model the mechanism of their report. "
+        "Those marked *analogue* share only its symptom."
     )
+    table = compact_table(["Report", "Symptom", "Cause", "Violates", "Scenario"], map(_row, races))
+    return named("\n".join([introduction, "", *table]))
 
 
-def _linked(upstream: str) -> str:
-    return f"[{upstream.partition('/')[2]}]({link(upstream)})"
+def _row(race: Race) -> list[str]:
+    _owner, _, report = race.upstream.partition("/")
+    file = f"../sim/scenarios/{find(race.name).relative_to(SCENARIOS).as_posix()}"
+    symptom = race.symptom[0].upper() + race.symptom[1:]
+    cause = f"{race.cause} *Analogue:* {race.analogue}." if race.analogue else race.cause
+    return [
+        f"[{report}]({link(race.upstream)})",
+        f"[{symptom}]({file})",
+        cause,
+        ", ".join(race.invariants),
+        f"`{race.name}`",
+    ]
 
 
 def refreshed(page: str) -> str:
-    """The page with its generated part replaced."""
-    return f"{page.partition(BEGIN)[0]}{BEGIN}\n\n{tables()}\n\n{END}{page.partition(END)[2]}"
+    """Return the page with its generated part replaced."""
+    before, _, _ = page.partition(BEGIN)
+    _, _, after = page.partition(END)
+    return f"{before}{BEGIN}\n\n{tables()}\n\n{END}{after}"
 
 
 if __name__ == "__main__":

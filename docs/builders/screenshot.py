@@ -1,7 +1,6 @@
-"""Takes the README's screenshot of a page: ``python -m builders.screenshot PAGE.html
-OUT.png``.
+"""Takes the README's screenshot of ``kvpoll view``. It needs Playwright, and ``chromium``.
 
-It needs Playwright and a ``chromium`` on the PATH.
+python -m builders.screenshot PAGE.html OUT.png
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Draws the state machines of a role as SVG.
 
-The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out
-labelled edges. States are placed in one column in the order of the spec; every label is on the line
-that leaves its state; all lines into one state share one vertical trunk, in one colour, with one
-arrow head. So labels cannot overlap, whatever the table contains, and the same table gives the same
-bytes on every machine.
+No pure Python library lays out labelled edges, so this uses plain rectangles and lines. States are
+placed in one column, in the order of the spec. Every label is on the line that leaves its state.
+All lines into one state share a vertical *trunk*, with one colour and one arrow head. So labels
+cannot overlap whatever the table contains, and a table gives the same bytes on every machine.
 """
 
 from __future__ import annotations
@@ -24,8 +23,9 @@ MONO: Final = "ui-monospace, 'DejaVu Sans Mono', Menlo, Consolas, monospace"
 SANS: Final = "'DejaVu Sans', Verdana, Helvetica, Arial, sans-serif"
 LABEL_PX: Final = 10
 STAY_PX: Final = 9
-# a monospaced letter is at most this much of its size wide, in every font named above
 ADVANCE: Final = 0.61
+"""The most that a letter of ``MONO`` is wide, as a share of its size."""
+
 LINE_PX: Final = 13
 LABEL_CHARS: Final = 42
 BOX_PX: Final = 150
@@ -43,9 +43,7 @@ LINES: Final = {
     "WaitingForInput": "#2A86BF",
     "Bootstrapping": "#9A8700",
 }
-"""Trunk colours of the polls: those of the figures, darker where a thin line would be hard
-to see.
-"""
+"""The trunk colours of the polls: those of the figures, but darker where a line would be faint."""
 
 OTHER_LINES: Final = (
     style.PURPLE,
@@ -58,34 +56,36 @@ OTHER_LINES: Final = (
 
 
 class Placed(NamedTuple):
-    """A state in the column, in pixels: top and height of its box, where lines arrive, where each
-    leaves.
+    """A state's place in the column, in pixels.
+
+    * top, height: of its box.
+    * entry: the y at which its trunk's arrow arrives.
+    * exits: the y at which the line to each target leaves.
     """
 
     top: int
     height: int
-    port: int
+    entry: int
     exits: dict[str, int]
 
 
 def svg(role: Role, profile: str) -> str:
-    """The role's machine, and its lease beside it, as SVG text. The same input gives the same
-    bytes.
-    """
+    """Return a picture of a role's machine, with its lease beside it."""
     panels = [("poll" if role.leases else "", edges_of(role, role.states))]
     if role.leases:
         panels.append(("lease", edges_of(role, role.leases)))
     parts: list[str] = []
-    left, bottom = MARGIN_PX, 0
+    left = MARGIN_PX
+    bottom = 0
     for heading, edges in panels:
         placed = _place(edges)
         parts += _panel(left, heading, edges, placed)
         left += _panel_width(edges) + MARGIN_PX
         bottom = max(bottom, *(state.top + state.height for state in placed.values()))
     title = _text(MARGIN_PX, 26, role.title, 14, style.INK, SANS, "bold")
-    under = _text(MARGIN_PX, 42, f"profile {profile}", 10, style.QUIET, SANS)
+    subtitle = _text(MARGIN_PX, 42, f"profile {profile}", 10, style.QUIET, SANS)
     width = max(left, 2 * MARGIN_PX + 10 * len(role.title))
-    return _document(width, bottom + MARGIN_PX, role.title, [title, under, *parts])
+    return _document(width, bottom + MARGIN_PX, role.title, [title, subtitle, *parts])
 
 
 def _document(width: int, height: int, title: str, parts: Sequence[str]) -> str:
@@ -102,13 +102,13 @@ def _panel_width(edges: Edges) -> int:
 
 
 def _targets(edges: Edges) -> list[str]:
-    return [state for state in edges.states if any(target == state for _, target in edges.moves)]
+    """Return the states that have a trunk, from top to bottom."""
+    entered = {target for _, target in edges.moves}
+    return [state for state in edges.states if state in entered]
 
 
 def _place(edges: Edges) -> dict[str, Placed]:
-    """Lay out the states from top to bottom. Each box is tall enough for its outgoing labels and
-    "stays on" facts.
-    """
+    """Lay out the states from top to bottom, each tall enough for its labels and facts."""
     placed = {}
     top = TOP_PX
     for state in edges.states:
@@ -118,12 +118,16 @@ def _place(edges: Edges) -> dict[str, Placed]:
             if source == state:
                 y += LINE_PX * len(_wrapped(labels)) + 6
                 exits[target] = y
-        stays = len(edges.stays.get(state, []))
-        inside = HEAD_PX + (LINE_PX * (stays + 1) if stays else 0)
-        height = max(y - top, inside) + 8
-        placed[state] = Placed(top, height, top + 16, exits)
+        labels_px = y - top
+        inside_px = HEAD_PX + LINE_PX * len(_lines_inside(state, edges))
+        height = max(labels_px, inside_px) + 8
+        placed[state] = Placed(top, height, entry=top + 16, exits=exits)
         top += height + GAP_PX
     return placed
+
+
+def _lines_inside(state: str, edges: Edges) -> list[str]:
+    return ["stays on", *edges.stays[state]] if state in edges.stays else []
 
 
 def _wrapped(labels: Sequence[str]) -> list[str]:
@@ -146,16 +150,16 @@ def _panel(left: int, heading: str, edges: Edges, placed: Mapping[str, Placed]) 
 
 
 def _colours(edges: Edges) -> dict[str, str]:
-    """One colour a trunk: the poll's own, else the next that is free."""
+    """Return a colour for each trunk: the poll's own, or else the next of the others."""
     others = itertools.cycle(OTHER_LINES)
     return {target: LINES.get(target) or next(others) for target in _targets(edges)}
 
 
 def _lanes(left: int, edges: Edges, placed: Mapping[str, Placed]) -> dict[str, int]:
-    """x of each trunk; short trunks stand inside long ones, so that fewer lines cross."""
+    """Return the x of each trunk. Short ones are inside long ones, so that fewer lines cross."""
 
     def length(target: str) -> int:
-        ends = [*_joins(target, placed), placed[target].port]
+        ends = [*_joins(target, placed), placed[target].entry]
         return max(ends) - min(ends)
 
     first = left + BOX_PX + LABEL_AREA_PX
@@ -166,46 +170,46 @@ def _lanes(left: int, edges: Edges, placed: Mapping[str, Placed]) -> dict[str, i
 
 
 def _joins(target: str, placed: Mapping[str, Placed]) -> list[int]:
+    """Return the y at which each line joins a trunk."""
     return [state.exits[target] for state in placed.values() if target in state.exits]
 
 
 def _trunk(
     right: int, x: int, target: str, colour: str, placed: Mapping[str, Placed]
 ) -> Iterator[str]:
-    """Every line into ``target``: from its source to the trunk, along it, and one arrow into the
-    box.
-    """
-    port, joins = placed[target].port, _joins(target, placed)
+    """Draw all lines into a state. right: the right edge of the boxes. x: that of the trunk."""
+    entry = placed[target].entry
+    joins = _joins(target, placed)
     pen = f'stroke="{colour}" stroke-width="1.6" fill="none"'
-    yield f'<path d="M{x} {min(port, *joins)}V{max(port, *joins)}M{x} {port}H{right + 7}" {pen}/>'
-    yield f'<path d="M{right} {port}l9 -4.5v9z" fill="{colour}"/>'
+    vertical = f"M{x} {min(entry, *joins)}V{max(entry, *joins)}"
+    into_box = f"M{x} {entry}H{right + 7}"
+    yield f'<path d="{vertical}{into_box}" {pen}/>'
+    yield f'<path d="M{right} {entry}l9 -4.5v9z" fill="{colour}"/>'  # The arrow head.
     for y in joins:
-        yield (
-            f'<path d="M{right} {y}H{x}" {pen}/><circle cx="{x}" cy="{y}" r="2.6" fill="{colour}"/>'
-        )
+        dot = f'<circle cx="{x}" cy="{y}" r="2.6" fill="{colour}"/>'
+        yield f'<path d="M{right} {y}H{x}" {pen}/>{dot}'
 
 
 def _box(left: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
     look = style.POLL_LOOKS.get(state) or style.LEASE_LOOKS.get(state)
-    fill, ink = (look.fill, look.text) if look else (style.BAND, style.INK)
+    fill = look.fill if look else style.BAND
+    ink = look.text if look else style.INK
     frame = f'x="{left}" y="{placed.top}" width="{BOX_PX}" rx="5"'
     yield f'<rect {frame} height="{placed.height}" fill="{style.BAND}" stroke="{style.QUIET}"/>'
     yield f'<rect {frame} height="{HEAD_PX - 4}" fill="{fill}" stroke="{style.QUIET}"/>'
-    if state in edges.terminal:
-        inner = (
-            f'x="{left + 3}" y="{placed.top + 3}" width="{BOX_PX - 6}" height="{HEAD_PX - 10}" '
-            'rx="3"'
-        )
-        yield f'<rect {inner} fill="none" stroke="{ink}"/>'
-    if state == edges.states[0]:
+    if state in edges.terminal:  # A second frame.
+        corner = f'x="{left + 3}" y="{placed.top + 3}"'
+        size = f'width="{BOX_PX - 6}" height="{HEAD_PX - 10}"'
+        yield f'<rect {corner} {size} rx="3" fill="none" stroke="{ink}"/>'
+    if state == edges.states[0]:  # The dot of the initial state.
         y = placed.top + (HEAD_PX - 4) // 2
         yield f'<circle cx="{left - 12}" cy="{y}" r="5" fill="{style.INK}"/>'
         yield f'<path d="M{left - 8} {y}H{left}" stroke="{style.INK}" stroke-width="1.6"/>'
-    number = f" {POLL_NUMBERS[state]}" if state in POLL_NUMBERS else ""
-    yield _text(left + 9, placed.top + 21, state + number, 11, ink, SANS, "bold")
-    for line, fact in enumerate(["stays on", *edges.stays[state]] if state in edges.stays else []):
-        y = placed.top + HEAD_PX + 8 + LINE_PX * line
-        yield _text(left + 9, y, fact, STAY_PX, style.QUIET, MONO if line else SANS)
+    heading = f"{state} {POLL_NUMBERS[state]}" if state in POLL_NUMBERS else state
+    yield _text(left + 9, placed.top + 21, heading, 11, ink, SANS, "bold")
+    for number, line in enumerate(_lines_inside(state, edges)):
+        y = placed.top + HEAD_PX + 8 + LINE_PX * number
+        yield _text(left + 9, y, line, STAY_PX, style.QUIET, SANS if number == 0 else MONO)
 
 
 def _labels(x: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:

@@ -1,5 +1,4 @@
-"""The picture of ``kvpoll up`` in docs/testing.md: its table in a terminal, a second after an
-engine was killed.
+"""Draws the table of ``kvpoll up`` for docs/testing.md, a second after an engine was killed.
 
 python -m builders.up_picture reports/results/figures
 """
@@ -12,13 +11,12 @@ from typing import Final
 
 from kvpoll.commands import verbs
 
-LINE: Final = "up --kill decode0 --at 5 --for 3 --minutes 0.15"
-MOMENT_S: Final = 6.0
+COMMAND: Final = "up --kill decode0 --at 5 --for 3 --minutes 0.15"
 
 
 def draw(path: Path) -> None:
-    """Run ``LINE``, and write its table as SVG one second after the kill."""
-    verbs.perform([*LINE.split(), "--picture", str(path)])
+    """Run ``COMMAND``, and write its table as SVG."""
+    verbs.perform([*COMMAND.split(), "--picture", str(path)])
 
 
 if __name__ == "__main__":

@@ -3,100 +3,107 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
-# --------------------------------------------------------------------------------------------------
-# Edges: what both pictures draw
-# --------------------------------------------------------------------------------------------------
+TIMER_GUARD: Final = "timer_is_"
+
+Moves = dict[tuple[str, str], list[str]]
+"""The labels of the transitions from one state to another."""
 
 
 class Edges(NamedTuple):
-    """One machine as a graph. moves: (source, target) -> labels. stays: state -> facts that keep
-    it.
-    """
+    """One machine as a graph. stays: by state, the facts that it handles without leaving."""
 
     states: tuple[str, ...]
     terminal: tuple[str, ...]
-    moves: dict[tuple[str, str], list[str]]
+    moves: Moves
     stays: dict[str, list[str]]
 
 
 def edges_of(role: Role, states: tuple[str, ...]) -> Edges:
-    """The graph of a role's poll or lease machine, with reachable states only.
+    """Return the graph of one of a role's machines, with the reachable states only.
 
-    It includes the rows for (poll, lease) pairs that move this machine.
+    states: ``role.states`` for its poll, or ``role.leases``.
     """
-    edges = Edges(states, role.terminal, {}, {})
-    for heard, sources, row in role.lines():
-        if row.end or (row.to and row.to not in states):
+    edges = Edges(states, role.terminal, moves={}, stays={})
+    for trigger, sources, row in role.lines():
+        moves_other_machine = row.to and row.to not in states
+        if row.end or moves_other_machine:
             continue
         for source in sources:
-            other, label = "", heard
-            if heard in role.leases:  # a row of a pair: the other machine's state is the reason
-                is_poll = states is role.states
-                source, other = (source, heard) if is_poll else (heard, source)
-                label = f"{'lease' if is_poll else 'poll'} {other}"
-            if source in states:
-                _add(edges, source, row.to, _guarded(label, row.guards))
-    reached = {states[0]}
-    while more := {target for source, target in edges.moves if source in reached} - reached:
-        reached |= more
+            # A row for a (poll, lease) pair has the lease in place of a fact. Each machine then
+            # moves because of the other's state.
+            if trigger not in role.leases:
+                _add(edges, source, row.to, trigger, row.guards)
+            elif states is role.states:
+                _add(edges, source, row.to, f"lease {trigger}", row.guards)
+            else:
+                _add(edges, trigger, row.to, f"poll {source}", row.guards)
+    return _reachable_part(edges)
+
+
+def _add(edges: Edges, source: str, target: str, trigger: str, guards: Sequence[str]) -> None:
+    if source not in edges.states:
+        return
+    # A timer's guard reads better as the argument of its fact.
+    timers = [guard.removeprefix(TIMER_GUARD) for guard in guards if guard.startswith(TIMER_GUARD)]
+    other_guards = [guard for guard in guards if not guard.startswith(TIMER_GUARD)]
+    label = f"{trigger}({timers[0]})" if timers else trigger
+    if target in ("", source):
+        labels = edges.stays.setdefault(source, [])
+    else:
+        labels = edges.moves.setdefault((source, target), [])
+        if other_guards:
+            label += f" [{', '.join(other_guards)}]"
+    if label not in labels:
+        labels.append(label)
+
+
+def _reachable_part(edges: Edges) -> Edges:
+    reached = {edges.states[0]}
+    while new := {target for source, target in edges.moves if source in reached} - reached:
+        reached |= new
     return edges._replace(
-        states=tuple(state for state in states if state in reached),
-        moves={pair: labels for pair, labels in edges.moves.items() if pair[0] in reached},
+        states=tuple(state for state in edges.states if state in reached),
+        moves={
+            (source, target): labels
+            for (source, target), labels in edges.moves.items()
+            if source in reached
+        },
     )
 
 
-def _add(edges: Edges, source: str, target: str, label: str) -> None:
-    if target in ("", source):
-        known, told = edges.stays.setdefault(source, []), label.split(" [")[0]
-    else:
-        known, told = edges.moves.setdefault((source, target), []), label
-    if told not in known:
-        known.append(told)
-
-
-def _guarded(label: str, guards: Sequence[str]) -> str:
-    """The label of a transition: its fact and guards. A ``timer_is_*`` guard becomes the fact's
-    argument.
-    """
-    timers = [guard.removeprefix("timer_is_") for guard in guards if guard.startswith("timer_is_")]
-    others = ", ".join(guard for guard in guards if not guard.startswith("timer_is_"))
-    return label + (f"({timers[0]})" if timers else "") + (f" [{others}]" if others else "")
-
-
-# --------------------------------------------------------------------------------------------------
-# Mermaid
-# --------------------------------------------------------------------------------------------------
+# -- Mermaid
 
 
 def mermaid(role: Role) -> str:
-    """A Mermaid state diagram: one arrow for each pair of states, its facts one below the other."""
+    """Return a state diagram with one arrow for each pair of states, labelled with its facts."""
     poll = edges_of(role, role.states)
     if not role.leases:
-        return _graph(poll.states, _arrows(poll.moves))
-    states = []
+        return _draw(poll.states, _arrows(poll.moves))
+    machines = []
     arrows = []
     for name, edges in (("poll", poll), ("lease", edges_of(role, role.leases))):
-        states.append({"name": name, "children": list(edges.states), "initial": edges.states[0]})
+        machines.append({"name": name, "children": list(edges.states), "initial": edges.states[0]})
         arrows += _arrows(edges.moves, prefix=f"{name}_")
-    return _graph(states, arrows)
+    return _draw(machines, arrows)
 
 
 def overview(role: Role) -> str:
-    """The README's diagram: the polls that an engine sees, without guards."""
+    """Return the README's diagram: the polls that an engine sees, without guards."""
     moves = {}
     for fact, sources, row in role.lines():
         for source in sources:
             if source in POLL_NUMBERS and row.to in POLL_NUMBERS and row.to != source:
                 moves[source, row.to] = ["abort, fault or timeout" if row.to == "Failed" else fact]
-    return _graph([state for state in role.states if state in POLL_NUMBERS], _arrows(moves))
+    return _draw([state for state in role.states if state in POLL_NUMBERS], _arrows(moves))
 
 
-def _arrows(moves: Mapping[tuple[str, str], list[str]], prefix: str = "") -> list[dict[str, str]]:
+def _arrows(moves: Moves, prefix: str = "") -> list[dict[str, str]]:
+    """Return the moves in the form that the library transitions takes."""
     return [
         {
             "trigger": "step",
@@ -108,9 +115,9 @@ def _arrows(moves: Mapping[tuple[str, str], list[str]], prefix: str = "") -> lis
     ]
 
 
-def _graph(states: Sequence[Any], arrows: Sequence[Any]) -> str:
+def _draw(states: Sequence[Any], arrows: Sequence[Mapping[str, str]]) -> str:
     """Have transitions write a diagram. A state is a name, or a machine with ``children``."""
-    # The other pages that use this module need no transitions.
+    # Imported here, because ``edges_of`` works without the library.
     from transitions.extensions import GraphMachine, HierarchicalGraphMachine
 
     is_nested = not isinstance(states[0], str)

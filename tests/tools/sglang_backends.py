@@ -15,9 +15,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from builders.invariant_names import named
 
 from kvpoll.judge import Trace, judge
-from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.protocol import load
 from kvpoll.testing.backend_cluster import Cluster, Request, until
 from kvpoll.testing.sglang_backends import BUILT_IN

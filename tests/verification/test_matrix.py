@@ -12,6 +12,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from builders import matrix_page
 from tools.matrix_sample import QUICK_CELLS, SLOW_CELLS, counts_and_verdicts, name_of, recorded
 
 from kvpoll.reports.pages import matrix
@@ -60,7 +61,9 @@ def test_the_matrix_is_complete_and_the_reference_breaks_in_no_cell() -> None:
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], (
         "every counterexample replays"
     )
-    assert matrix.page(COMMITTED) == (REPORTS / "results" / "matrix.md").read_text(encoding="utf-8")
+    assert matrix_page.page(COMMITTED) == (REPORTS / "results" / "matrix.md").read_text(
+        encoding="utf-8"
+    )
 
 
 def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies():
@@ -155,7 +158,7 @@ def test_the_page_shows_each_adapter() -> None:
         RESULTS[task]
         for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))
     ]
-    page = matrix.page(
+    page = matrix_page.page(
         {"spec": {"reference": ""}, "found": found, "seconds": 1, "jobs": 1, "left": 0}
     )
     assert len({each["states"] for each in found[:3]}) == 3

@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 import msgspec
+from builders.invariant_names import named
 from tools.upstream.measured_search import BUDGET_S
 from tools.upstream.upstream_races import RACES
 from tools.upstream.upstream_search import FOLDER, store, stored
@@ -23,7 +24,6 @@ from kvpoll import sim
 from kvpoll.fuzzing.api import driver_of, replay, replay_all
 from kvpoll.fuzzing.case import Case, Fault, describe, ingredients
 from kvpoll.fuzzing.findings.finding import read_case
-from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec import invariants
 from kvpoll.spec.protocol import load
 
@@ -56,7 +56,8 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def in_release(release, script, *words):
-    path = os.pathsep.join([str(RELEASES / release), str(ROOT / "src"), str(ROOT / "tests")])
+    folders = [RELEASES / release, ROOT / "src", ROOT / "tests", ROOT / "docs"]
+    path = os.pathsep.join(map(str, folders))
     environment = os.environ | {
         "PYTHONPATH": path,
         "PYTHONHASHSEED": "0",

@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from builders.invariant_names import named
 from support import processes
 
 from kvpoll.engines import options, recipes
-from kvpoll.reports.pages.invariant_names import named
 from kvpoll.runtime import DecodeEndpoint, Layout, Settings
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.vocabulary import REFUSALS
