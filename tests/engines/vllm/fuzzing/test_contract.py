@@ -39,7 +39,7 @@ def test_each_broken_rule_is_a_cause_of_its_own_with_a_report():
         "D: reporting both finished_recving and finished_sending"
     ]
     (twice,) = found[1].causes
-    assert twice.code == "get_transfer_results (engines/rule_breaker.py)" and not both.causes[
+    assert twice.code == "get_transfer_results (fuzzing/rule_breaker.py)" and not both.causes[
         0
     ].matches(twice)
     text = report(found[1], json.dumps(config))
