@@ -1,8 +1,7 @@
-"""CUDA's rule for what a process may call while one of its threads captures a graph. No kernel is
-recorded.
+"""CUDA's rule for what a process may call while one of its threads captures a graph.
 
-The modes are those of ``cuThreadExchangeStreamCaptureMode``. A forbidden call raises, and
-invalidates the capture.
+No kernel is recorded. The modes are those of ``cuThreadExchangeStreamCaptureMode``. A forbidden
+call raises, and invalidates the capture.
 """
 
 from __future__ import annotations
@@ -18,6 +17,8 @@ MODES = ("global", "thread_local", "relaxed")
 
 
 class _Thread(threading.local):
+    """Each thread's own capture mode."""
+
     mode = "global"
 
 
@@ -56,8 +57,9 @@ def capturing(graph: Graph, capture_error_mode: str = "global") -> Iterator[None
 
 
 def check(call: str, *, in_every_mode: bool = False) -> None:
-    """Raise if a capture forbids this potentially unsafe call. A wait for the whole device is so
-    ``in_every_mode``.
+    """Raise if a capture forbids this potentially unsafe call.
+
+    in_every_mode: any capture forbids it, as it does a wait for the whole device.
     """
     invalidated = [graph for graph in _captures.copy() if in_every_mode or graph.restricts_caller()]
     for graph in invalidated:

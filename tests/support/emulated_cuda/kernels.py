@@ -1,6 +1,4 @@
-"""The CUDA backend of torch's dispatcher: an operator queues its CPU version on the
-current stream.
-"""
+"""The CUDA backend of torch's dispatcher: an operator queues its CPU version on a stream."""
 
 from __future__ import annotations
 
@@ -33,25 +31,27 @@ _pinned: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
 
 def register() -> list[torch.library.Library]:
-    """The kernels stay registered as long as the result is kept."""
-    named, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
+    """Register the kernels. They stay registered as long as the result is kept."""
+    specific = torch.library.Library("aten", "IMPL")
+    fallback = torch.library.Library("_", "IMPL")
     on_cpu = torch.DispatchKeySet(torch.DispatchKey.CPU)
-    table = {
-        each: partial(each.redispatch, on_cpu)
-        for each in (*VIEWS, aten.set_.source_Storage_storage_offset)
-    }
+    table = {}
+    for operator in (*VIEWS, aten.set_.source_Storage_storage_offset):
+        table[operator] = partial(operator.redispatch, on_cpu)
+    for operator in (aten.arange.default, aten.arange.start, aten.arange.start_step):
+        table[operator] = partial(_arange, operator)
     table |= {
-        each: partial(_arange, each)
-        for each in (aten.arange.default, aten.arange.start, aten.arange.start_step)
+        aten.empty.memory_format: _empty,
+        aten.empty_strided.default: _empty,
+        aten.copy_.default: _copy,
+        aten.index_select.default: _index_select,
+        aten.floor_divide.default: partial(torch.div, rounding_mode="floor"),
     }
-    table |= {aten.empty.memory_format: _empty, aten.empty_strided.default: _empty}
-    table |= {aten.copy_.default: _copy, aten.index_select.default: _index_select}
-    table |= {aten.floor_divide.default: partial(torch.div, rounding_mode="floor")}
     with warnings.catch_warnings(action="ignore"):
         for operator, kernel in table.items():
-            named.impl(operator, kernel, "CUDA")
-    others.fallback(_launch, "CUDA")
-    return [named, others]
+            specific.impl(operator, kernel, "CUDA")
+    fallback.fallback(_launch, "CUDA")
+    return [specific, fallback]
 
 
 def pin(tensor: torch.Tensor) -> torch.Tensor:
@@ -68,12 +68,11 @@ def _empty(
     graphs.check_allocation("cudaMalloc")
     dtype = dtype or torch.get_default_dtype()
     stride = stride or [math.prod(size[at + 1 :]) for at in range(len(size))]
-    last = (
-        sum((count - 1) * step for count, step in zip(size, stride, strict=True))
-        if all(size)
-        else 0
-    )
-    memory = Allocation(GPUS[index_of(device)].use().index, (last + 1) * dtype.itemsize)
+    last_element = 0
+    if all(size):
+        last_element = sum((count - 1) * step for count, step in zip(size, stride, strict=True))
+    gpu = GPUS[index_of(device)].use()
+    memory = Allocation(gpu.index, (last_element + 1) * dtype.itemsize)
     return memory.tensor(memory.address, memory.nbytes).view(dtype).as_strided(size, stride)
 
 
@@ -93,27 +92,31 @@ def _index_select(source: torch.Tensor, axis: int, index: torch.Tensor) -> torch
 
 
 def _copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
-    """Between GPUs, torch orders a copy with the current streams of both. Only pinned host memory
-    does not block.
+    """Queue a copy. It blocks if it involves host memory, unless that is pinned and it need not.
+
+    Between GPUs, torch orders a copy with the current streams of both.
     """
-    streams = [current_stream(each.device) for each in (source, target) if each.is_cuda]
-    copying, other = streams[0], streams[-1]
+    streams = [current_stream(tensor.device) for tensor in (source, target) if tensor.is_cuda]
+    copying = streams[0]
+    other = streams[-1]
     if other is not copying:
         copying.wait_stream(other)
     copying.launch(partial(backing(target).copy_, backing(source)), target.nbytes)
     if other is not copying:
         other.wait_stream(copying)
-    if not all(
-        each.is_cuda or (non_blocking and each.untyped_storage() in _pinned)
-        for each in (source, target)
-    ):
+    on_host = [tensor for tensor in (source, target) if not tensor.is_cuda]
+    is_asynchronous = all(
+        non_blocking and tensor.untyped_storage() in _pinned for tensor in on_host
+    )
+    if not is_asynchronous:
         copying.synchronize()
     return target
 
 
 def _launch(operator: Any, *arguments: Any, **named: Any) -> Any:
-    """Any other operator. torch has allocated its result, and calls the variant that works in place
-    or takes ``out``.
+    """Queue an operator that has no kernel of its own in ``register``.
+
+    torch has allocated its result, and calls the variant that works in place or takes ``out``.
     """
     tensors = [
         each for each in _pytree.tree_leaves((arguments, named)) if isinstance(each, torch.Tensor)
@@ -138,11 +141,11 @@ def _launch(operator: Any, *arguments: Any, **named: Any) -> Any:
     # An input that is also ``out`` must stay one object, or the CPU's kernel would first copy all
     # of it onto itself.
     operands = {id(each): backing(each) if each.is_cuda else each.clone() for each in tensors}
-    on_host = _pytree.tree_map_only(
+    host_arguments, host_named = _pytree.tree_map_only(
         torch.Tensor, lambda each: operands[id(each)], (arguments, named)
     )
     # scalar tensors arrive as numbers
-    kernel = partial(operator.overloadpacket, *on_host[0], **on_host[1])
+    kernel = partial(operator.overloadpacket, *host_arguments, **host_named)
     if operator in RETURN_TO_HOST:
         stream.synchronize()
         return kernel()

@@ -1,5 +1,6 @@
-"""Runs pytest in a process with emulated GPUs. By hand: ``python
-tests/support/emulated_cuda/launch.py tests/system/gpu``.
+"""Runs pytest in a process with emulated GPUs.
+
+By hand: ``python tests/support/emulated_cuda/launch.py tests/system/gpu``.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ IS_EMULATED = "KVPOLL_EMULATED_CUDA" in os.environ
 
 
 def environment(at_startup: bool = True) -> dict[str, str]:
-    """at_startup: False leaves it to the tests to call ``install``, after they have imported their
-    engine.
+    """Return the variables of a process with emulated GPUs.
+
+    at_startup: if False, the tests call ``install`` themselves, after importing their engine.
     """
     paths = [HERE / "startup" if at_startup else "", TESTS, os.environ.get("PYTHONPATH")]
     inherited = {

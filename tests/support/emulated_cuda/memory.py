@@ -1,5 +1,6 @@
-"""Device memory. An allocation is one mapping: a protected half that tensors point to, then the
-half with the bytes.
+"""Device memory, which the host cannot reach through a tensor's pointer.
+
+An allocation is one mapping: a protected half that tensors point to, then the half with the bytes.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import torch
 from kvpoll.runtime.system.linux import memfd_create
 
 UNINITIALIZED = 0xEE
-MAP_FIXED, DLPACK_CUDA = 0x10, 2
+MAP_FIXED = 0x10
+DLPACK_CUDA = 2
 
 _libc = ctypes.CDLL(None)
 _libc.mmap.restype = ctypes.c_void_p
@@ -28,6 +30,8 @@ def on_allocation(allocation: Allocation) -> None:
 
 
 class _DLTensor(ctypes.Structure):
+    """The first fields of DLPack's ``DLTensor``."""
+
     _fields_ = (
         ("data", ctypes.c_void_p),
         ("device_type", ctypes.c_int32),
@@ -36,24 +40,25 @@ class _DLTensor(ctypes.Structure):
 
 
 _open_capsule = ctypes.pythonapi["PyCapsule_GetPointer"]
-_open_capsule.argtypes, _open_capsule.restype = (
-    (ctypes.py_object, ctypes.c_char_p),
-    ctypes.POINTER(_DLTensor),
-)
+_open_capsule.argtypes = (ctypes.py_object, ctypes.c_char_p)
+_open_capsule.restype = ctypes.POINTER(_DLTensor)
 
 
 class Allocation(mmap.mmap):
-    """Memory of GPU ``index``, which lives as long as a tensor uses it. handle: of ``share``, to
-    map that memory.
+    """Memory of GPU ``index``, which lives as long as a tensor uses it.
+
+    handle: a result of ``share``, to map that memory instead of allocating new memory.
     """
 
     def __new__(cls, index: int, nbytes: int, handle: bytes | None = None) -> Allocation:
-        return super().__new__(
-            cls, -1, 2 * (nbytes // mmap.PAGESIZE + 1) * mmap.PAGESIZE, mmap.MAP_PRIVATE
-        )
+        half = (nbytes // mmap.PAGESIZE + 1) * mmap.PAGESIZE
+        return super().__new__(cls, -1, 2 * half, mmap.MAP_PRIVATE)
 
     def __init__(self, index: int, nbytes: int, handle: bytes | None = None) -> None:
-        self.index, self.nbytes, self.handle, self.half = index, nbytes, handle, len(self) // 2
+        self.index = index
+        self.nbytes = nbytes
+        self.handle = handle
+        self.half = len(self) // 2
         self.address = np.frombuffer(self, np.uint8).ctypes.data
         assert _libc.mprotect(ctypes.c_void_p(self.address), ctypes.c_size_t(self.half), 0) == 0
         _allocations[self.address] = self
@@ -64,12 +69,14 @@ class Allocation(mmap.mmap):
             self._map(handle)
 
     def tensor(self, address: int, nbytes: int) -> torch.Tensor:
-        """A part of it as uint8 on the GPU. DLPack is the one way to give torch both a pointer and
-        its device.
+        """Return a part of this memory as a uint8 tensor on the GPU.
+
+        DLPack is the only way to give torch both a pointer and its device.
         """
         capsule = np.frombuffer(self, np.uint8, nbytes, address - self.address).__dlpack__()
         described = _open_capsule(capsule, b"dltensor").contents
-        described.device_type, described.device_id = DLPACK_CUDA, self.index
+        described.device_type = DLPACK_CUDA
+        described.device_id = self.index
         return torch.from_dlpack(capsule)
 
     def share(self) -> bytes:
@@ -83,28 +90,37 @@ class Allocation(mmap.mmap):
         return self.handle
 
     def _map(self, handle: bytes) -> None:
-        at, access = ctypes.c_void_p(self.address + self.half), mmap.PROT_READ | mmap.PROT_WRITE
+        """Replace the half with the bytes by a shared mapping of a handle's file."""
+        start = ctypes.c_void_p(self.address + self.half)
+        length = ctypes.c_size_t(self.half)
+        access = mmap.PROT_READ | mmap.PROT_WRITE
+        flags = mmap.MAP_SHARED | MAP_FIXED
         try:
             with Path(handle.decode()).open("r+b") as file:
-                where = mmap.MAP_SHARED | MAP_FIXED, file.fileno(), ctypes.c_long(0)
-                assert _libc.mmap(at, ctypes.c_size_t(self.half), access, *where) == at.value
+                mapped_at = _libc.mmap(
+                    start, length, access, flags, file.fileno(), ctypes.c_long(0)
+                )
+                assert mapped_at == start.value
         except OSError:
             raise RuntimeError("CUDA error: invalid resource handle") from None
 
 
 def allocation_at(address: int) -> Allocation | None:
-    """The allocation that a device pointer lies in; None for a host pointer."""
+    """Return the allocation that a device pointer lies in, or None for a host pointer."""
     exact = _allocations.get(address)
-    candidates = [exact] if exact else (each() for each in _allocations.valuerefs())
-    return next(
-        (each for each in candidates if each and 0 <= address - each.address < each.half), None
-    )
+    if exact:
+        return exact
+    for reference in _allocations.valuerefs():
+        allocation = reference()
+        if allocation and 0 <= address - allocation.address < allocation.half:
+            return allocation
+    return None
 
 
 def bus_address(address: int) -> int:
     """Where a NIC finds the bytes of a device or host pointer."""
-    found = allocation_at(address)
-    return address + found.half if found else address
+    allocation = allocation_at(address)
+    return address + allocation.half if allocation else address
 
 
 def backing(tensor: torch.Tensor) -> torch.Tensor:
@@ -113,9 +129,11 @@ def backing(tensor: torch.Tensor) -> torch.Tensor:
         return tensor
     if not tensor.numel():
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-    found = allocation_at(tensor.untyped_storage().data_ptr())
-    assert found is not None
+    allocation = allocation_at(tensor.untyped_storage().data_ptr())
+    assert allocation is not None
     rest = torch.frombuffer(
-        found, dtype=tensor.dtype, offset=found.half + tensor.data_ptr() - found.address
+        allocation,
+        dtype=tensor.dtype,
+        offset=allocation.half + tensor.data_ptr() - allocation.address,
     )
     return rest.as_strided(tensor.shape, tensor.stride())

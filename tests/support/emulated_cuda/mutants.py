@@ -11,8 +11,10 @@ from typing import Any
 
 @contextmanager
 def mutated(function: Any, old: str, new: str) -> Iterator[None]:
-    """Meanwhile, an undecorated function runs with this change to its source."""
-    source, original, defined = textwrap.dedent(inspect.getsource(function)), function.__code__, {}
+    """Inside the block, an undecorated function runs with ``old`` replaced by ``new``."""
+    source = textwrap.dedent(inspect.getsource(function))
+    original = function.__code__
+    defined = {}
     if source.count(old) != 1:
         raise ValueError(f"{function.__qualname__} must contain {old!r} once; update the mutant")
     exec(source.replace(old, new), function.__globals__, defined)

@@ -1,5 +1,6 @@
-"""GPUs, streams and events. There is no device thread: whoever waits for a kernel runs it, so no
-timing is involved.
+"""GPUs, streams and events.
+
+There is no device thread: whoever waits for a kernel runs it, so no timing is involved.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class _Thread(threading.local):
     """As with CUDA, a thread starts on GPU 0 and on the default streams."""
 
     def __init__(self) -> None:
-        self.index, self.is_polling = 0, False
+        self.index = 0
+        self.is_polling = False
         self.streams: dict[int, Stream] = {}
 
 
@@ -46,7 +48,8 @@ class Stream:
         self.device = torch.device("cuda", self.gpu.index)
         self.launched = self.finished = 0
         self._pending: deque[tuple[Callable[[], Any], int]] = deque()
-        self._launching, self._running = threading.Lock(), threading.Lock()
+        self._launching = threading.Lock()
+        self._running = threading.Lock()
         self.gpu.streams.append(weakref.ref(self))
 
     def launch(self, kernel: Callable[[], Any], nbytes: int = 0) -> None:
@@ -61,9 +64,8 @@ class Stream:
         """Run the first ``count`` kernels, and no later one."""
         gpu = self.gpu
         if self is gpu.default and gpu.stalls is not None and not _thread.is_polling:
-            gpu.stalls.append(
-                (threading.current_thread().name, "".join(traceback.format_stack(limit=8)))
-            )
+            stack = "".join(traceback.format_stack(limit=8))
+            gpu.stalls.append((threading.current_thread().name, stack))
         while self.finished < count:
             # The holder may go on to a later kernel that waits for this thread's stream, so the
             # count is checked again.
@@ -90,7 +92,8 @@ class Stream:
         self.finish(self.launched)
 
     def record_event(self) -> Event:
-        (event := Event()).record(self)
+        event = Event()
+        event.record(self)
         return event
 
     def wait_stream(self, other: Stream) -> None:
@@ -103,12 +106,16 @@ class Event:
 
     def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
         self._stream: Stream | None = None
-        self._count, self._queries, self._reached_s = 0, 0, 0.0
+        self._count = 0
+        self._queries = 0
+        self._reached_s = 0.0
 
     def record(self, stream: Stream | None = None) -> None:
         self._stream = stream or current_stream()
         self._stream.gpu.use().events += 1
-        self._count, self._queries, self._reached_s = self._stream.launched, 0, time.perf_counter()
+        self._count = self._stream.launched
+        self._queries = 0
+        self._reached_s = time.perf_counter()
 
     def synchronize(self) -> None:
         graphs.check("cudaEventSynchronize")
@@ -136,17 +143,19 @@ class Event:
 
 
 class Gpu:
-    """One device. Tests may clear ``running`` to pause it, and set ``bytes_per_s`` for all but the
-    default stream.
+    """One device, with a record of who has used it.
 
-    users, copiers: the names of the threads that needed its context, and that queued kernels beside
-        the default stream.
-    events: how many were recorded. pinned: the sizes of the pinned buffers that were allocated in
-        its context.
+    running: a test may clear it to pause the GPU.
+    bytes_per_s: a test may set it to slow down all but the default stream.
+    users: the names of the threads that needed its context.
+    copiers: the names of the threads that queued kernels outside the default stream.
+    events: how many events were recorded.
+    pinned: the sizes of the pinned buffers that were allocated in its context.
     """
 
     def __init__(self, index: int) -> None:
-        self.index, self.running = index, threading.Event()
+        self.index = index
+        self.running = threading.Event()
         self.streams: list[weakref.ref[Stream]] = []
         self.default = Stream(gpu=self)
         self.stalls: list[tuple[str, str]] | None = None
@@ -154,7 +163,8 @@ class Gpu:
 
     def reset(self) -> None:
         """Finish all work, and forget the records and settings."""
-        self.events, self.bytes_per_s = 0, 0
+        self.events = 0
+        self.bytes_per_s = 0
         self.running.set()
         self.synchronize()
         self.users: set[str] = set()
@@ -162,13 +172,16 @@ class Gpu:
         self.pinned: list[int] = []
 
     def use(self) -> Gpu:
+        """Record that the calling thread needs this GPU's context, and return the GPU."""
         self.users.add(threading.current_thread().name)
         return self
 
     def synchronize(self) -> None:
         graphs.check("cudaDeviceSynchronize", in_every_mode=True)
-        for each in filter(None, [each() for each in self.streams]):
-            each.synchronize()
+        streams = [reference() for reference in self.streams]
+        for stream in streams:
+            if stream is not None:
+                stream.synchronize()
 
 
 GPUS = [Gpu(index) for index in range(3)]
@@ -193,6 +206,7 @@ def set_device(device: Any) -> None:
 
 @contextmanager
 def device_selected(device: Any) -> Iterator[None]:
+    """``torch.cuda.device``."""
     before = _thread.index
     set_device(device)
     try:
@@ -203,18 +217,23 @@ def device_selected(device: Any) -> Iterator[None]:
 
 @contextmanager
 def stream_selected(stream: Stream) -> Iterator[None]:
-    before = _thread.index, _thread.streams
-    _thread.index, _thread.streams = stream.gpu.index, _thread.streams | {stream.gpu.index: stream}
+    """``torch.cuda.stream``. It also selects the stream's GPU."""
+    index_before = _thread.index
+    streams_before = _thread.streams
+    _thread.index = stream.gpu.index
+    _thread.streams = streams_before | {stream.gpu.index: stream}
     try:
         yield
     finally:
-        _thread.index, _thread.streams = before
+        _thread.index = index_before
+        _thread.streams = streams_before
 
 
 @contextmanager
 def model_running(may_wait: tuple[str, ...] = ()) -> Iterator[None]:
-    """Fails if a thread waits for a default stream meanwhile. may_wait: how the names of exempt
-    threads begin.
+    """Fail if a thread waits for a default stream inside the block.
+
+    may_wait: the prefixes of the names of exempt threads.
     """
     stalls: list[tuple[str, str]] = []
     for gpu in GPUS:
@@ -233,9 +252,7 @@ def model_running(may_wait: tuple[str, ...] = ()) -> Iterator[None]:
 
 @contextmanager
 def gpu_0_unused() -> Iterator[None]:
-    """Start with idle GPUs. Fails if a thread uses GPU 0, as one does that has not selected its
-    own.
-    """
+    """Start with idle GPUs, and fail if a thread uses GPU 0 because it has not selected its own."""
     for gpu in GPUS:
         gpu.reset()
     try:

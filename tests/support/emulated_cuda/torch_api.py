@@ -1,6 +1,4 @@
-"""Puts the emulator behind ``torch.cuda`` and the other Python entry points that a CPU
-build lacks.
-"""
+"""Puts the emulator behind ``torch.cuda``, and the other entry points that a CPU build lacks."""
 
 from __future__ import annotations
 
@@ -45,10 +43,8 @@ def install() -> object:
         _sleep=lambda cycles: None,
     )
     torch._C._cuda_hasPrimaryContext = lambda index: bool(GPUS[index].users)
-    torch.UntypedStorage._share_cuda_, torch.UntypedStorage._new_shared_cuda = (
-        _share,
-        staticmethod(_open_shared),
-    )
+    torch.UntypedStorage._share_cuda_ = _share
+    torch.UntypedStorage._new_shared_cuda = staticmethod(_open_shared)
     torch.Tensor.pin_memory = lambda self: kernels.pin(self.clone())
     torch.Tensor.cuda = lambda self, device=None: self.to(torch.device("cuda", index_of(device)))
     torch.as_tensor = _with_array_interface(torch.as_tensor)
@@ -68,8 +64,9 @@ class _LibraryOrDriver(ctypes.CDLL):
 
 
 def _allow_device_guards() -> None:
-    """torch's C++ refuses a device type without a guard. The CPU's has no state, so it can serve
-    both.
+    """Register the CPU's device guard for CUDA too. It has no state, so it can serve both.
+
+    torch's C++ refuses a device type without a guard.
     """
     c10 = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
     registry = ctypes.c_void_p.in_dll(c10, "_ZN3c104impl26device_guard_impl_registryE")
@@ -77,9 +74,7 @@ def _allow_device_guards() -> None:
 
 
 def _is_available() -> bool:
-    """Only for kvpoll and its tests. An engine, or torch itself, would go on to load CUDA
-    libraries.
-    """
+    """Report a GPU only to kvpoll and its tests. An engine or torch would go on to load CUDA."""
     caller = sys._getframe(1)
     return (
         caller.f_globals["__name__"].startswith("kvpoll.")
@@ -88,14 +83,17 @@ def _is_available() -> bool:
 
 
 def _share(storage: torch.UntypedStorage) -> tuple[Any, ...]:
-    found = allocation_at(storage.data_ptr())
-    if found is None or "expandable_segments:True" in os.environ.get("PYTORCH_CUDA_ALLOC_CONF", ""):
+    """``UntypedStorage._share_cuda_``: export memory for CUDA IPC."""
+    allocation = allocation_at(storage.data_ptr())
+    if allocation is None or "expandable_segments:True" in os.environ.get(
+        "PYTORCH_CUDA_ALLOC_CONF", ""
+    ):
         raise RuntimeError("CUDA error: invalid argument")
     return (
-        found.index,
-        found.share(),
+        allocation.index,
+        allocation.share(),
         storage.nbytes(),
-        storage.data_ptr() - found.address,
+        storage.data_ptr() - allocation.address,
         b"",
         0,
         b"",
@@ -106,11 +104,14 @@ def _share(storage: torch.UntypedStorage) -> tuple[Any, ...]:
 def _open_shared(
     index: int, handle: bytes, nbytes: int, offset: int, *counter_and_event: Any
 ) -> torch.UntypedStorage:
+    """``UntypedStorage._new_shared_cuda``: map what ``_share`` has exported."""
     mapped = Allocation(GPUS[index].use().index, offset + nbytes, handle)
     return mapped.tensor(mapped.address + offset, nbytes).untyped_storage()
 
 
 def _with_pinning(create: Any) -> Any:
+    """Give a tensor factory a working ``pin_memory`` argument."""
+
     @functools.wraps(create)
     def wrapper(*arguments: Any, pin_memory: bool = False, **named: Any) -> torch.Tensor:
         tensor = create(*arguments, **named)
@@ -125,16 +126,22 @@ def _with_pinning(create: Any) -> Any:
 
 
 def _with_array_interface(convert: Any) -> Any:
-    """As in torch, naming another device than the pointer's gives a copy."""
+    """Make ``as_tensor`` accept ``__cuda_array_interface__``.
+
+    As in torch, naming another device than the pointer's gives a copy.
+    """
 
     @functools.wraps(convert)
     def wrapper(data: Any, *arguments: Any, **named: Any) -> torch.Tensor:
-        if not torch.is_tensor(data) and (
-            interface := getattr(data, "__cuda_array_interface__", None)
-        ):
-            found = allocation_at(address := interface["data"][0])
-            assert found is not None and interface["typestr"] == "|u1", "not bytes on a GPU"
-            data = found.tensor(address, *interface["shape"])
+        if torch.is_tensor(data):
+            return convert(data, *arguments, **named)
+        interface = getattr(data, "__cuda_array_interface__", None)
+        if interface:
+            address, _is_read_only = interface["data"]
+            allocation = allocation_at(address)
+            assert allocation is not None, "not bytes on a GPU"
+            assert interface["typestr"] == "|u1", "not bytes on a GPU"
+            data = allocation.tensor(address, *interface["shape"])
         return convert(data, *arguments, **named)
 
     return wrapper

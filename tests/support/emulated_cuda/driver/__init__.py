@@ -1,5 +1,6 @@
-"""A mock CUDA driver under the emulator, on which the CUDA code of the real NIXL and Mooncake runs
-between processes.
+"""A mock CUDA driver, on which the CUDA code of the real NIXL and Mooncake runs.
+
+It lies under the emulator, and works between processes.
 
 ``make test-cuda`` builds it and unpacks both libraries into one folder, which it names in
 ``KVPOLL_MOCK_CUDA``. The mock shows what the libraries ask of a driver. What it answers is from
@@ -42,32 +43,31 @@ class State(ctypes.Structure):
 
 
 def install(**settings):
-    """Put the emulator on the driver, before NIXL or Mooncake is imported. Returns the ``State``
-    with these settings.
+    """Put the emulator on the driver, and return the driver's ``State`` with these settings.
+
+    Call this before NIXL or Mooncake is imported.
     """
     import torch
 
     from support.emulated_cuda import memory, streams, torch_api
 
     torch_api.install()
-    sys.path[:0] = (
-        [f"{FOLDER}/oldest", FOLDER] if os.environ.get("MOCK_NIXL") == "oldest" else [FOLDER]
-    )
+    sys.path.insert(0, FOLDER)
+    if os.environ.get("MOCK_NIXL") == "oldest":
+        sys.path.insert(0, f"{FOLDER}/oldest")
     # UCX patches the machine code of the real driver to see allocations.
     os.environ.update(UCX_MEM_CUDA_HOOK_MODE="none", UCX_MEMTYPE_CACHE="n")
     driver, *_ = (ctypes.CDLL(Path(FOLDER, name), ctypes.RTLD_GLOBAL) for name in LIBRARIES)
-    state, synchronize = State.in_dll(driver, "mock_state"), torch.cuda.synchronize
+    state = State.in_dll(driver, "mock_state")
+    synchronize = torch.cuda.synchronize
     for name, value in settings.items():
         setattr(state, name, value)
 
     def allocate(allocation):
         start = ctypes.c_void_p(allocation.address)
-        assert (
-            driver.mock_allocate(
-                start, ctypes.c_size_t(allocation.half), allocation.index, state.allocates_fabric
-            )
-            == 0
-        )
+        nbytes = ctypes.c_size_t(allocation.half)
+        status = driver.mock_allocate(start, nbytes, allocation.index, state.allocates_fabric)
+        assert status == 0
         weakref.finalize(allocation, driver.cuMemUnmap, start).atexit = False
 
     memory.on_allocation = allocate
