@@ -1,6 +1,4 @@
-"""A real bootstrap server in a thread, and the requests that SGLang's ranks send to it, for the
-tests beside this file.
-"""
+"""A real bootstrap server in a thread, and the requests that SGLang's ranks send to it."""
 
 from __future__ import annotations
 
@@ -44,19 +42,18 @@ class Client:
         self._client = client.BootstrapClient(address, profile, token)
 
     def __getattr__(self, name: str) -> Callable[..., client.Reply]:
-        return lambda *given: client.ask(self._client, methodcaller(name, *given))
+        return lambda *arguments: client.ask(self._client, methodcaller(name, *arguments))
 
 
 def server(profile: Profile = REFERENCE, **options: Any) -> BootstrapServer:
     """A server on any free port of the loopback address, open to anyone unless it has a token."""
-    return BootstrapServer(
-        PROTOCOL, profile, port=0, **{"is_open": "token" not in options, **options}
-    )
+    options.setdefault("is_open", "token" not in options)
+    return BootstrapServer(PROTOCOL, profile, port=0, **options)
 
 
 def rank(tp: int = 0, tp_size: int = 2, **fields: Any) -> RankInfo:
     """One tensor-parallel rank of a small engine."""
-    given: dict[str, Any] = {
+    all_fields: dict[str, Any] = {
         "rank_ip": "127.0.0.1",
         "rank_port": 30000 + tp,
         "page_size": 16,
@@ -65,11 +62,11 @@ def rank(tp: int = 0, tp_size: int = 2, **fields: Any) -> RankInfo:
         "attn_tp_rank": tp,
         **fields,
     }
-    return RankInfo(**given)
+    return RankInfo(**all_fields)
 
 
 def ask(target: BootstrapServer, method: str, path: str, **options: Any) -> requests.Response:
-    """One request, without our client in between."""
+    """Send one HTTP request directly, without kvpoll's client."""
     with requests.Session() as session:
         # searching the environment for proxies takes longer than the request
         session.trust_env = False
@@ -77,47 +74,46 @@ def ask(target: BootstrapServer, method: str, path: str, **options: Any) -> requ
 
 
 def put(target: BootstrapServer, info: RankInfo, **extra: Any) -> requests.Response:
+    """Register a rank with PUT /route. ``extra`` adds or replaces fields of the body."""
     return ask(target, "PUT", "/route", json={**info.as_json(), **extra})
 
 
 def route(target: BootstrapServer, tp: int = -1, **others: int) -> requests.Response:
-    """GET /route as SGLang asks; -1 asks for the engine."""
-    rest = dict.fromkeys(("prefill_dp_rank", "prefill_cp_rank", "target_pp_rank"), min(tp, 0))
-    return ask(target, "GET", "/route", params={**rest, "target_tp_rank": tp, **others})
+    """Send GET /route as SGLang does. A ``tp`` of -1 asks for the engine's topology."""
+    other_ranks = ("prefill_dp_rank", "prefill_cp_rank", "target_pp_rank")
+    query = dict.fromkeys(other_ranks, min(tp, 0))
+    return ask(target, "GET", "/route", params={**query, "target_tp_rank": tp, **others})
 
 
 def leave(target: BootstrapServer, tp: int, epoch: int | None = None) -> requests.Response:
-    """DELETE /route of one rank."""
-    place = {"prefill_dp_rank": 0, "prefill_cp_rank": 0, "target_tp_rank": tp, "target_pp_rank": 0}
-    return ask(
-        target,
-        "DELETE",
-        "/route",
-        params=place if epoch is None else {**place, "process_epoch": epoch},
-    )
+    """Unregister one rank with DELETE /route."""
+    query = {"prefill_dp_rank": 0, "prefill_cp_rank": 0, "target_tp_rank": tp, "target_pp_rank": 0}
+    if epoch is not None:
+        query["process_epoch"] = epoch
+    return ask(target, "DELETE", "/route", params=query)
 
 
 def gauges(target: BootstrapServer) -> dict[str, float]:
-    """What /metrics says, by name with labels."""
-    lines = ask(target, "GET", "/metrics").text.splitlines()
-    return {
-        name: float(value)
-        for name, _, value in (line.rpartition(" ") for line in lines if line[:1] != "#")
-    }
+    """Return the values of /metrics, by name with labels."""
+    values = {}
+    for line in ask(target, "GET", "/metrics").text.splitlines():
+        if not line.startswith("#"):
+            name, _, value = line.rpartition(" ")
+            values[name] = float(value)
+    return values
 
 
 @contextmanager
 def answering(*parts: bytes, gap_s: float = 0.0) -> Iterator[str]:
-    """The address of a server that sends these bytes to everyone, with a pause before each part but
-    the first.
+    """Run a server that sends these parts to every client, and yield its address.
 
-    Without parts it takes connections and never answers.
+    It pauses for ``gap_s`` between two parts. Without parts it accepts, but never answers.
     """
     listener = socket.create_server(("127.0.0.1", 0))
-    over = threading.Event()
+    stopped = threading.Event()
 
     def serve() -> None:
-        while not over.is_set():
+        while not stopped.is_set():
             try:
                 peer, _ = listener.accept()
             except OSError:
@@ -127,14 +123,14 @@ def answering(*parts: bytes, gap_s: float = 0.0) -> Iterator[str]:
     def answer(peer: socket.socket) -> None:
         try:
             with peer:
-                if parts:
-                    peer.recv(65536)
+                if not parts:
+                    stopped.wait()
+                    return
+                peer.recv(65536)
                 for number, part in enumerate(parts):
-                    if number and over.wait(gap_s):
+                    if number and stopped.wait(gap_s):
                         return
                     peer.sendall(part)
-                if not parts:
-                    over.wait()
         except OSError:
             return
 
@@ -142,5 +138,5 @@ def answering(*parts: bytes, gap_s: float = 0.0) -> Iterator[str]:
     try:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
     finally:
-        over.set()
+        stopped.set()
         listener.close()

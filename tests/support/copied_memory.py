@@ -1,11 +1,10 @@
-"""Memory in several regions, random copies between them, and the slow, obvious way to carry them
-out.
-"""
+"""Memory in several regions, random copies between them, and a reference implementation."""
 
 from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import numpy as np
 from hypothesis import strategies as st
@@ -17,9 +16,18 @@ SIZES = (4096, 1024, 3000)
 WHOLE = sum(SIZES)
 
 
+class Range(NamedTuple):
+    """One copy. Its offsets count through all regions of a ``Memory``."""
+
+    source: int
+    target: int
+    nbytes: int
+
+
 class Memory:
-    """Regions of ``SIZES`` in one allocation each, in an order that is not that of
-    their addresses.
+    """One allocation for each of ``SIZES``: random bytes, or zeros if the seed is None.
+
+    The order of the regions need not be that of their addresses.
     """
 
     def __init__(self, seed: int | None) -> None:
@@ -32,19 +40,21 @@ class Memory:
 
     @property
     def bytes(self) -> np.ndarray:
+        """A copy of all regions, one after the other."""
         return np.concatenate(self.regions)
 
 
 def copies_of(ranges: Iterable[tuple[int, int, int]]) -> Copies:
+    """Turn rows of (source, target, nbytes) into the columns that a transport takes."""
     columns = np.array(list(ranges), np.int64).reshape(-1, 3).T
     return Copies(*(np.ascontiguousarray(column) for column in columns))
 
 
 def expected(source: np.ndarray, copies: Copies) -> np.ndarray:
-    """The slow, obvious way."""
+    """Return what zeroed memory holds after the copies, computed the slow and obvious way."""
     target = np.zeros(WHOLE, np.uint8)
-    for start, end, nbytes in zip(*copies, strict=True):
-        target[end : end + nbytes] = source[start : start + nbytes]
+    for source_at, target_at, nbytes in zip(*copies, strict=True):
+        target[target_at : target_at + nbytes] = source[source_at : source_at + nbytes]
     return target
 
 
@@ -57,32 +67,45 @@ DRAWN = st.tuples(
     st.sampled_from([1, 16, 64, 250, 1024]),
     st.booleans(),
 )
+"""A range: source region, target region, source offset, gap, length, and if it continues one."""
 
 
 @st.composite
 def disjoint_copies(draw: st.DrawFn) -> Copies:
-    """Ranges that lie within regions on both sides and do not overlap in the target; some continue
-    the one before.
+    """Draw ranges that lie within regions on both sides, and do not overlap in the target.
+
+    Some continue the previous range, so that a planner can merge them.
     """
-    ranges: list[tuple[int, int, int]] = []
+    ranges: list[Range] = []
     starts = np.cumsum((0, *SIZES)).tolist()
-    free = starts[:-1]
-    for origin, into, start, gap, nbytes, follows in draw(st.lists(DRAWN, max_size=12)):
-        at, begin = free[into] + gap * 16, starts[origin] + start % (SIZES[origin] - nbytes + 1)
+    first_free = starts[:-1]
+    drawn = draw(st.lists(DRAWN, max_size=12))
+    for source_region, target_region, offset, gap, nbytes, follows in drawn:
         if follows and ranges:
-            at, begin = ranges[-1][1] + ranges[-1][2], ranges[-1][0] + ranges[-1][2]
-            into, origin = (
-                int(np.searchsorted(starts, side, side="right")) - 1 for side in (at, begin)
-            )
-        inside = max(into, origin) < len(SIZES) and at + nbytes <= starts[into + 1]
-        if inside and begin + nbytes <= starts[origin + 1] and at >= free[into]:
-            ranges.append((begin, at, nbytes))
-            free[into] = at + nbytes
+            previous = ranges[-1]
+            source = previous.source + previous.nbytes
+            target = previous.target + previous.nbytes
+            source_region = _region_at(starts, source)
+            target_region = _region_at(starts, target)
+        else:
+            source = starts[source_region] + offset % (SIZES[source_region] - nbytes + 1)
+            target = first_free[target_region] + gap * 16
+        if max(source_region, target_region) >= len(SIZES):
+            continue
+        source_fits = source + nbytes <= starts[source_region + 1]
+        target_fits = target + nbytes <= starts[target_region + 1]
+        if source_fits and target_fits and target >= first_free[target_region]:
+            ranges.append(Range(source, target, nbytes))
+            first_free[target_region] = target + nbytes
     return copies_of(ranges)
 
 
+def _region_at(starts: list[int], offset: int) -> int:
+    return int(np.searchsorted(starts, offset, side="right")) - 1
+
+
 def copy_by_memmove(ranges: Plan) -> None:
-    """These ranges of host memory."""
+    """Carry out a plan whose addresses are in host memory."""
     columns = (ranges.source.tolist(), ranges.target.tolist(), ranges.nbytes.tolist())
     for source, target, nbytes in zip(*columns, strict=True):
         ctypes.memmove(target, source, nbytes)

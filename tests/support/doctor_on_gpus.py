@@ -1,8 +1,7 @@
-"""Importing this puts the test processes of ``kvpoll doctor --hosts`` on the mock CUDA driver, as
-nodes of one rack.
+"""Importing this puts the test processes of ``kvpoll doctor --hosts`` on the mock CUDA driver.
 
-It adds what the mock lacks: a stand-in for vLLM's allocator of fabric memory, copies that take
-time, and a GPU's free memory, which is less by what decode has mapped.
+They become nodes of one rack. This module adds what the mock lacks: a stand-in for vLLM's allocator
+of fabric memory, copies that take time, and a GPU's free memory, less what decode has mapped.
 """
 
 import os
@@ -22,11 +21,15 @@ NODE = int(os.environ["MOCK_NODE"])
 STATE = driver.install(node=NODE, rack=1)
 VARIABLES = dict(os.environ)
 FABRIC = 8
+GPU_BYTES = 1 << 36
 
 
 class ExtensibleTensor:
+    """Stands in for vLLM's allocator of memory that can be exported to the rack."""
+
     def __init__(self, max_num_bytes, device, export_handle_types):
-        self.device, self.is_fabric = device, export_handle_types == FABRIC
+        self.device = device
+        self.is_fabric = export_handle_types == FABRIC
 
     def resize_per_segment_(self, nbytes):
         STATE.allocates_fabric = self.is_fabric
@@ -47,10 +50,17 @@ def pace(role):
 
 
 def start(rank, report, setup, *arguments, construct=Rank.__init__):
-    # a test process starts with those of the command, without the driver's
+    """Replace ``Rank.__init__``: restore the driver's variables, and start pacing the copies."""
+    # A test process starts with the command's variables, which lack those of the driver.
     os.environ.update(VARIABLES)
     threading.Thread(target=pace, args=(setup.role,), daemon=True).start()
     construct(rank, report, setup, *arguments)
+
+
+def free_and_total_bytes():
+    """Replace ``torch.cuda.mem_get_info``. What decode has mapped is not free."""
+    mapped_bytes = int(Path("mapped-by-decode").read_bytes())
+    return GPU_BYTES - mapped_bytes, GPU_BYTES
 
 
 for name in ("vllm", "vllm.utils.vmm_driver", "vllm.utils.extensible_tensor"):
@@ -63,4 +73,4 @@ for name in ("vllm", "vllm.utils.vmm_driver", "vllm.utils.extensible_tensor"):
     )
 Rank.__init__ = start
 torch.cuda.memory_reserved = int
-torch.cuda.mem_get_info = lambda: ((1 << 36) - int(Path("mapped-by-decode").read_bytes()), 1 << 36)
+torch.cuda.mem_get_info = free_and_total_bytes

@@ -1,6 +1,4 @@
-"""Real endpoints in one process, with a real bootstrap server between them, for the tests beside
-this file.
-"""
+"""Real endpoints in one process, with a real bootstrap server between them."""
 
 from __future__ import annotations
 
@@ -36,9 +34,7 @@ SOON = {
     "topology_retry_s": 0.1,
     "topology_attempts": 400,
 }
-"""Numbers of a cluster that notices things sooner. A peer may be silent for a second: it may wait
-for a core.
-"""
+"""Timeouts that detect a lost peer sooner. They allow a second in which it waits for a core."""
 
 
 class PumpedFabric(Fabric):
@@ -54,11 +50,14 @@ class PumpedFabric(Fabric):
 
 
 class Stage:
-    """A bootstrap server, a prefill and a decode endpoint. While ``moving`` is False, nothing is
-    written.
+    """A bootstrap server, a prefill endpoint and a decode endpoint.
 
-    The transport is "memory": its fabric is stepped by a callback in the loop of prefill, so writes
-    can be held. ``one_sided`` False makes its owner place the bytes.
+    The default transport is "memory". A callback in prefill's loop steps its fabric, so a test can
+    hold the writes.
+
+    moving: while it is False, nothing is written.
+    prefill, decode, both: settings for one endpoint, or for both.
+    one_sided: if False, the owner of the pages places the bytes.
     """
 
     def __init__(
@@ -80,11 +79,11 @@ class Stage:
                 "transport": MemoryTransport,
                 "options": {"fabric": self.fabric, "one_sided": one_sided},
             }
-        given = {"layout": LAYOUT, **both}
+        shared = {"layout": LAYOUT, **both}
         self.prefill = PrefillEndpoint(
-            Settings(**{**given, "bootstrap": self.address, **(prefill or {})})
+            Settings(**{**shared, "bootstrap": self.address, **(prefill or {})})
         )
-        self.decode = DecodeEndpoint(Settings(**{**given, "name": "D", **(decode or {})}))
+        self.decode = DecodeEndpoint(Settings(**{**shared, "name": "D", **(decode or {})}))
         self.prefill.wait_registered(LIMIT_S)
         self.rooms = iter(range(1, 1 << 40))
 
@@ -114,7 +113,7 @@ class Stage:
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
-        at: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.moving = True
         self.prefill.close()
@@ -122,63 +121,60 @@ class Stage:
         self.server.close()
 
     def restart_prefill(self) -> None:
-        """Prefill ends, whatever is under way, and another life of it registers at the same
-        address.
-        """
+        """Close prefill, whatever is in flight, and register a new instance at the same address."""
         self.prefill.close()
         self.prefill = PrefillEndpoint(self.prefill.settings)
         self.prefill.wait_registered(LIMIT_S)
 
     def one_range(self) -> None:
-        """The write that is under way places one range, and is then paused: nobody can say that it
-        is quiet.
-        """
+        """Let the write in flight place one range, and leave it paused and unsettled."""
         done = threading.Event()
         assert self.fabric is not None
         fabric = self.fabric
         self.prefill.do(lambda: (fabric.step(), done.set()))
-        assert done.wait(LIMIT_S) and fabric.under_way
+        assert done.wait(LIMIT_S)
+        assert fabric.under_way
 
-    # -- stories in one line
+    # -- whole steps of a request
 
     def admit(
         self, room: int | None = None, attempt: int | None = None, **decode: Any
     ) -> tuple[PrefillTransfer, DecodeTransfer]:
-        """One request on both sides."""
-        number = next(self.rooms) if room is None else room
-        return self.prefill.admit(number, attempt), self.decode.admit(
-            number, self.address, attempt, **decode
-        )
-
-    def ready(
-        self, pages: tuple[int, ...] = (0, 1), **given: Any
-    ) -> tuple[PrefillTransfer, DecodeTransfer]:
-        """A request whose decode has published and whose prefill may send."""
-        source, target = self.admit(**given)
-        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
-            target.failure
-        )
-        target.publish(pages)
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
-            source.failure
-        )
+        """Admit one request on both sides, by default in a new room."""
+        if room is None:
+            room = next(self.rooms)
+        source = self.prefill.admit(room, attempt)
+        target = self.decode.admit(room, self.address, attempt, **decode)
         return source, target
 
-    def served(self, pages: tuple[int, ...] = (0, 1), **given: Any) -> None:
-        """One whole request, its bytes compared."""
-        source, target = self.ready(pages, **given)
+    def ready(
+        self, pages: tuple[int, ...] = (0, 1), **options: Any
+    ) -> tuple[PrefillTransfer, DecodeTransfer]:
+        """Admit a request, publish decode's pages, and wait until prefill may send."""
+        source, target = self.admit(**options)
+        decode_poll = target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        assert decode_poll == KVPoll.WaitingForInput, target.failure
+        target.publish(pages)
+        prefill_poll = source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        assert prefill_poll == KVPoll.WaitingForInput, source.failure
+        return source, target
+
+    def served(self, pages: tuple[int, ...] = (0, 1), **options: Any) -> None:
+        """Serve one whole request, and assert that its bytes and its aux row have arrived."""
+        source, target = self.ready(pages, **options)
         fill(self.prefill, pages, source.pair[0])
         source.send(pages, last=True, first_token=source.pair[0], prompt_tokens=len(pages) * 4)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
         assert source.wait(timeout_s=LIMIT_S) == KVPoll.Success, source.failure
         assert same_bytes(self, pages, pages)
-        said = target.aux()
-        assert said is not None and (said.first_token, said.pages) == (source.pair[0], len(pages))
+        aux = target.aux()
+        assert aux is not None
+        assert (aux.first_token, aux.pages) == (source.pair[0], len(pages))
         over(source, target)
 
 
 def over(*transfers: PrefillTransfer | DecodeTransfer) -> None:
-    """Release them, and see them go."""
+    """Release these transfers, and wait until their pages are free and they are over."""
     for transfer in transfers:
         transfer.release()
     for transfer in transfers:
@@ -197,9 +193,11 @@ def fill(endpoint: PrefillEndpoint, pages: tuple[int, ...], seed: int) -> None:
 
 
 def same_bytes(stage: Stage, source: tuple[int, ...], target: tuple[int, ...]) -> bool:
-    """Do these pages of prefill and of decode say the same, byte by byte?"""
+    """Return whether these pages of prefill and of decode hold the same bytes."""
     return all(
-        np.array_equal(stage.prefill.pool.get(*plane, here), stage.decode.pool.get(*plane, there))
-        for here, there in zip(source, target, strict=True)
+        np.array_equal(
+            stage.prefill.pool.get(*plane, source_page), stage.decode.pool.get(*plane, target_page)
+        )
+        for source_page, target_page in zip(source, target, strict=True)
         for plane in LAYOUT.planes
     )

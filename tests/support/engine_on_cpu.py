@@ -1,9 +1,8 @@
-"""The unmodified prefill/decode classes of SGLang on a CPU, in one process, for the witness scripts
-and benchmarks.
+"""SGLang's unmodified prefill and decode classes, on a CPU and in one process.
 
-Everything below ``sglang`` is the installed package. Ours are: a stand-in for torchvision (its
-wheel wants CUDA), the ranks and options that a launcher would have set, a little memory, and a
-transport that copies with memmove.
+The witness scripts and the benchmarks use them. Everything below ``sglang`` is the installed
+package. This module adds a stand-in for torchvision (its wheel needs CUDA), the ranks and options
+that a launcher would have set, a little memory, and a transport that copies with memmove.
 """
 
 from __future__ import annotations
@@ -30,9 +29,7 @@ os.environ |= {
 
 
 class _AnyName(type):
-    """A class of which every public attribute is again such a class: good as a base, an annotation
-    and an enum.
-    """
+    """A class whose public attributes are all such classes, so it fits as a base, type or enum."""
 
     def __getattr__(cls, name: str) -> type:
         if name.startswith("__"):
@@ -41,6 +38,8 @@ class _AnyName(type):
 
 
 class _Hollow(ModuleType):
+    """A module in which every public name exists."""
+
     __path__: tuple[str, ...] = ()
     __version__ = "0.0.0"
 
@@ -51,9 +50,12 @@ class _Hollow(ModuleType):
 
 
 class _HollowTorchvision(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Imports torchvision and all its submodules as hollow modules."""
+
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> Any:
-        ours = fullname.partition(".")[0] == "torchvision"
-        return importlib.machinery.ModuleSpec(fullname, self, is_package=True) if ours else None
+        if fullname.partition(".")[0] != "torchvision":
+            return None
+        return importlib.machinery.ModuleSpec(fullname, self, is_package=True)
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType:
         return _Hollow(spec.name)
@@ -78,19 +80,27 @@ from sglang.srt.disaggregation.mooncake.conn import (  # noqa: E402
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers  # noqa: E402
 from sglang.srt.runtime_context import get_context, get_device, get_parallel  # noqa: E402
 
-LAYERS, PAGES, PAGE_BYTES, SLOTS = 1, 16, 64, 8
+LAYERS = 1
+PAGES = 16
+PAGE_BYTES = 64
+SLOTS = 8
+POLL_NAMES = {
+    0: "Failed",
+    1: "Bootstrapping",
+    2: "WaitingForInput",
+    3: "Transferring",
+    4: "Success",
+}
 
 
 def tell(candidate: str, seen: dict[str, Any]) -> NoReturn:
-    """The one line that the test reads; then leave without waiting for threads that SGLang never
-    ends.
-    """
+    """Print the line that the test reads, and exit without joining SGLang's endless threads."""
     print(json.dumps({"candidate": candidate, "seen": seen}), flush=True)
     os._exit(0)
 
 
 def start_bootstrap(port: int) -> CommonKVBootstrapServer:
-    """The real bootstrap server, answering."""
+    """Start SGLang's bootstrap server, and wait until it answers."""
     server = CommonKVBootstrapServer("127.0.0.1", port)
 
     def answers() -> bool:
@@ -103,7 +113,7 @@ def start_bootstrap(port: int) -> CommonKVBootstrapServer:
 
 
 def configure(port: int, **more: str) -> Any:
-    """What a launcher would have set for a single rank; returns the server arguments."""
+    """Set what a launcher would have set for a single rank, and return the server arguments."""
     options = get_context().override_server_args(
         disaggregation_mode="prefill",
         disaggregation_transfer_backend="mooncake",
@@ -130,9 +140,7 @@ def lonely_group() -> Any:
 
 
 class Copier:
-    """The transport that the managers see as Mooncake's engine; all engines live in
-    this process.
-    """
+    """The transport that the managers take for Mooncake's engine. It copies within this process."""
 
     everyone: dict[str, Copier] = {}  # noqa: RUF012  (one world, on purpose)
     lost: set[int] = set()  # noqa: RUF012
@@ -158,15 +166,14 @@ class Copier:
 
 
 class Memory:
-    """Keys and values of each layer, and the real metadata buffers, as a manager wants them
-    described.
-    """
+    """The keys and values of each layer, and SGLang's real metadata buffers."""
 
     def __init__(self) -> None:
         self.pages = [np.zeros((PAGES, PAGE_BYTES), dtype=np.uint8) for _ in range(2 * LAYERS)]
         self.metadata = MetadataBuffers(SLOTS, 16, torch.float32, 16)
 
     def described(self) -> KVArgs:
+        """Describe this memory as a KV manager expects it."""
         args = KVArgs()
         zeros = (
             "engine_rank",
@@ -188,10 +195,12 @@ class Memory:
                 setattr(args, name, value)
         for name in lists:
             setattr(args, name, [])
-        args.kv_cache_dtype_str, args.ib_device, args.is_hybrid_mla_backend = "uint8", "", False
+        args.kv_cache_dtype_str = "uint8"
+        args.ib_device = ""
+        args.is_hybrid_mla_backend = False
         args.prefill_end_layer = LAYERS
-        args.kv_data_ptrs = [each.ctypes.data for each in self.pages]
-        args.kv_data_lens = [each.nbytes for each in self.pages]
+        args.kv_data_ptrs = [plane.ctypes.data for plane in self.pages]
+        args.kv_data_lens = [plane.nbytes for plane in self.pages]
         args.kv_item_lens = [PAGE_BYTES for _ in self.pages]
         args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens = self.metadata.get_buf_infos()
         return args
@@ -216,7 +225,8 @@ class Pair:
         self.address = f"127.0.0.1:{self.port}"
         arguments = configure(self.port)
         self.server = start_bootstrap(self.port)
-        self.prefill_memory, self.decode_memory = Memory(), Memory()
+        self.prefill_memory = Memory()
+        self.decode_memory = Memory()
         self.prefill = CopyingManager(
             self.prefill_memory.described(), DisaggregationMode.PREFILL, arguments
         )
@@ -226,15 +236,15 @@ class Pair:
         assert self.decode.try_ensure_parallel_info(self.address)
 
     def receiver(self, room: int) -> MooncakeKVReceiver:
-        made = MooncakeKVReceiver(self.decode, self.address, room)
-        made.init(0)
-        return made
+        """Return decode's initialized receiver for a room."""
+        receiver = MooncakeKVReceiver(self.decode, self.address, room)
+        receiver.init(0)
+        return receiver
 
     def handshake(self, room: int, slot: int) -> tuple[MooncakeKVSender, MooncakeKVReceiver]:
-        """Both ends of a room that waits for prefill's pages. Its metadata row is ``slot`` on both
-        sides.
-        """
-        sender, receiver = MooncakeKVSender(self.prefill, self.address, room), self.receiver(room)
+        """Return both ends of a room that waits for prefill's pages. Both use row ``slot``."""
+        sender = MooncakeKVSender(self.prefill, self.address, room)
+        receiver = self.receiver(room)
         receiver.send_metadata(np.array([slot], dtype=np.int32), aux_index=slot)
         until(lambda: sender.poll() == KVPoll.WaitingForInput, "the handshake")
         # as MetadataBuffers.set_buf does
@@ -244,13 +254,10 @@ class Pair:
 
 
 def send(sender: MooncakeKVSender, page: int) -> None:
-    """Queue the only page of a request: the worker writes it and the metadata row, and tells
-    decode.
-    """
+    """Queue a request's only page. The worker writes it and the metadata, and notifies decode."""
     sender.send(np.array([page], dtype=np.int32))
 
 
 def name(status: int) -> str:
-    return {0: "Failed", 1: "Bootstrapping", 2: "WaitingForInput", 3: "Transferring", 4: "Success"}[
-        int(status)
-    ]
+    """Return the name of one of SGLang's ``KVPoll`` values."""
+    return POLL_NAMES[int(status)]

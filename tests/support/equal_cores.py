@@ -8,9 +8,7 @@ from kvpoll.harness.servers.process_tree import family_of
 
 
 def require_all_cores(servers):
-    """Raise RuntimeError unless every thread of these servers may run on the same cores as this
-    process.
-    """
+    """Raise RuntimeError unless every thread of these servers may use the cores of this process."""
     expected = os.sched_getaffinity(0)
     for server in servers:
         for thread, cores in cores_by_thread(server.pid).items():
@@ -22,6 +20,7 @@ def require_all_cores(servers):
 
 
 def cores_by_thread(leader):
+    """Return the allowed cores of each thread of a process and its family, by thread id."""
     cores = {}
     for pid in family_of(leader):
         for folder in Path(f"/proc/{pid}/task").glob("*"):

@@ -8,7 +8,7 @@ from kvpoll.harness.servers.server import prompt
 
 TOKENS = 1024
 ELEMENT_BYTES = 2
-"""The smallest that a benchmark's cache has."""
+"""The smallest element size of a benchmark's KV cache."""
 
 
 def require_tcp(pair):
@@ -27,5 +27,6 @@ def require_tcp(pair):
 
 
 def loopback_bytes():
+    """Return how many bytes the loopback device has received."""
     _, _, counters = Path("/proc/net/dev").read_text().partition(" lo:")
     return int(counters.split()[0])

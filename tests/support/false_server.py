@@ -7,7 +7,7 @@ import json
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
@@ -19,13 +19,21 @@ from support.bootstrap_stage import Client
 Fields = dict[str, Any]
 
 
+class ReceivedRequest(NamedTuple):
+    """An HTTP request that the false server has answered."""
+
+    method: str
+    headers: dict[str, str]
+    body: bytes
+
+
 class FalseServer(http.server.HTTPServer):
     """Repeats the real server's epoch, topology and first rank, and knows no DP entry.
 
     * rank: returns the fields to replace in the listing of a rank.
     * topology: the fields to replace in the topology.
 
-    ``received`` has the method, the headers and the body of each request.
+    ``received`` lists the requests so far.
     """
 
     def __init__(
@@ -36,7 +44,7 @@ class FalseServer(http.server.HTTPServer):
     ) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.address = f"127.0.0.1:{self.server_port}"
-        self.received: list[tuple[str, dict[str, str], bytes]] = []
+        self.received: list[ReceivedRequest] = []
         self.epoch = str(real.epoch)
         self.rank = rank
         self.dp_ranks: Fields = {}
@@ -53,6 +61,8 @@ class FalseServer(http.server.HTTPServer):
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
+    """Answers GET with the topology or a rank's listing, and POST with the DP ranks."""
+
     server: FalseServer
 
     def do_GET(self) -> None:
@@ -67,7 +77,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def _answer(self, fields: Fields) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.server.received.append((self.command, dict(self.headers), body))
+        self.server.received.append(ReceivedRequest(self.command, dict(self.headers), body))
         self.send_response(200)
         self.send_header(EPOCH_HEADER, self.server.epoch)
         self.end_headers()

@@ -11,6 +11,7 @@ REQUIRED = {
     "share": 1.0, "after_s": 0.5, "peer": "D0", "slow_s": 3.0, "delay_s": 4.0, "late_s": 5.0,
     "factor": 5.0, "offset_s": 400.0, "activity": "listener", "message": "Metadata", "field": "pages",
 }  # fmt: skip
+"""A value for each fault parameter that has no default."""
 
 TARGETS = {"server": "B0", "router": "R", "the_router": "R", "everyone": "*", "decode_node": "D0"}
 """The node for each class of targets. All others get P0."""
@@ -20,6 +21,7 @@ NEEDS = {
     "prefill_pipeline": {"prefill": {"pp": 2}},
     "direct_scheduler": {"scheduler": "direct"},
 }
+"""The topology that meets each ``needs`` of a fault."""
 
 AIMS = {
     "bootstrap_late": {"at_s": 0},
@@ -39,10 +41,12 @@ PROFILES = {"clock_offset": "reference+deadlines-follow-the-wall-clock"}
 
 
 def kinds_of(tool):
+    """Return the names of the faults that a tool can inject."""
     return [name for name, kind in table().items() if tool in kind.tools]
 
 
 def fault_entry(name):
+    """Return the scenario's ``[[fault]]`` table for a fault."""
     kind = table()[name]
     target = TARGETS.get(kind.targets or kind.draw.get("target"), "P0")
     required = {key: REQUIRED[key] for key, value in kind.parameters.items() if value == "required"}
@@ -55,7 +59,7 @@ def topology_for(name):
 
 
 def scenario_with(name):
-    """Two requests meet the fault. Each is computed for a second on each stage."""
+    """Return a scenario in which two requests meet the fault. Each takes a second on each stage."""
     topology = topology_for(name)
     prefill = topology.get("prefill", {}) | {"tokens_per_s": 4000}
     requests = [{"at_s": at_s, "input_tokens": 4000, "output_tokens": 2} for at_s in (3, 7)]
@@ -72,15 +76,18 @@ def scenario_with(name):
 
 
 def event(name, **fields):
+    """Return a sign that holds if some event has this name and these fields."""
     pattern = {"event": name, **fields}
     return lambda events: any(each.fits(pattern) for each in events)
 
 
 def failure(cause):
+    """Return a sign that holds if a request has failed with this cause."""
     return event("Resulted", cause=f"{cause}*")
 
 
 def restart(node):
+    """Return a sign that holds if this node has started a second time."""
     return event("NodeStarted", node=node, epoch=1)
 
 
@@ -93,11 +100,14 @@ def late_answer(events):
 
 
 def late_server(events):
-    return min(each.t for each in of_type(trace.NodeStarted, events) if each.node == "B0") >= 8
+    starts = of_type(trace.NodeStarted, events)
+    return min(start.t for start in starts if start.node == "B0") >= 8
 
 
 def reused_room(events):
-    return any(admitted.pair[1] > 0 for admitted in of_type(trace.Admitted, events))
+    """Return whether some room has had a second attempt."""
+    pairs = [admitted.pair for admitted in of_type(trace.Admitted, events)]
+    return any(attempt > 0 for _, attempt in pairs)
 
 
 def repeated_message(events):
@@ -106,17 +116,20 @@ def repeated_message(events):
 
 
 def computed_twice(events):
+    """Return whether a rank has reserved KV pages twice for one request."""
     reserved = [each for each in of_type(trace.Reserved, events) if each.pool == "kv"]
     return len({(each.node, each.incarnation) for each in reserved}) < len(reserved)
 
 
 def whole_prompt_sent(events):
+    """Return whether one write has carried all pages of a prompt, so that none was cached."""
     return any(len(write.target_pages) == 8 for write in of_type(trace.WritePosted, events))
 
 
 FAILED_WRITE = event("WriteSettled", ok=False)
 LOST_MESSAGE = event("Lost")
 
+# For each fault, a function of the events that returns whether the fault has hit.
 SIGNS = {
     "bootstrap_late": late_server,
     "bootstrap_crash": restart("B0"),

@@ -1,8 +1,7 @@
-"""Several prefill and decode processes in network namespaces, on any transport, whose data paths
-can be cut.
+"""Prefill and decode processes in network namespaces, with data paths that a test can cut.
 
-``shm`` and ``cuda_ipc`` reach only one host, so their processes share a namespace. The GPU is
-emulated.
+They can use any transport. ``shm`` and ``cuda_ipc`` reach only one host, so their processes share a
+namespace. The GPU is emulated.
 """
 
 import copy
@@ -34,8 +33,9 @@ ONE_HOST = ("shm", "cuda_ipc")
 NUMBERS = {
     "heartbeat_interval_s": 0.2, "heartbeat_max_failure": 10, "heartbeat_max_silent": 40, "drain_timeout_s": 0.3,
 }  # fmt: skip
-"""A peer is lost after 2 s if its connection is closed, and else after 8 s. Requests have their
-default timeouts.
+"""A peer is lost after 2 s if its connection is closed, and otherwise after 8 s.
+
+Requests keep their default timeouts.
 """
 
 MIDWAY = "midway"
@@ -47,10 +47,11 @@ LIMITS = {
     "LOST_AFTER_S": agent_peer,
     "STALL_S": tcp_wire,
 }
+"""The constants that a test can change, and the module of each."""
 
 
 class FleetEngine(HostEngine):
-    """limits: values for the constants of ``LIMITS``."""
+    """The engine in a member's process. Its setting ``limits`` has values for ``LIMITS``."""
 
     def __init__(self, report, side, transport, settings):
         self.set_limits(settings.pop("limits"))
@@ -66,6 +67,7 @@ class FleetEngine(HostEngine):
             setattr(LIMITS[name], name, value)
 
     def use_prefill(self, bootstrap):
+        """Send further requests to the prefill with this bootstrap address."""
         self.bootstrap = bootstrap
 
     def written(self):
@@ -73,22 +75,30 @@ class FleetEngine(HostEngine):
         return any(self.pages.written(each.pages) for each in self.requests.values())
 
     def ports(self):
+        """Return the ports on which this process listens."""
         return set(listeners())
 
-    def answer_writers(self, does):
-        """Block the thread that gives writers the shared memory, or let it go on. A Unix socket
-        drops no packets.
+    def answer_writers(self, should_answer):
+        """Block or resume the thread that hands the shared memory to writers.
+
+        This stands in for a cut, because a Unix socket has no packets to drop.
         """
         lock = self.endpoint.transport._listener._admitting
-        lock.release() if does else lock.acquire()
+        if should_answer:
+            lock.release()
+        else:
+            lock.acquire()
 
     def usage(self):
-        """What this process holds. heap_kib: allocated by malloc, also by the libraries, without
-        free bounce buffers.
+        """Return the resources that this process holds.
+
+        heap_kib: what malloc has allocated, also for the libraries, less the free bounce buffers.
         """
         gc.collect()
-        status, rank = Path("/proc/self/status").read_text(), self.endpoint.rank
+        status = Path("/proc/self/status").read_text()
+        rank = self.endpoint.rank
         bounces = getattr(self.endpoint.transport, "bounces", None)
+        free_bounce_bytes = bounces.nbytes * len(bounces._free) if bounces else 0
         return {
             "files": len(open_files()),
             "threads": int(re.search(r"Threads:\s+(\d+)", status)[1]),
@@ -96,14 +106,14 @@ class FleetEngine(HostEngine):
             "objects": sum(issubclass(type(each), Peer | Write) for each in gc.get_objects()),
             "peers": len(rank.peers.instances()),
             "quota": len(rank.inbox.backlog.announced) if self.is_prefill else 0,
-            "heap_kib": (_heap_bytes() - (bounces.nbytes * len(bounces._free) if bounces else 0))
-            >> 10,
+            "heap_kib": (_heap_bytes() - free_bounce_bytes) // 1024,
         }
 
 
 def _pool_on_gpu():
-    """Give this process an emulated GPU. The engine, which has no kernels, uses the pool's bytes
-    directly.
+    """Give this process an emulated GPU, and return a pool on it.
+
+    The engine has no kernels, so it uses the pool's bytes directly.
     """
     from support.emulated_cuda import memory, torch_api
 
@@ -112,14 +122,19 @@ def _pool_on_gpu():
     return KVPool.on_cuda(LAYOUT)
 
 
-def _heap_bytes():
-    class Info(ctypes.Structure):
-        _fields_ = (("fields", ctypes.c_size_t * 10),)
+class _MallocInfo(ctypes.Structure):
+    """glibc's ``struct mallinfo2``."""
 
+    _names = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
+    _fields_ = tuple((name, ctypes.c_size_t) for name in _names.split())
+
+
+def _heap_bytes():
+    """Return what malloc has handed out, in mappings of their own and in its arenas."""
     mallinfo = ctypes.CDLL(None).mallinfo2
-    mallinfo.restype = Info
-    fields = mallinfo().fields
-    return fields[4] + fields[7]  # in mappings of their own, and in the arenas
+    mallinfo.restype = _MallocInfo
+    info = mallinfo()
+    return info.hblkhd + info.uordblks
 
 
 class Member(Host):
@@ -134,24 +149,24 @@ class Member(Host):
         return other
 
     def drop(self, match):
+        """Drop the incoming packets that meet an nftables condition, until ``heal``."""
         chain = (
             "add table inet cut; add chain inet cut input { type filter hook input priority 0; }"
         )
         self.sh(f"nft '{chain}; add rule inet cut input {match} counter drop'")
 
     def has_dropped(self):
+        """Return whether every rule of ``drop`` has hit a packet."""
         command = [*self.enter, "nft", "list", "table", "inet", "cut"]
-        return (
-            "counter packets 0 "
-            not in subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        )
+        rules = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        return "counter packets 0 " not in rules
 
     def heal(self):
         self.sh("nft delete table inet cut")
 
 
 class Fleet(Network):
-    """Has the outcomes of all requests on decode, by room."""
+    """A network of members that use one transport. ``ended`` has decode's outcomes, by room."""
 
     host = Member
 
@@ -161,18 +176,20 @@ class Fleet(Network):
 
             require_cpu_torch()
         super().__init__()
-        self.transport, self.numbers, self.limits = transport, NUMBERS | (numbers or {}), limits
-        self.rooms, self._ports, self.control_ports = (
-            itertools.count(1),
-            itertools.count(7000),
-            set(),
-        )
+        self.transport = transport
+        self.numbers = NUMBERS | (numbers or {})
+        self.limits = limits
+        self.rooms = itertools.count(1)
+        self._ports = itertools.count(7000)
+        self.control_ports = set()
         self.options = options or {}
-        self.members, self.ended = [], {}
+        self.members = []
+        self.ended = {}
 
     def add(self, side, prefill=None):
-        """Start a process on a host of its own. prefill: the one that a decode process
-        uses first.
+        """Start a process, on a host of its own if the transport allows that.
+
+        prefill: the member that a decode process uses first.
         """
         if self.transport in ONE_HOST and self.hosts:
             member = self.hosts[0].beside()
@@ -182,7 +199,8 @@ class Fleet(Network):
             member.sh("echo 15 > /proc/sys/net/ipv4/tcp_retries2")
         self.members.append(member)
         member.address = "127.0.0.1" if self.transport in ONE_HOST else f"10.0.0.{len(self.hosts)}"
-        port, http_port = next(self._ports), next(self._ports)
+        port = next(self._ports)
+        http_port = next(self._ports)
         self.control_ports |= {port, http_port}
         member.bootstrap = f"{member.address}:{http_port}" if prefill is None else prefill.bootstrap
         member.start(
@@ -197,8 +215,9 @@ class Fleet(Network):
         return member
 
     def cut_data_path(self, member, condition=""):
-        """Drop the packets to a process that meet an nftables condition, except those of the
-        control plane and HTTP.
+        """Drop a process's incoming packets that meet an nftables condition.
+
+        Those of the control plane and of HTTP still pass.
         """
         if condition == MIDWAY:  # cuda_ipc sends only the offsets
             condition = (
@@ -218,6 +237,7 @@ class Fleet(Network):
         prefill.drop(f"tcp dport {{ {ports} }}")
 
     def repair(self, member):
+        """Undo a cut, and assert that it has dropped packets if it could."""
         if self.transport == "shm":
             member.call("answer_writers", True)
         else:
@@ -233,11 +253,12 @@ class Fleet(Network):
         return list(rooms)
 
     def outcomes(self, decode, rooms):
-        """How many of these requests have ended so far, by cause."""
+        """Count the requests in these rooms that have ended so far, by cause."""
         self.ended |= decode.call("collect")
         return Counter(self.ended[room].partition(":")[0] for room in rooms if room in self.ended)
 
     def finish(self, decode, rooms):
+        """Wait until the requests in these rooms have ended, and count them by cause."""
         until(
             lambda: self.outcomes(decode, rooms).total() == len(rooms),
             lambda: self.outcomes(decode, rooms),
@@ -245,7 +266,7 @@ class Fleet(Network):
         return self.outcomes(decode, rooms)
 
     def serve(self, prefill, decode, count=1, pages=3):
-        """Requests one after the other, which must all succeed."""
+        """Serve requests one after the other, and assert that each succeeds."""
         for _ in range(count):
             rooms = self.admit(prefill, decode, 1, pages)
             assert self.finish(decode, rooms) == {"ok": 1}, self.ended[rooms[0]]

@@ -1,5 +1,6 @@
-"""Runs a Python command in a copy of a process that has imported kvpoll, for ``support.processes``
-with ``forked``.
+"""Runs a Python command in a copy of a process that has already imported kvpoll.
+
+``support.processes`` uses this for ``forked=True``.
 
 The copy has its own streams, environment, folder and process group. It ends as Python does, after
 its threads and its ``atexit`` functions. It differs from a new interpreter in three ways:
@@ -49,8 +50,9 @@ START_LIMIT_S = 120.0
 MESSAGE_BYTES = 1 << 20
 
 _ENVIRONMENT = dict(os.environ)
-"""The server's variables, from before any test. The first test that forks must not pass its own on
-to all later ones.
+"""The server's variables, from before any test.
+
+The first test that forks must not pass its own variables on to all later ones.
 """
 
 
@@ -58,9 +60,7 @@ class Child:
     """A forked command, with the ``pid`` and the ``poll`` of ``subprocess.Popen``."""
 
     def __init__(self, command, *, env, cwd, stdin, stdout, stderr):
-        if command[:2] != [sys.executable, "-P"] or (
-            command[2].startswith("-") and command[2] not in ("-c", "-m")
-        ):
+        if not _can_fork(command):
             raise ValueError(
                 f"only a script, -c or -m after processes.python() can be forked, not {command}"
             )
@@ -89,15 +89,25 @@ class Child:
         return self._status
 
 
+def _can_fork(command):
+    """Return whether a command runs this Python with a script, -c or -m, and no other option."""
+    if command[:2] != [sys.executable, "-P"]:
+        return False
+    first_argument = command[2]
+    return first_argument in ("-c", "-m") or not first_argument.startswith("-")
+
+
 @functools.cache
 def _server(owner_pid, startup):
-    """Start the server of a test process, and return the connection to it. A fork of that process
-    gets another.
+    """Start the fork server of a test process, and return the connection to it.
+
+    ``owner_pid`` is part of the cache's key, so a fork of the test process gets another server.
     """
     connection, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
     environment = {
         name: value for name, value in _ENVIRONMENT.items() if name not in STARTUP_VARIABLES
-    } | dict(startup)
+    }
+    environment.update(startup)
     with far_end:
         command = [sys.executable, "-P", __file__]
         server = subprocess.Popen(
@@ -117,8 +127,9 @@ def _server(owner_pid, startup):
 
 
 def _serve():
-    """Fork for each request until the test process ends. Only the process of a command returns,
-    with its request.
+    """Fork for each request until the test process ends.
+
+    This returns only in the process of a command, and gives it the request.
     """
     for name in PRELOAD:
         importlib.import_module(name)
@@ -127,9 +138,7 @@ def _serve():
     connection = socket.socket(fileno=os.dup(0))
     while True:
         message, files, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, 4)
-        with contextlib.suppress(ChildProcessError):
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
+        _reap_monitors()
         if not message:
             os._exit(0)
         if os.fork() == 0:
@@ -140,9 +149,19 @@ def _serve():
             os.close(file)
 
 
+def _reap_monitors():
+    """Collect the monitors that have exited, so that no zombies pile up."""
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            pid, _ = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                return
+
+
 def _fork_and_monitor(report, *streams):
-    """Fork, and return in the new process. This process reports the new one's id and exit status,
-    and ends.
+    """Fork, and return in the child. The parent waits, reports the child's exit status and exits.
+
+    The child reports its own id first.
     """
     _end_with_parent()
     pid = os.fork()

@@ -37,11 +37,12 @@ DECODE_STEPS = [
 
 
 class Deployment(NamedTuple):
-    """identity: what tells the attempts apart: "numbers", "digest" or "neither".
+    """How a deployment tells two attempts apart, and how it routes them.
 
+    identity: "numbers", "digest" or "neither".
     routing: "plain" has one prefill rank. So has "prefill-first", where decode gets a leg only after
-    prefill. With "same-dp" and "other-dp", decode looks up the DP rank, and the name says which one
-    gets the second attempt.
+        prefill. With "same-dp" and "other-dp", decode looks up the DP rank, and the name says which
+        one gets the second attempt.
     """
 
     identity: str
@@ -49,6 +50,7 @@ class Deployment(NamedTuple):
 
     @property
     def looks_up(self):
+        """Whether decode asks the bootstrap server for prefill's DP rank."""
         return self.routing.endswith("-dp")
 
     def has_race(self, history):
@@ -92,6 +94,7 @@ def is_in_order(history, *steps):
 
 
 def interleavings(first, second):
+    """Return every merge of two tuples that keeps the order within each."""
     if not first or not second:
         return [first + second]
     begin_with_first = [(first[0], *rest) for rest in interleavings(first[1:], second)]
@@ -100,6 +103,7 @@ def interleavings(first, second):
 
 
 def orders():
+    """Yield every order of the steps of one or two attempts, without waits."""
     for prefill, decode in product(PREFILL_STEPS, DECODE_STEPS):
         if prefill and decode:
             yield from interleavings(prefill, decode)
@@ -124,11 +128,15 @@ def overlaps(history):
     ticks = schedule(history)
     if "prefill2" not in ticks:
         return False
-    first = [ticks[step] for step in ("prefill", "decode", "decline", "drain") if step in ticks]
+    first_attempt_ticks = [
+        ticks[step] for step in ("prefill", "decode", "decline", "drain") if step in ticks
+    ]
     if "failover" in ticks:
         # Its lookup and prefill may each take some seconds to rule out a new request.
-        first = [tick + FAILOVER_STEPS for tick in (*first, ticks["failover"])]
-    return max(first, default=-1) >= min(ticks["prefill2"], ticks["decode2"])
+        first_attempt_ticks = [
+            tick + FAILOVER_STEPS for tick in (*first_attempt_ticks, ticks["failover"])
+        ]
+    return max(first_attempt_ticks, default=-1) >= min(ticks["prefill2"], ticks["decode2"])
 
 
 def schedule(history):

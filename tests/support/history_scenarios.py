@@ -12,7 +12,7 @@ NEVER_S = 1e6
 AIM_S = 0.001
 """A fault that lasts from this long before a dispatch to this long after it hits no other."""
 ANSWER_S = 0.1
-"""A bound on the time until the router hears of a rejection. Its cancel lags from then on."""
+"""A bound on the time until the router receives a rejection. Its cancel lags from then on."""
 
 DOUBTFUL_ORDERS = [
     ("decline", "failover"),
@@ -25,7 +25,10 @@ DOUBTFUL_ORDERS = [
 
 
 def scenario_of(history, deployment):
-    """The first attempt goes to D1, a failover to D2, and the second attempt to D0."""
+    """Return the scenario that plays a history in a deployment.
+
+    The first attempt goes to D1, a failover to D2, and the second attempt to D0.
+    """
     at_s = {step: START_S + tick * STEP_S for step, tick in schedule(history).items()}
     # L11 gives messages two seconds, so only after a longer pause does it check the retry.
     for step in at_s:
@@ -68,6 +71,7 @@ def _topology(history, deployment):
 
 
 def _first_attempt(history, at_s, dispatch_s):
+    """Return the faults that make the first attempt take its steps at the times in ``at_s``."""
     after_s = {step: time_s - dispatch_s for step, time_s in at_s.items()}
     decode_step = next((step for step in ("decode", "decline", "drain") if step in history), None)
     decode_s = after_s.get(decode_step, NEVER_S)
@@ -98,6 +102,7 @@ def _request(at_s, **changes):
 
 
 def aimed(kind, dispatch_s, **parameters):
+    """Return a fault of the router that hits only the request dispatched at this time."""
     return {
         "kind": kind,
         "target": "R",

@@ -1,11 +1,10 @@
-"""The engine on one host of ``host_network``. It starts its endpoint with the code in
-docs/deployment.md.
-"""
+"""The engine on one host of ``host_network``. It starts with the code in docs/deployment.md."""
 
 import ctypes
 import re
 import threading
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,12 +16,17 @@ GUIDE = (Path(__file__).parents[2] / "docs" / "deployment.md").read_text(encodin
 LAYOUT = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=48)
 
 
+class Counts(NamedTuple):
+    """An engine's writes in flight, and the pages in which it has found wrong bytes."""
+
+    writes: int
+    wrong_pages: int
+
+
 def from_guide(title):
-    [code] = [
-        code
-        for code in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
-        if code.startswith(f"# {title}")
-    ]
+    """Return the guide's one Python block whose first comment begins with this title."""
+    blocks = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+    [code] = [block for block in blocks if block.startswith(f"# {title}")]
     return code
 
 
@@ -36,8 +40,9 @@ def guide_settings(transport, nic=None):
 
 
 class HostEngine(Engine):
-    """Its requests have no attempt numbers and are known by their rooms. Its first report is its
-    name and epoch.
+    """An engine whose requests have no attempt numbers, and are known by their rooms.
+
+    Its first report is its name and epoch. Tests run its methods through ``Host.call``.
     """
 
     layout = LAYOUT
@@ -49,26 +54,24 @@ class HostEngine(Engine):
             transport = "nixl"
             settings["options"] = libfabric.OPTIONS | settings.get("options", {})
         names = guide_settings(transport, settings.pop("nic", None)) | {"layout": self.layout}
-        names["common"] |= settings | {
-            "options": names["common"].get("options", {}) | settings.get("options", {})
-        }
+        options = names["common"].get("options", {}) | settings.get("options", {})
+        names["common"] |= settings | {"options": options}
         code = from_guide(f"On the {side} host").replace("10.0.0.1:8998", self.bootstrap)
         code = code.replace("port=8998", f"port={self.bootstrap.rpartition(':')[2]}")
         exec(code.replace("0.0.0.0", names["common"]["host"]), names)
-        self.names, self.ended = names, {}  # the names keep the guide's bootstrap server alive
-        super().__init__(
-            names[side],
-            self._note,
-            np.random.default_rng(0).permutation(self.layout.pages).tolist(),
-        )
+        self.names = names  # They keep the guide's bootstrap server alive.
+        self.ended = {}
+        shuffled_pages = np.random.default_rng(0).permutation(self.layout.pages).tolist()
+        super().__init__(names[side], self._note, shuffled_pages)
         report((self.endpoint.name, self.endpoint.epoch))
 
     def _note(self, event):
         if isinstance(event, Ended):
-            self.ended[event.pair[0]] = event.failure or "ok"
+            room, _ = event.pair
+            self.ended[room] = event.failure or "ok"
 
     def admit(self, rooms, is_held=False):
-        """rooms: room -> pages. is_held: the requests never get pages."""
+        """Admit requests. rooms: the page count of each room. is_held: they never get pages."""
         for room, count in rooms.items():
             self.admit_request(room, None, self.bootstrap, Script(count, is_held=is_held))
 
@@ -77,19 +80,20 @@ class HostEngine(Engine):
             self.abort_request((room, 0))
 
     def collect(self):
-        """How the requests have ended since the last call."""
-        ended, self.ended = self.ended, {}
+        """Return the outcome of each request that has ended since the last call, by room."""
+        ended = self.ended
+        self.ended = {}
         return ended
 
     def poll(self, room):
         return self.requests[room, 0].transfer.poll().name
 
     def arrived(self, room):
-        """How many pages of a request some bytes have reached."""
+        """Return how many pages of a request have received some bytes."""
         return self.pages.written(self.requests[room, 0].pages)
 
     def account(self):
-        """What is wrong with the pages: nothing but zeros on an idle engine."""
+        """Return what is wrong or still held. Every value is 0 on an idle, healthy engine."""
         health = self.endpoint.health()
         return {
             "wrong": self.wrong_pages + self.pages.written(list(self.pages.free)),
@@ -101,27 +105,28 @@ class HostEngine(Engine):
         }
 
     def counts(self):
-        """Writes in flight, and pages that were seen to be wrong. Quicker than ``account``."""
-        return len(self.endpoint.host.writes), self.wrong_pages
+        """Return the ``Counts``. This is quicker than ``account``, which reads every free page."""
+        return Counts(len(self.endpoint.host.writes), self.wrong_pages)
 
     def health(self):
         return self.endpoint.health()
 
     def generation(self):
-        """Of decode's newest agent."""
+        """Return the generation of decode's newest agent."""
         return self.endpoint.rank.generations.current
 
     def protections(self):
-        """Of the paths from the prefill ranks that decode has looked up."""
+        """Return the protections of the paths from the prefill ranks that decode has looked up."""
         host = self.endpoint.host
         return {host.data_path(*each).protection for each in list(host.lookups.features)}
 
     def ways(self):
-        """How KV has been observed to arrive at decode over NIXL or Mooncake."""
+        """Return the ways in which KV has arrived at decode over NIXL or Mooncake."""
         return {each["way"] for each in self.health()["paths"].values()}
 
     def declare_dead(self, name, epoch):
         self.endpoint.declare_dead(name, epoch)
 
     def hold_the_gil(self, seconds):
+        """Block all Python threads for a while: ``PyDLL`` keeps the GIL during a call."""
         threading.Thread(target=ctypes.PyDLL(None).sleep, args=(seconds,)).start()

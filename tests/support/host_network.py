@@ -1,8 +1,7 @@
-"""Hosts on one machine: network namespaces with their own state folders, joined by veth pairs and a
-bridge.
+"""Hosts on one machine: network namespaces, joined by veth pairs and a bridge.
 
-Everything lives in a user namespace of its own, so it needs no privilege and reaches nothing
-outside.
+Each host has its own state folder. Everything lives in a user namespace of its own, so it needs no
+privilege and reaches nothing outside.
 """
 
 import os
@@ -20,6 +19,7 @@ from support.host_engine import HostEngine
 
 LIMIT_S = 60.0
 HOLD = ("sh", "-c", "echo; exec cat")
+"""A command that prints a line once it is in its namespace, and then keeps that alive."""
 
 
 class Namespace:
@@ -31,6 +31,7 @@ class Namespace:
         self.enter = ["nsenter", "--preserve-credentials", "-U", "-n", "-t", str(self.holder.pid)]
 
     def sh(self, script):
+        """Run a shell script in this namespace. Raises if one of its commands fails."""
         subprocess.run([*self.enter, "sh", "-ec", script], check=True)
 
     def close(self):
@@ -44,7 +45,8 @@ class Host(Namespace):
 
     def __init__(self, network, number):
         super().__init__(*network.enter, "unshare", "-n")
-        self.network, self.port = network, f"port{number}"
+        self.network = network
+        self.port = f"port{number}"
         network.sh(
             f"ip link add {self.port} type veth peer name eth0 netns {self.holder.pid}; ip link set {self.port} master switch up"
         )
@@ -58,12 +60,12 @@ class Host(Namespace):
             "XDG_STATE_HOME": str(network.folder / f"state{number}"),
             "PYTHONPATH": str(Path(kvpoll.__file__).parents[1]),
         }
-        self.environment = {
+        inherited = {
             name: value for name, value in os.environ.items() if not name.startswith("UCX_")
-        } | own
-        self.worker = Worker(
-            f"host {number}", Place(self.holder.pid, self.environment, network.folder), LIMIT_S
-        )
+        }
+        self.environment = inherited | own
+        place = Place(self.holder.pid, self.environment, network.folder)
+        self.worker = Worker(f"host {number}", place, LIMIT_S)
 
     def start(self, side, transport, **settings):
         """Start an engine with the deployment guide's settings, and these on top."""
@@ -97,8 +99,7 @@ class Host(Namespace):
         self.network.sh(f"ip link set {self.port} master switch")
 
     def await_connections(self):
-        """Wait until a connection attempt that began during a cut is over, and the next one has
-        started.
+        """Wait until a connection attempt from during a cut is over, and the next has started.
 
         That can take longer than the tests' short timeouts allow a peer to be silent; the default
         ones allow 30 s.
@@ -106,7 +107,7 @@ class Host(Namespace):
         time.sleep((CONNECT_LIMIT_MS + RECONNECT_MAX_MS) / 1000)
 
     def limit(self, mbit):
-        """Slow down what this host receives, so that a write can be struck in its middle."""
+        """Slow down what this host receives, so that a fault can hit the middle of a write."""
         self.network.sh(
             f"tc qdisc replace dev {self.port} root tbf rate {mbit}mbit burst 256k latency 100ms"
         )

@@ -1,5 +1,4 @@
-"""The two-host soak: requests between two hosts whose processes are killed, paused and cut off in
-the middle of writes.
+"""The two-host soak: processes are killed, paused and cut off in the middle of writes.
 
     PYTHONPATH=tests python -P -m support.host_soak TRANSPORT [--requests 10000] [--faults 50] [--seed 0] [--reads]
 
@@ -25,17 +24,23 @@ QUICK = {
     "topology_retry_s": 0.1, "topology_attempts": 400, "bootstrap_timeout_s": 20, "admission_timeout_s": 10,
     "waiting_timeout_s": 20,
 }  # fmt: skip
-"""Timeouts by which a peer is lost after 1.6 s, so that some faults are shorter than that and some
-longer.
-"""
+"""Timeouts by which a peer is lost after 1.6 s, so that some faults are shorter and some longer."""
 
 FAULTS = [(side, kind) for kind in ("kill", "stop", "cut") for side in ("prefill", "decode")]
-WINDOW, PROBES, LONG = 24, 24, 400
+IN_FLIGHT_MAX = 24
+PROBES = 24
+"""How many requests must succeed after the last fault."""
+
+LONG_REQUEST_PAGES = 400
 
 
 class Pace(NamedTuple):
-    """The timeouts, the speed of the link to decode, the shortest and longest pause or cut, and how
-    long a fault waits for a write to start.
+    """The speeds of a soak.
+
+    numbers: the endpoints' timeouts.
+    link_mbit: the speed of the link to decode.
+    fault_s: the shortest and the longest pause or cut.
+    start_s: how long a fault waits for a write to start.
     """
 
     numbers: dict = QUICK
@@ -54,19 +59,29 @@ def settled(*hosts):
     def accounts():
         return [host.call("account") for host in hosts]
 
-    until(lambda: not any(any(each.values()) for each in accounts()), accounts)
+    def are_clean():
+        return not any(any(account.values()) for account in accounts())
+
+    until(are_clean, accounts)
 
 
 class Soak:
+    """Two hosts under load. The test plays their router; ``live`` has the rooms open on decode."""
+
     def __init__(self, network, transport, seed, pace, reads=False):
-        self.pace, self.options = pace, {"reads": True} if reads else {}
-        self.transport, self.draw, self.rooms = transport, random.Random(seed), itertools.count(1)
+        self.pace = pace
+        self.options = {"reads": True} if reads else {}
+        self.transport = transport
+        self.draw = random.Random(seed)
+        self.rooms = itertools.count(1)
         self.hosts = {side: network.add_host() for side in ("prefill", "decode")}
         self.prefill, self.decode = self.hosts.values()
         self.decode.limit(pace.link_mbit)
         for side in self.hosts:
             self.start(side)
-        self.live, self.outcomes, self.faults = set(), Counter(), Counter()
+        self.live = set()
+        self.outcomes = Counter()
+        self.faults = Counter()
         self.wrong_pages = self.struck_writes = 0
 
     def start(self, side):
@@ -81,60 +96,83 @@ class Soak:
         return len(rooms)
 
     def collect(self):
-        """Count what decode has finished. Like a router, abort the other leg of a request that has
-        failed.
-        """
-        for host, other in ((self.prefill, self.decode), (self.decode, self.prefill)):
-            ended = host.call("collect")
-            other.call("abort", {room for room, end in ended.items() if end != "ok"})
-        self.outcomes.update(end.partition(":")[0] for end in ended.values())
+        """Count what decode has finished. Like a router, abort a failed request's other leg."""
+        self._collect_from(self.prefill, other=self.decode)
+        ended = self._collect_from(self.decode, other=self.prefill)
+        self.outcomes.update(outcome.partition(":")[0] for outcome in ended.values())
         self.live -= ended.keys()
+
+    def _collect_from(self, host, other):
+        ended = host.call("collect")
+        other.call("abort", {room for room, outcome in ended.items() if outcome != "ok"})
+        return ended
+
+    def _wait_until_fewer_live(self, count):
+        def are_fewer():
+            self.collect()
+            return len(self.live) < count
+
+        until(are_fewer, lambda: f"stuck: {self.live}")
 
     def serve(self, count):
         """Admit this many requests. The last of them are still in flight afterwards."""
         while count:
-            until(lambda: self.collect() or len(self.live) < WINDOW, lambda: f"stuck: {self.live}")
-            count -= self.admit(
-                {
-                    next(self.rooms): self.draw.randint(1, 16)
-                    for _ in range(min(count, WINDOW - len(self.live)))
-                }
-            )
+            self._wait_until_fewer_live(IN_FLIGHT_MAX)
+            batch_size = min(count, IN_FLIGHT_MAX - len(self.live))
+            rooms = {next(self.rooms): self.draw.randint(1, 16) for _ in range(batch_size)}
+            count -= self.admit(rooms)
 
     def strike(self, side, kind):
-        """Admit one long request, and strike when it or another is being written."""
+        """Admit one long request, and inject a fault while it or another is being written."""
         host = self.hosts[side]
-        self.admit({next(self.rooms): LONG})
-        end_s = time.monotonic() + self.pace.start_s
-        while not (writes := self.prefill.call("counts")[0]) and time.monotonic() < end_s:
-            time.sleep(0.001)
-        self.struck_writes += bool(writes)
+        self.admit({next(self.rooms): LONG_REQUEST_PAGES})
+        if self._wait_for_write():
+            self.struck_writes += 1
         self.faults[f"{kind} {side}"] += 1
         if kind == "kill":
-            self.wrong_pages += host.call("counts")[1]
-            host.kill()
-            if side == "decode":
-                self.prefill.call("abort", self.live)
-                self.outcomes["decode killed"] += len(self.live)
-                self.live = set()
-            self.start(side)
-            return
-        begin, end = (host.pause, host.resume) if kind == "stop" else (host.cut, host.reconnect)
-        begin()
-        time.sleep(self.draw.uniform(*self.pace.fault_s))
-        end()
+            self._kill_and_restart(side)
+        elif kind == "stop":
+            host.pause()
+            time.sleep(self.draw.uniform(*self.pace.fault_s))
+            host.resume()
+        else:
+            host.cut()
+            time.sleep(self.draw.uniform(*self.pace.fault_s))
+            host.reconnect()
+
+    def _wait_for_write(self):
+        """Wait a limited time for a write in flight, and return whether there is one."""
+        end_s = time.monotonic() + self.pace.start_s
+        while not self.prefill.call("counts").writes:
+            if time.monotonic() >= end_s:
+                return False
+            time.sleep(0.001)
+        return True
+
+    def _kill_and_restart(self, side):
+        host = self.hosts[side]
+        self.wrong_pages += host.call("counts").wrong_pages
+        host.kill()
+        if side == "decode":
+            self.prefill.call("abort", self.live)
+            self.outcomes["decode killed"] += len(self.live)
+            self.live = set()
+        self.start(side)
 
     def finish(self):
-        until(lambda: self.collect() or not self.live, lambda: f"stuck: {self.live}")
+        """Wait until every request has ended on decode."""
+        self._wait_until_fewer_live(1)
 
 
 def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, reads=False):
-    """Run it and return its counts. Raises AssertionError if it fails."""
+    """Run a soak, and return its counts. Raises AssertionError if it fails."""
     way = "reads" if reads or transport == "libfabric" else "writes"
     with make_network() as network:
-        run, began_s = Soak(network, transport, seed, pace or Pace(), reads), time.monotonic()
+        run = Soak(network, transport, seed, pace or Pace(), reads)
+        began_s = time.monotonic()
         for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
-            run.serve(requests * (number + 1) // faults - requests * number // faults - 1)
+            share = requests * (number + 1) // faults - requests * number // faults
+            run.serve(share - 1)  # The fault admits one more.
             run.strike(*fault)
             print(
                 f"fault {number + 1} of {faults}: {' '.join(fault)}; {dict(run.outcomes)}",
@@ -143,20 +181,17 @@ def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, r
         run.finish()
         settled(*run.hosts.values())
         run.decode.await_connections()
-        outcomes, run.outcomes = run.outcomes, Counter()
+        outcomes = run.outcomes
+        run.outcomes = Counter()
         run.serve(PROBES)
         run.finish()
         ways = run.decode.call("ways")
         assert transport == "tcp" or ways == {way}, f"the KV has taken {ways}"
         settled(*run.hosts.values())
-        assert run.outcomes == {"ok": PROBES} and not run.wrong_pages, (
-            run.outcomes,
-            run.wrong_pages,
-        )
-        assert outcomes.total() == requests and run.struck_writes > faults // 2, (
-            outcomes,
-            run.struck_writes,
-        )
+        assert run.outcomes == {"ok": PROBES}, run.outcomes
+        assert not run.wrong_pages, f"{run.wrong_pages} pages have held wrong bytes"
+        assert outcomes.total() == requests, outcomes
+        assert run.struck_writes > faults // 2, f"only {run.struck_writes} faults have hit a write"
         counts = {
             "faults": run.faults,
             "faults_during_writes": run.struck_writes,

@@ -1,6 +1,4 @@
-"""The loop of a child process that takes method calls as JSON lines, and answers each with one
-line.
-"""
+"""The loop of a child process that takes method calls as JSON lines, and answers each with one."""
 
 from __future__ import annotations
 
@@ -16,13 +14,13 @@ def serve(rank: Any) -> None:
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     for line in sys.stdin:
-        order = json.loads(line)
-        verb = order.pop("do")
+        arguments = json.loads(line)
+        method = arguments.pop("do")
         try:
-            answer = getattr(rank, verb)(**order)
+            answer = getattr(rank, method)(**arguments)
         except Exception as error:
             answer = {"error": type(error).__name__, "said": str(error)}
         print(json.dumps(answer), file=answers, flush=True)
-        if verb == "close":
+        if method == "close":
             break
     answers.close()

@@ -1,8 +1,7 @@
-"""One rank whose test plays the engine, the peers and the bootstrap server, for orders that are
-rare in a simulation.
+"""One rank whose test plays the engine, the peers and the bootstrap server.
 
-Nothing is delivered or answered unless the test does it. The default room is 7, with the pages 1
-and 2.
+This reaches interleavings that are rare in a simulation. Nothing is delivered or answered unless
+the test does it. The default room is 7, with the pages 1 and 2.
 """
 
 from types import SimpleNamespace
@@ -34,61 +33,76 @@ ONE_RANK = Sizes()
 
 
 def profile_with(*defects, **values):
+    """Return the reference profile with these defects and these changed values."""
     return load().changed(load().profile("+".join(["reference", *defects])), (), values)
 
 
 class HttpCall(NamedTuple):
+    """A call to the bootstrap server. ``reply(status, body)`` answers it."""
+
     route: str
     detail: Any
     repeat: int
     reply: Any
 
 
+class RunningWrite(NamedTuple):
+    """A write that prefill has posted, and whose outcome the test has yet to report."""
+
+    writer: Any
+    own: Incarnation
+    destination: Destination
+
+
 class LoneRank(Clock):
-    """The host and the client of a rank. http: its unanswered calls. exited: the (name, epoch) of
-    dead peers.
+    """The host and the client of a rank, which record what it does.
+
+    http: its unanswered calls.
+    exited: the (name, epoch) of the peers whose exit the host confirms.
     """
 
-    later, wait = Clock.after, Clock.advance
+    later = Clock.after
+    wait = Clock.advance
 
     def __init__(self, kind, node, profile=None, heeds=None, **config):
         super().__init__()
         self.profile = profile or profile_with()
-        self.machines, self.stream = (
-            Machines(load(), self.profile, heeds),
-            SimpleNamespace(recording=False),
-        )
-        self.sent, self.http, self.events, self.marks, self.freed, self.unwatched = (
-            [],
-            [],
-            [],
-            [],
-            [],
-            [],
-        )
-        self.reasons, self.exited = {}, set()
+        self.machines = Machines(load(), self.profile, heeds)
+        self.stream = SimpleNamespace(recording=False)
+        self.sent = []
+        self.http = []
+        self.events = []
+        self.marks = []
+        self.freed = []
+        self.unwatched = []
+        self.reasons = {}
+        self.exited = set()
         self.rank = kind(self, self, RankConfig(node, node, 0, ONE_RANK, 64, 4)._replace(**config))
 
     # -- for the test
 
     def state(self, room=7):
-        """A room's poll, followed by its failure cause if it has one."""
-        known = self.rank.rooms.get(room)
-        return " ".join(filter(None, (known.local.poll, known.local.cause))) if known else "Absent"
+        """Return a room's poll, followed by its failure cause if it has one."""
+        entry = self.rank.rooms.get(room)
+        if not entry:
+            return "Absent"
+        return " ".join(filter(None, (entry.local.poll, entry.local.cause)))
 
     def take_sent(self):
-        """The messages since the last call, each as its recipient, name and cause."""
-        sent, self.sent = self.sent, []
-        return [
-            f"{to} {trace_name(each)} {getattr(each, 'cause', None) or ''}".strip()
-            for to, each in sent
-        ]
+        """Return the messages since the last call, each as its recipient, name and cause."""
+        lines = []
+        for recipient, message in self.sent:
+            cause = getattr(message, "cause", None) or ""
+            lines.append(f"{recipient} {trace_name(message)} {cause}".strip())
+        self.sent = []
+        return lines
 
     def answer(self, status=200, body=None):
         """Answer the oldest HTTP call."""
         self.http.pop(0).reply(status, body)
 
     def give_up(self, room=7, attempt=0):
+        """Abort and release a request, as its engine would."""
         self.rank.abort((room, attempt), "aborted")
         self.rank.release((room, attempt))
 
@@ -106,12 +120,10 @@ class LoneRank(Clock):
     def _ignore(self, *arguments, **fields):
         return None
 
-    log = dropped = watch_peer = probe_peer = abandon = refuse = problem = true_epoch = (
-        settle_writes
-    ) = _ignore
-    polled = pages_taken = clear_row = committed = setup_finished = health_changed = stop_reads = (
-        _ignore
-    )
+    log = dropped = problem = polled = health_changed = _ignore
+    watch_peer = probe_peer = true_epoch = _ignore
+    abandon = refuse = settle_writes = stop_reads = _ignore
+    pages_taken = clear_row = committed = setup_finished = _ignore
 
     def timers(self, durations_s, fire):
         return Timers(self, durations_s, fire)
@@ -154,18 +166,19 @@ class LoneRank(Clock):
 
 
 def _bit(node):
+    """Return the TP index in a node's name, or 0 if it has none."""
     return int(node.partition("/tp")[2] or 0)
 
 
 class Prefill(LoneRank):
-    """P0. writes: those that are running, as (writer, incarnation, destination)."""
+    """The prefill rank P0. ``writes`` lists its running writes."""
 
     def __init__(self, profile=None, **config):
         super().__init__(Sender, "P0", profile, **config)
         self.writes = []
 
     def post(self, writer, own, destination, *chunk):
-        self.writes.append((writer, own, destination))
+        self.writes.append(RunningWrite(writer, own, destination))
 
     def admit(self, room=7, attempt=None, **options):
         return self.rank.admit(self.rank.pair_of(room, attempt), **options)
@@ -173,10 +186,10 @@ class Prefill(LoneRank):
     def gets_metadata(
         self, node="D0", room=7, attempt=0, epoch=0, to_epoch=0, pages=PAGES, **fields
     ):
-        """A rank with a TP index is one of two, unless ``siblings`` is given."""
-        destination = Destination(
-            node, Incarnation(room, attempt, epoch), _bit(node), pages, 0, 1 + ("/tp" in node)
-        )
+        """Deliver decode's pages. A rank with a TP index has ``siblings=2`` by default."""
+        siblings = 2 if "/tp" in node else 1
+        theirs = Incarnation(room, attempt, epoch)
+        destination = Destination(node, theirs, _bit(node), pages, 0, siblings)
         self.rank.receive(
             Metadata(Incarnation(room, attempt, to_epoch), destination._replace(**fields))
         )
@@ -198,12 +211,12 @@ class Prefill(LoneRank):
 
     def end_write(self, *outcomes):
         """Report these outcomes of the oldest write."""
-        writer, own, _ = self.writes.pop(0)
+        write = self.writes.pop(0)
         for outcome in outcomes:
-            writer.write_ended(own, outcome)
+            write.writer.write_ended(write.own, outcome)
 
     def serve(self, node="D0", room=7, attempt=0):
-        """A whole successful request."""
+        """Play a whole successful request."""
         entry = self.start(node, room, attempt)
         self.end_write("completed")
         self.rank.release(entry.incarnation.pair)
@@ -211,13 +224,16 @@ class Prefill(LoneRank):
 
 
 class Decode(LoneRank):
-    """D0. changes: the callbacks of the generations that it has asked to open or close."""
+    """The decode rank D0. ``changes`` has the callback of each generation it opens or closes."""
 
     def __init__(
         self, profile=None, prefill=ONE_RANK, mla=False, by_room=True, guard="", path=None, **config
     ):
-        self.write_guard, self.changes, self.is_own_prompt = guard, [], True
-        self._plan, self._path = Plan(prefill, by_room, mla), path or Path()
+        self.write_guard = guard
+        self.changes = []
+        self.is_own_prompt = True
+        self._plan = Plan(prefill, by_room, mla)
+        self._path = path or Path()
         super().__init__(Receiver, "D0", profile, **config)
 
     def plan(self, engine):
@@ -246,6 +262,7 @@ class Decode(LoneRank):
             self.answer(200, {self.http[0].detail: Listing(epoch, **listing)})
 
     def set_up(self, room=7, **options):
+        """Admit a request, and answer its lookups."""
         entry = self.admit(room, **options)
         self.answer_routes()
         return entry

@@ -49,13 +49,19 @@ class LoopState(NamedTuple):
     received: dict
 
 
+class _Reading(NamedTuple):
+    """A protocol time, and the wall time since which it runs. That is None while it is stopped."""
+
+    time_s: float
+    running_since_s: float | None
+
+
 class ManualClock:
     """A clock that is stopped inside its ``with`` block, except while an endpoint closes."""
 
     def __init__(self):
-        # Other threads read this pair atomically: a protocol time, and the wall time since which it
-        # runs, if it does.
-        self._reading = (runtime_clock.now_s(), None)
+        # One attribute, so that other threads read both of its fields atomically.
+        self._reading = _Reading(runtime_clock.now_s(), None)
         self._closing_count = 0
         self._closing_lock = threading.Lock()
         self._hosts = []
@@ -92,9 +98,7 @@ class ManualClock:
         return time_s + runtime_clock.wall_s() - running_since_s
 
     def advance(self, duration_s):
-        """Let this much protocol time pass. Returns when the endpoints have handled all that was
-        due by then.
-        """
+        """Let protocol time pass, and wait until the endpoints have handled all that is due."""
         end_s = self.now_s() + duration_s
         next_timer_s = self.settle()
         while self.now_s() < end_s:
@@ -120,26 +124,21 @@ class ManualClock:
         return self.now_s() - began_s
 
     def settle(self):
-        """Wait until the endpoints have nothing left to do at the current time. Returns the time of
-        the next timer.
-        """
+        """Wait until the endpoints are idle, and return the time of the next timer."""
         states = {}
 
         def is_settled():
             states.clear()
             states.update(self._ask_loops())
-            return all(state.is_idle for state in states.values()) and not _has_messages_in_flight(
-                states
-            )
+            are_idle = all(state.is_idle for state in states.values())
+            return are_idle and not _has_messages_in_flight(states)
 
         until(is_settled, lambda: f"endpoints that have nothing to do: {states}")
         return min((state.next_timer_s for state in states.values()), default=math.inf)
 
     @contextmanager
     def blocking(self, endpoint):
-        """Block an endpoint's thread, as if its process were paused. The clock advances
-        without it.
-        """
+        """Block an endpoint's thread, as if its process were paused. Time passes without it."""
         is_blocked = threading.Event()
         may_continue = threading.Event()
 
@@ -159,10 +158,11 @@ class ManualClock:
     def _jump_to(self, time_s):
         with self._closing_lock:
             running_since_s = runtime_clock.wall_s() if self._closing_count else None
-            self._reading = (max(time_s, self.now_s()), running_since_s)
+            self._reading = _Reading(max(time_s, self.now_s()), running_since_s)
 
     @contextmanager
     def _running(self):
+        """Let the clock follow wall time inside the block."""
         self._count_closing(1)
         try:
             yield
@@ -172,7 +172,7 @@ class ManualClock:
     def _count_closing(self, change):
         with self._closing_lock:
             self._closing_count += change
-        self._jump_to(-math.inf)
+        self._jump_to(-math.inf)  # The time stays; this only starts or stops the clock.
 
     def _ask_loops(self):
         """Wake every running loop, and return their states by address."""
@@ -221,14 +221,16 @@ def _state_of(host):
 
 
 def _has_messages_in_flight(states):
-    """The states are of different moments. If both ends of every channel agree, no idle loop can be
-    woken again.
+    """Return whether a running endpoint has yet to receive a message that was sent to it.
+
+    The states are from different moments. But if both ends of every channel agree, no idle loop can
+    be woken again.
     """
     for state in states.values():
-        for (sender, receiver), serial in state.sent.items():
-            if (
-                receiver in states
-                and states[receiver].received.get((sender, receiver), 0) != serial
-            ):
+        for (sender, receiver), sent_serial in state.sent.items():
+            if receiver not in states:
+                continue
+            received_serial = states[receiver].received.get((sender, receiver), 0)
+            if received_serial != sent_serial:
                 return True
     return False

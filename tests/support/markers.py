@@ -15,11 +15,12 @@ def quick(cases, *chosen):
 
 def _marked_except(cases, chosen, mark):
     cases = list(cases)
-    if unknown := [each for each in chosen if each not in cases]:
+    unknown = [case for case in chosen if case not in cases]
+    if unknown:
         raise ValueError(f"{unknown} is selected, but is not among the cases {cases}")
-    return [
-        pytest.param(
-            *each if isinstance(each, tuple) else [each], marks=[] if each in chosen else mark
-        )
-        for each in cases
-    ]
+    parameters = []
+    for case in cases:
+        values = case if isinstance(case, tuple) else [case]
+        marks = [] if case in chosen else mark
+        parameters.append(pytest.param(*values, marks=marks))
+    return parameters

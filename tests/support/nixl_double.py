@@ -1,5 +1,6 @@
-"""NIXL's Python API within one process, for kvpoll's real ``nixl`` transport. It checks what NIXL
-would check.
+"""NIXL's Python API within one process, for kvpoll's real ``nixl`` transport.
+
+It checks what NIXL would check.
 """
 
 import ctypes
@@ -7,6 +8,7 @@ import sys
 import weakref
 from dataclasses import dataclass
 from types import SimpleNamespace
+from typing import NamedTuple
 
 from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
 from kvpoll.runtime.transports.agents.generations import SAMPLES_BYTES
@@ -14,23 +16,32 @@ from kvpoll.runtime.transports.agents.generations import SAMPLES_BYTES
 OPTIONS = {"module": "nixl_double"}
 
 
-class Library:
-    """outcome: the state of further transfers; only "DONE" copies. written: (kind, address) of each
-    source range.
+class Range(NamedTuple):
+    """A piece of memory. kind: "DRAM" or "VRAM"."""
 
-    on_call: called in every thread that calls an agent. reach: gives the host address of a
-        registered one.
-    long_ranges: how many ranges of GPU memory were moved, tests and samples aside.
+    kind: str
+    address: int
+    nbytes: int
+
+
+class Library:
+    """Installs the double as the module of ``OPTIONS``, and records what its agents do.
+
+    on_call: is called in every thread that calls an agent.
+    reach: returns the host address of a registered address.
+    outcome: the state of further transfers. Only "DONE" copies.
+    written: the (kind, address) of each source range that was copied.
+    long_ranges: how many ranges of GPU memory were moved, apart from path tests and samples.
     """
 
     def __init__(self, monkeypatch, on_call=lambda: None, reach=int):
-        self.reach, self.operations, self.long_ranges = reach, set(), 0
-        self.agents, self.outcome, self.written, self.on_call = (
-            weakref.WeakValueDictionary(),
-            "DONE",
-            [],
-            on_call,
-        )
+        self.reach = reach
+        self.operations = set()
+        self.long_ranges = 0
+        self.agents = weakref.WeakValueDictionary()
+        self.outcome = "DONE"
+        self.written = []
+        self.on_call = on_call
         api = SimpleNamespace(
             __name__="nixl_double",
             nixl_agent=lambda name, config: Agent(self, name, **config),
@@ -43,19 +54,26 @@ class Library:
 
 
 class Native:
-    """What is destroyed with an agent. registered: (kind, address, bytes)."""
+    """The native part of an agent: what is destroyed with it."""
 
     def __init__(self):
         self.registered = []
 
-    def is_scratch(self, kind, address, nbytes):
-        return nbytes <= SCRATCH_BYTES and any(
-            size == SAMPLES_BYTES and 0 <= address - at < size for _, at, size in self.registered
+    def is_scratch(self, piece):
+        """Return whether a range is short, and starts in the registered buffer for samples."""
+        if piece.nbytes > SCRATCH_BYTES:
+            return False
+        return any(
+            region.nbytes == SAMPLES_BYTES and 0 <= piece.address - region.address < region.nbytes
+            for region in self.registered
         )
 
-    def holds(self, kind, address, nbytes):
+    def holds(self, piece):
+        """Return whether a range lies within one registered region."""
         return any(
-            kind == its and at <= address <= at + size - nbytes for its, at, size in self.registered
+            piece.kind == region.kind
+            and 0 <= piece.address - region.address <= region.nbytes - piece.nbytes
+            for region in self.registered
         )
 
 
@@ -69,46 +87,55 @@ class Handle:
 
 
 class Agent:
+    """Stands in for ``nixl_agent``. A transfer's bytes move when its state is checked."""
+
     def __init__(self, library, name, enable_prog_thread, backends):
         library.on_call()
-        self.nixl, self.name = library, name
+        self.nixl = library
+        self.name = name
         self.agent = library.agents[name] = Native()
         self.agent.has_progress_thread = enable_prog_thread
 
     def register_memory(self, rows, kind):
         self.nixl.on_call()
-        self.agent.registered += [(kind, address, nbytes) for address, nbytes, _, _ in rows]
+        self.agent.registered += [Range(kind, address, nbytes) for address, nbytes, _, _ in rows]
 
     def get_agent_metadata(self):
         return self.name.encode()
 
     def get_xfer_descs(self, rows, kind):
-        return [(kind, address, nbytes) for address, nbytes, _ in rows.tolist()]
+        return [Range(kind, address, nbytes) for address, nbytes, _ in rows.tolist()]
 
     def initialize_xfer(self, operation, local, remote, peer):
-        assert all(self.agent.holds(*each) for each in local), "a source range is not registered"
-        assert all(self.nixl.agents[peer].holds(*each) for each in remote), (
-            "a target range is not registered"
-        )
-        if operation == "READ":
-            local, remote = remote, local
+        for piece in local:
+            assert self.agent.holds(piece), "a source range is not registered"
+        for piece in remote:
+            assert self.nixl.agents[peer].holds(piece), "a target range is not registered"
+        sources = remote if operation == "READ" else local
+        targets = local if operation == "READ" else remote
         self.nixl.operations.add(operation)
-        is_test = (len(local) == 1 and local[0][2] <= 64) or self.agent.is_scratch(*remote[0])
-        self.nixl.long_ranges += sum(kind == "VRAM" and not is_test for kind, _, _ in local)
-        state = "DONE" if is_test else self.nixl.outcome
-        return Handle(ranges=list(zip(local, remote, strict=True)), state=state, _agent=self.agent)
+        is_one_short_range = len(sources) == 1 and sources[0].nbytes <= 64
+        if is_one_short_range or self.agent.is_scratch(targets[0]):
+            state = "DONE"  # A test of the path always succeeds.
+        else:
+            state = self.nixl.outcome
+            self.nixl.long_ranges += sum(source.kind == "VRAM" for source in sources)
+        return Handle(
+            ranges=list(zip(sources, targets, strict=True)), state=state, _agent=self.agent
+        )
 
     def transfer(self, handle):
         self.nixl.on_call()
         return "PROC"
 
     def check_xfer_state(self, handle):
-        if handle.state == "PROC":
-            handle.state = "DONE" if self.nixl.outcome == "DONE" else "PROC"
+        if handle.state == "PROC" and self.nixl.outcome == "DONE":
+            handle.state = "DONE"
+        reach = self.nixl.reach
         while handle.state == "DONE" and handle.ranges:
-            (kind, source, nbytes), (_, target, _) = handle.ranges.pop()
-            self.nixl.written.append((kind, source))
-            ctypes.memmove(self.nixl.reach(target), self.nixl.reach(source), nbytes)
+            source, target = handle.ranges.pop()
+            self.nixl.written.append((source.kind, source.address))
+            ctypes.memmove(reach(target.address), reach(source.address), source.nbytes)
         return handle.state
 
     def _no_op(self, *arguments):
@@ -118,7 +145,5 @@ class Agent:
         self.nixl.on_call()
         return {}
 
-    send_notif = _no_op
-    create_backend = deregister_memory = add_remote_agent = remove_remote_agent = (
-        release_xfer_handle
-    ) = _no_op
+    send_notif = create_backend = deregister_memory = _no_op
+    add_remote_agent = remove_remote_agent = release_xfer_handle = _no_op

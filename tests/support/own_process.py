@@ -7,6 +7,9 @@ import socket
 import struct
 from pathlib import Path
 
+TCP_LISTEN = "0A"
+"""The state of a listening socket in /proc/net/tcp."""
+
 
 def sockets() -> set[str]:
     """The inodes of the open sockets."""
@@ -18,10 +21,14 @@ def sockets() -> set[str]:
 
 
 def listening() -> set[tuple[str, int]]:
-    """Host and port of every IPv4 TCP socket that listens."""
-    own, found = sockets(), set()
-    for row in map(str.split, Path("/proc/self/net/tcp").read_text().splitlines()[1:]):
-        if row[3] == "0A" and row[9] in own:
-            host, port = (int(part, 16) for part in row[1].split(":"))
-            found.add((socket.inet_ntoa(struct.pack("=I", host)), port))
-    return found
+    """Return the host and port of every IPv4 TCP socket on which this process listens."""
+    own_inodes = sockets()
+    addresses = set()
+    _header, *rows = Path("/proc/self/net/tcp").read_text().splitlines()
+    for row in rows:
+        _, local_address, _, state, _, _, _, _, _, inode, *_ = row.split()
+        if state == TCP_LISTEN and inode in own_inodes:
+            host_hex, port_hex = local_address.split(":")
+            host = socket.inet_ntoa(struct.pack("=I", int(host_hex, 16)))
+            addresses.add((host, int(port_hex, 16)))
+    return addresses

@@ -1,6 +1,4 @@
-"""A peer table with heartbeats, and a stand-in for its rank and host that records their
-conclusions.
-"""
+"""A peer table with heartbeats, and a stand-in for its rank and host."""
 
 from __future__ import annotations
 
@@ -11,8 +9,10 @@ from kvpoll.statemachine.roles import Machines
 
 
 class Observer:
-    """said: the table's conclusions, in order. ping(peer, serial) sends a probe; is_refused(peer)
-    classifies a miss.
+    """Plays the rank and the host of a peer table. ``said`` lists the table's conclusions in order.
+
+    ping(peer, serial): sends a probe.
+    is_refused(peer): returns whether a missed heartbeat was a refused connection.
     """
 
     node = "D0"
@@ -31,12 +31,13 @@ class Observer:
         )
 
     def heard(self, name, epoch, address=None):
+        """Report that a message from this process instance has arrived."""
         peer = self.peers.heard(name, epoch, address)
         if peer is not None:
             self.beats.heard(peer)
 
     def state(self, name="P0"):
-        """Of the newest instance."""
+        """Return the state of a peer's newest instance."""
         return self.peers.instances(name)[-1].state.state
 
     # -- as the rank

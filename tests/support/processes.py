@@ -1,5 +1,6 @@
-"""How a test starts a process. Every wait has a limit, every error shows the output, and nothing is
-left running.
+"""How a test starts a process.
+
+Every wait has a limit, every error shows the output, and nothing is left running.
 
     done = processes.run(processes.kvpoll("run", "happy"))
     assert "holds" in done.stdout
@@ -43,9 +44,7 @@ WITH_SUPPORT = {
 
 
 def python(*arguments):
-    """Return the command that runs this Python with the arguments. Its path has no script's or
-    current folder.
-    """
+    """Return the command that runs this Python, with no script's or current folder on its path."""
     return [sys.executable, "-P", *arguments]
 
 
@@ -65,8 +64,7 @@ def run(command, *, status=0, input="", limit_s=LIMIT_S, **options):
 
 
 class Process:
-    """A running command. Leaving its ``with`` block, or ``close``, kills it and everything that it
-    has started.
+    """A running command. ``close``, or leaving its ``with`` block, kills it and its descendants.
 
     The process leads a new process group. Its input and output are pipes, which carry UTF-8 text.
     Its standard error goes to a file, so that it never blocks on it.
@@ -140,15 +138,11 @@ class Process:
         return _text(os.pread(file, os.fstat(file).st_size, 0))
 
     def poll(self):
-        """Return the exit status, which is negative after a signal, or None while the
-        process runs.
-        """
+        """Return the exit status, which is negative after a signal, or None while it runs."""
         return self._child.poll()
 
     def read_line(self, limit_s=LIMIT_S):
-        """Return the next line of standard output without its newline. Raises EOFError or
-        TimeoutError.
-        """
+        """Return the next line of output without its newline. Raises EOFError or TimeoutError."""
         deadline_s = time.monotonic() + limit_s
         while (end := self._output.find(b"\n", self._bytes_returned)) < 0:
             if self._is_output_closed:
@@ -159,9 +153,7 @@ class Process:
         return _text(line)
 
     def read_until(self, is_wanted, limit_s=LIMIT_S):
-        """Return the next line for which ``is_wanted(line)`` is true. Raises EOFError or
-        TimeoutError.
-        """
+        """Return the next line for which ``is_wanted`` is true. Raises EOFError or TimeoutError."""
         deadline_s = time.monotonic() + limit_s
         while not is_wanted(line := self.read_line(deadline_s - time.monotonic())):
             pass
@@ -172,16 +164,18 @@ class Process:
         self._send(f"{line}\n", time.monotonic() + limit_s)
 
     def send_signal(self, number):
-        """Send a signal to the process alone, unless it has ended. ``os.killpg(process.pid)``
-        reaches its group.
+        """Send a signal to the process alone, unless it has ended.
+
+        ``os.killpg(process.pid)`` reaches its group.
         """
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def pause(self, limit_s=LIMIT_S):
-        """Send SIGSTOP, and wait until every thread has stopped. They keep running until one of
-        them has seen it.
+        """Send SIGSTOP, and wait until every thread has stopped.
+
+        The threads keep running until one of them has seen the signal.
         """
         self.send_signal(signal.SIGSTOP)
         waiting.until(
@@ -213,11 +207,10 @@ class Process:
 
     def finish(self, *, status=0, input="", limit_s=LIMIT_S):
         """Send the input and close it, then wait for the end of the output and of the process.
-        Raises TimeoutError.
 
         status: the exit status to assert. None accepts any.
         Returns a ``subprocess.CompletedProcess``, whose ``stdout`` is what ``read_line`` has not
-        returned.
+        returned. Raises TimeoutError.
         """
         deadline_s = time.monotonic() + limit_s
         with contextlib.suppress(BrokenPipeError):
@@ -234,13 +227,13 @@ class Process:
         return subprocess.CompletedProcess(self.command, actual, unread, self.stderr)
 
     def close(self):
-        """Kill the process, its group and its descendants in other groups. A second call does
-        nothing.
-        """
+        """Kill the process, its group and its descendants in other groups. Safe to call twice."""
         if self._is_closed:
             return
         with self._files:
-            for pid in [*(descendants(self.pid) if self.poll() is None else []), -self.pid]:
+            children = descendants(self.pid) if self.poll() is None else []
+            group = -self.pid
+            for pid in [*children, group]:
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.kill(pid, signal.SIGKILL)
             self.kill()
@@ -289,9 +282,7 @@ class Process:
 
 
 def descendants(pid):
-    """Return the ids of a process's children, of their children, and so on. A parent comes before
-    its children.
-    """
+    """Return the ids of a process's descendants, each parent before its children."""
     found = []
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for thread in list(Path(f"/proc/{pid}/task").iterdir()):
@@ -302,9 +293,7 @@ def descendants(pid):
 
 
 def has_ended(pid):
-    """Return whether all threads of a process have ended, even if its parent has not noticed that
-    yet.
-    """
+    """Return whether all threads of a process have ended, even if it has not been reaped yet."""
     return _thread_states(pid) <= set("ZX")
 
 
@@ -314,7 +303,9 @@ def _thread_states(pid):
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for thread in list(Path(f"/proc/{pid}/task").iterdir()):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                states.add(_text((thread / "stat").read_bytes()).rpartition(")")[2].split()[0])
+                # The state follows the thread's name, which may itself contain parentheses.
+                _, _, after_name = _text((thread / "stat").read_bytes()).rpartition(")")
+                states.add(after_name.split()[0])
     return states
 
 

@@ -59,24 +59,29 @@ SAFE = {"read", "sent", *FAULTS}
 
 
 class Library:
-    """The ``Path`` to one prefill process. mapped: whose memory this connection sees in each
-    region.
-    """
+    """The ``Path`` to one prefill process. ``mapped`` says whose memory it sees in each region."""
 
     errors = (ConnectionError,)
 
     def __init__(self, world, name):
-        self.world, self.name, self.mapped, self.has_failed = world, name, [None, None], False
+        self.world = world
+        self.name = name
+        self.mapped = [None, None]
+        self.has_failed = False
         claim = Claim("pid 7" if world.setup.reports_key else name, name, ((0, 2),), name)
         self.proof = Proof(self, world.claims, world.setup.facts._replace(claim=claim))
         self.detour = Detour(world, name) if world.setup.facts.has_detour else None
 
     def owner(self, region):
+        """Map a region, and return whose memory that gives. An existing mapping is reused."""
         world = self.world
-        found = [each.mapped[region] for each in world.paths.values() if each.mapped[region]]
-        self.mapped[region] = (
-            "stale" if region == world.setup.stale_region else found[0] if found else self.name
-        )
+        existing = [path.mapped[region] for path in world.paths.values() if path.mapped[region]]
+        if region == world.setup.stale_region:
+            self.mapped[region] = "stale"
+        elif existing:
+            self.mapped[region] = existing[0]
+        else:
+            self.mapped[region] = self.name
         world.require(not world.setup.facts.leak, "mapped for ever")
         return self.mapped[region]
 
@@ -87,7 +92,9 @@ class Library:
         world = self.world
         world.require(not self.has_failed, "retried at once")
         if world.is_slow or not world.setup.answers:
-            world.is_slow, world.timeouts = False, world.timeouts + waits
+            world.is_slow = False
+            if waits:
+                world.timeouts += 1
             world.require(world.timeouts <= SILENCES_MAX, "every offer waits")
             self.unmap()
             raise Silent
@@ -96,10 +103,11 @@ class Library:
         return bool(self.owner(0))
 
     def differs(self, request):
+        """Return whether the samples that this path reads differ from those of the offer."""
         owners = {self.owner(region) for region in request.regions}
-        return not request.holds_pages or (
-            owners != {self.name} and not self.world.setup.equal_samples
-        )
+        if not request.holds_pages:
+            return True
+        return owners != {self.name} and not self.world.setup.equal_samples
 
     def on_proved(self, reason):
         pass
@@ -124,7 +132,10 @@ class Detour(Library):
     """A path that maps nothing."""
 
     def __init__(self, world, name):
-        self.world, self.name, self.has_failed, self.detour = world, name, False, None
+        self.world = world
+        self.name = name
+        self.has_failed = False
+        self.detour = None
         self.proof = Proof(self, world.claims, Facts())
 
     def owner(self, region):
@@ -138,41 +149,51 @@ class Request:
     """One offer. stage: the name of the method that is its next step, or "" at its end."""
 
     def __init__(self, world, room):
-        self.world, self.room, self.regions = world, room, world.setup.regions[room]
+        self.world = world
+        self.room = room
+        self.regions = world.setup.regions[room]
         self.path = world.paths[world.setup.prefills[room]]
-        self.stage, self.answer, self.placed, self.repeats = "arrive", None, (), 0
-        self.holds_pages, self.is_hit, self.is_cancelled, self.is_freed = True, False, False, False
+        self.stage = "arrive"
+        self.answer = None
+        self.placed = ()
+        self.repeats = 0
+        self.holds_pages = True
+        self.is_hit = False
+        self.is_cancelled = False
+        self.is_freed = False
         world.reads.invite(room, 0)
 
     def arrive(self):
         if self.world.reads.take(self.room, self.room):
             path = self.world.paths[self.path.name]
-            self.stage, self.path = "prove", path.detour if path.proof.takes_detour() else path
+            self.stage = "prove"
+            self.path = path.detour if path.proof.takes_detour() else path
 
     def prove(self):
-        answer = self.path.proof.answer(
-            set(self.regions), len(self.regions), self if self.repeats else None, self.room
-        )
+        samples = self if self.repeats else None
+        answer = self.path.proof.answer(set(self.regions), len(self.regions), samples, self.room)
         self.stage = "read"
         if answer is not None:
             self.world.reads.ended(self.room, self.room, answer, True)
 
     def read(self):
-        """One part for each region."""
+        """Read the next part. There is one for each region."""
         world = self.world
         if self.is_cancelled or not self.path.proof.may_continue():
             world.reads.ended(self.room, self.room, "stopped", True)
             return
         world.require(len(self.regions) >= world.setup.facts.read_bytes_min, "emulated read")
-        self.place(
-            self.path.owner(self.regions[len(self.placed)]) == self.path.name and self.holds_pages
-        )
+        region = self.regions[len(self.placed)]
+        is_right_process = self.path.owner(region) == self.path.name
+        self.place(is_right_process and self.holds_pages)
         if len(self.placed) == len(self.regions):
             world.marks.add("read")
             world.reads.ended(self.room, self.room, None, True)
 
     def send(self):
-        self.stage, self.answer = "hear", self.world.reads.refusal(self.room)
+        """Prefill falls back to sending the bytes."""
+        self.stage = "hear"
+        self.answer = self.world.reads.refusal(self.room)
         if self.answer is None:
             self.world.marks.add("sent")
             for _ in self.regions:
@@ -184,8 +205,11 @@ class Request:
 
     def hear(self):
         """Prefill receives decode's answer."""
-        world, step = self.world, next_step(self.answer, self.holds_pages)
-        self.stage, self.repeats = "", self.repeats + (step == "sample")
+        world = self.world
+        step = next_step(self.answer, self.holds_pages)
+        self.stage = ""
+        if step == "sample":
+            self.repeats += 1
         if step == "complete":
             world.require(self.placed == (True,) * len(self.regions), "wrong bytes")
         elif step == "fail" or not world.setup.facts.repeats:
@@ -204,9 +228,12 @@ class Request:
     # -- faults
 
     def withdraw(self):
-        self.holds_pages, self.is_hit = False, True
+        """Prefill gives up the pages that it has offered."""
+        self.holds_pages = False
+        self.is_hit = True
 
     def cancel(self):
+        """Decode stops the request's reads, and then frees its pages."""
         self.is_hit = True
         self.world.reads.stop(self.room, self.free)
 
@@ -214,36 +241,48 @@ class Request:
         self.is_freed = True
 
     def cut(self):
+        """The connection of this request's path breaks."""
         self.path.unmap()
         self.path.proof.disconnected()
         for each in self.world.requests:
             each.is_hit |= each.path is self.path and each.stage == "read"
 
     def delay(self):
+        """The next attempt to open a path times out."""
         self.world.is_slow = self.world.setup.answers
 
     def wait(self):
+        """Enough time passes for a failed path to be tried again."""
         self.world.now_s += RETRY_MAX_S
         for each in self.world.paths.values():
             each.has_failed = False
 
 
 class World:
+    """One state of the model: both requests, their paths, and the marks of the current step."""
+
     def __init__(self, setup, faults):
-        self.setup, self.faults_left, self.now_s, self.marks = setup, faults, 0.0, set()
-        self.is_slow, self.timeouts = False, 0
-        self.claims, self.reads = Claims(), Reads(self.answered, self.cancelled)
+        self.setup = setup
+        self.faults_left = faults
+        self.now_s = 0.0
+        self.marks = set()
+        self.is_slow = False
+        self.timeouts = 0
+        self.claims = Claims()
+        self.reads = Reads(self.answered, self.cancelled)
         self.paths = {name: Library(self, name) for name in setup.prefills}
         self.requests = [Request(self, room) for room in (0, 1)]
 
     def answered(self, room, answer):
-        self.requests[room].stage, self.requests[room].answer = "hear", answer
+        self.requests[room].stage = "hear"
+        self.requests[room].answer = answer
 
     def cancelled(self, room, reason):
         self.requests[room].is_cancelled = True
 
     def require(self, holds, violation):
-        self.marks |= set() if holds else {violation}
+        if not holds:
+            self.marks.add(violation)
 
 
 for kind in (Library, Detour, Request, World):
@@ -251,33 +290,42 @@ for kind in (Library, Detour, Request, World):
 
 
 def steps(world):
-    """The possible (room, step). Each path has one thread, which reads one offer at a time."""
+    """Yield each possible (room, step). A path has one thread, which reads one offer at a time."""
     for request, other in (world.requests, world.requests[::-1]):
-        is_queued = (
-            request.stage == "prove" and other.stage == "read" and other.path is request.path
-        )
-        if request.stage and not (world.setup.in_turn and request.room and other.stage):
-            yield from product(
-                [request.room],
-                FAULTS * bool(world.faults_left) + (request.stage,) * (not is_queued),
-            )
+        awaits_turn = world.setup.in_turn and request.room and other.stage
+        if not request.stage or awaits_turn:
+            continue
+        is_path_busy = other.stage == "read" and other.path is request.path
+        is_queued = request.stage == "prove" and is_path_busy
+        if world.faults_left:
+            yield from product([request.room], FAULTS)
+        if not is_queued:
+            yield request.room, request.stage
 
 
 def marks_of(name, faults=1, until=None):
-    """The marks of all interleavings with at most so many faults. A behaviour ends at its first
-    violation.
+    """Return the marks of all interleavings with at most so many faults.
+
+    An interleaving ends at its first violation, and the search when it finds the mark ``until``.
     """
-    left = [Frozen(World(SETUPS[name], faults))]
-    seen, marks = set(left), set()
-    while left and until not in marks:
-        state = left.pop()
+    unexplored = [Frozen(World(SETUPS[name], faults))]
+    seen = set(unexplored)
+    marks = set()
+    while unexplored and until not in marks:
+        state = unexplored.pop()
         for room, step in steps(state.thaw()):
             world = state.thaw()
             getattr(world.requests[room], step)()
-            world.faults_left -= step in FAULTS
-            new, world.marks = world.marks | {step}.intersection(FAULTS), set()
-            marks |= new
-            if new <= SAFE and (after := Frozen(world)) not in seen:
-                seen.add(after)
-                left.append(after)
+            step_marks = set(world.marks)
+            world.marks = set()
+            if step in FAULTS:
+                world.faults_left -= 1
+                step_marks.add(step)
+            marks |= step_marks
+            if not step_marks <= SAFE:
+                continue
+            successor = Frozen(world)
+            if successor not in seen:
+                seen.add(successor)
+                unexplored.append(successor)
     return marks

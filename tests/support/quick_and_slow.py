@@ -5,9 +5,7 @@ from hypothesis import given, settings
 
 
 def given_quick_and_slow(*strategies, examples):
-    """Work like ``given``. The slow case draws all of the examples, and the quick case a fifth of
-    them.
-    """
+    """Work like ``given``. The slow case draws all the examples, and the quick case a fifth."""
 
     def decorate(check):
         @pytest.mark.parametrize(

@@ -37,9 +37,7 @@ def has_ended(connection):
 
 
 def trickle_until_ended(connection):
-    """Send one byte after the other until the server hangs up. Raises TimeoutError if it
-    does not.
-    """
+    """Send single bytes until the server hangs up. Raises TimeoutError if it does not."""
 
     def send_and_check():
         with suppress(ConnectionError):

@@ -1,6 +1,4 @@
-"""A stage for the parts of the simulator: a world without traffic, and everything that happened in
-it.
-"""
+"""A simulated world without traffic, for tests of the simulator's parts, and its events."""
 
 from __future__ import annotations
 
@@ -53,6 +51,7 @@ class Stage:
         return cluster
 
     def until(self, t: float) -> None:
+        """Run the simulation up to this time."""
         self.world.env.run(until=t)
 
     def cost(self, seconds: float) -> int:
@@ -88,6 +87,7 @@ def scenario(text: str) -> Scenario:
 
 
 def picked(events: list[Any], event_type: type[Any], fields: dict[str, Any]) -> list[Any]:
+    """Return the events of exactly this type whose fields have these values."""
     return [
         event
         for event in events

@@ -1,6 +1,4 @@
-"""shm and tcp at so many bytes a second, so that a write takes long enough to be struck in its
-middle.
-"""
+"""shm and tcp with a limited speed, so that a fault can hit the middle of a write."""
 
 from __future__ import annotations
 
@@ -18,6 +16,8 @@ from kvpoll.spec.vocabulary import Incarnation
 
 
 class SlowShmPeer(ShmPeer):
+    """Sleeps after each part for as long as its bytes would take."""
+
     bytes_per_s = 0.0
 
     def place_at_once(self, copies: Copies) -> bool:
@@ -29,6 +29,8 @@ class SlowShmPeer(ShmPeer):
 
 
 class SlowShm(shm.ShmTransport):
+    """The shm transport, with parts that take at most a twentieth of a second."""
+
     def __init__(
         self, node: str, epoch: int, wake: Wake, on_death: Death, *, bytes_per_s: float
     ) -> None:
@@ -36,17 +38,15 @@ class SlowShm(shm.ShmTransport):
         self._bytes_per_s = bytes_per_s
 
     def _make_peer(self, body: shm.Descriptor) -> SlowShmPeer:
-        peer, piece_bytes = (
-            SlowShmPeer(body, self.space, self.writes, self.node, self.epoch),
-            max(1, int(self._bytes_per_s / 20)),
-        )
+        peer = SlowShmPeer(body, self.space, self.writes, self.node, self.epoch)
+        piece_bytes = max(1, int(self._bytes_per_s / 20))
         peer.bytes_per_s = self._bytes_per_s
         peer._cut = lambda plan: cut(plan, PIECE_RANGES, piece_bytes)
         return peer
 
 
 class SlowTcpPeer(tcp.TcpPeer):
-    """The first frame goes at once."""
+    """Delays each frame for as long as the previous one would take. The first goes at once."""
 
     bytes_per_s = next_s = 0.0
 
@@ -60,6 +60,8 @@ class SlowTcpPeer(tcp.TcpPeer):
 
 
 class SlowTcp(tcp.TcpTransport):
+    """The tcp transport, limited to ``bytes_per_s`` for each peer."""
+
     def __init__(
         self, node: str, epoch: int, wake: Wake, on_death: Death, *, bytes_per_s: float
     ) -> None:

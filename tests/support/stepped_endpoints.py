@@ -1,7 +1,7 @@
-"""Two real endpoints whose threads are parked. The test takes their turns, so that it alone decides
-every interleaving.
+"""Two real endpoints whose threads are parked, so that the test decides every interleaving.
 
-Messages go through lists, the clocks are stopped, and bytes move when the test steps the fabric.
+The test takes the turns of their loops. Messages go through lists, the clocks are stopped, and
+bytes move when the test steps the fabric.
 """
 
 from __future__ import annotations
@@ -25,26 +25,25 @@ SWITCHED = {
 
 
 class SteppedStage(Stage):
-    """Decode has already found prefill. No timer of the endpoints is ever due."""
+    """A stage whose decode has already found prefill, and on which no timer is ever due."""
 
-    def __init__(self, **given: Any) -> None:
-        super().__init__(**given)
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
         self.served()
         self.moving = False
         self._resume = threading.Event()
         self._inboxes: dict[str, list[Any]] = {}
         self.ends = {"prefill": self.prefill, "decode": self.decode}
-        for own in self.ends.values():
-            self._park(own)
+        for endpoint in self.ends.values():
+            self._park(endpoint)
         self.settle()
 
-    def _park(self, own: Endpoint) -> None:
-        plane, loop, parked, serials = (
-            own.host.plane,
-            own.host.loop,
-            threading.Event(),
-            itertools.count(1 << 40),
-        )
+    def _park(self, endpoint: Endpoint) -> None:
+        """Block an endpoint's thread between two turns, and route its messages through lists."""
+        plane = endpoint.host.plane
+        loop = endpoint.host.loop
+        parked = threading.Event()
+        serials = itertools.count(1 << 40)
         inbox = self._inboxes[plane.endpoint] = []
 
         def send(
@@ -57,13 +56,14 @@ class SteppedStage(Stage):
         def between_turns(timeout_s: float) -> None:
             loop.change_speed(time.monotonic(), 1e-9)
             loop._due.clear()
-            plane.send, plane.receive = send, lambda: [inbox.pop(0) for _ in range(len(inbox))]
+            plane.send = send
+            plane.receive = lambda: [inbox.pop(0) for _ in range(len(inbox))]
             parked.set()
             self._resume.wait()
             del plane.wait
             loop.change_speed(time.monotonic(), 1000.0)  # ``close`` needs a clock
 
-        own.do(setattr, plane, "wait", between_turns)
+        endpoint.do(setattr, plane, "wait", between_turns)
         assert parked.wait(LIMIT_S)
 
     def __exit__(self, *error: Any) -> None:
@@ -80,20 +80,29 @@ class SteppedStage(Stage):
         while True:
             for side in self.ends:
                 self.turn(side)
-            loops = [own.host.loop for own in self.ends.values()]
-            is_busy = any(
-                each._posted or each._soon or not each.has_reached(each.now) for each in loops
-            )
-            if not (is_busy or any(self._inboxes.values()) or (moves_bytes and self.fabric.run())):
+            if self._has_work():
+                continue
+            has_moved_bytes = moves_bytes and self.fabric.run()
+            if not has_moved_bytes:
                 return
+
+    def _has_work(self) -> bool:
+        for endpoint in self.ends.values():
+            loop = endpoint.host.loop
+            if loop._posted or loop._soon or not loop.has_reached(loop.now):
+                return True
+        return any(self._inboxes.values())
 
 
 @contextmanager
 def switching(line: int, other_thread: Callable[[], object]) -> Iterator[list[bool]]:
-    """Run ``other_thread`` before the block's n-th line in the API's files. The list says whether
-    it came to that.
+    """Call ``other_thread`` before the block's n-th line in the API's files.
+
+    The yielded list stays empty if the block does not reach that line.
     """
-    lines, switched, earlier = itertools.count(), [], sys.gettrace()
+    lines = itertools.count()
+    switched = []
+    earlier = sys.gettrace()
 
     def at_line(frame: Any, event: str, argument: Any) -> Any:
         if event == "line" and next(lines) == line:

@@ -22,9 +22,12 @@ LIMIT_S = 30.0
 
 @dataclass(eq=False)
 class Runner:
-    """One thread. share: of its lines at which it loses the turn. bits: of the longest pause, in
-    lines of the others.
-    can_run: what it waits for. resumes_at: the line count until which others are preferred.
+    """One thread that takes turns.
+
+    share: the share of its lines at which it loses the turn.
+    bits: its longest pause lasts ``2 ** bits`` lines of the other threads.
+    can_run: the condition that it waits for.
+    resumes_at: the line count until which other threads are preferred.
     """
 
     name: str
@@ -40,18 +43,20 @@ class Abandoned(BaseException):
 
 
 class Switcher:
-    """files: in which threads are switched. on_call(thread name, frame): sees every call of a
-    Python function.
+    """Decides from a seed which thread runs next.
 
-    history: (thread, function, line) of each forced switch. problems: exceptions, and threads that
-    wait for ever.
+    files: the source files in which threads are switched.
+    on_call(thread name, frame): sees every call of a Python function.
+    history: the (thread, function, line) of each forced switch.
+    problems: exceptions, and threads that wait for ever.
     """
 
     def __init__(
         self, seed: int, files: Collection[str], on_call: Callable[[str, FrameType], None]
     ) -> None:
         self.rng = Random(seed)
-        self.files, self.on_call = files, on_call
+        self.files = files
+        self.on_call = on_call
         self.history: list[tuple[str, str, int]] = []
         self.problems: list[str] = []
         self.is_running = False
@@ -63,7 +68,7 @@ class Switcher:
 
     @property
     def name(self) -> str | None:
-        """Of the calling thread, while it takes part."""
+        """The name of the calling thread, or None unless it takes turns."""
         runner = getattr(self._own, "runner", None)
         return runner.name if runner is not None and self.is_running else None
 
@@ -86,8 +91,9 @@ class Switcher:
         self._threads[-1].start()
 
     def adopt(self, name: str, post: Callable[[Callable[[], None]], None]) -> None:
-        """Add a thread that exists. post: has it call a function. Returns when it has stopped in
-        that function.
+        """Add an existing thread, and wait until it has stopped for its first turn.
+
+        post: makes that thread call a function.
         """
         runner = self._add(name)
         stopped = threading.Event()
@@ -137,13 +143,12 @@ class Switcher:
             self._pass_on()
 
     def _add(self, name: str) -> Runner:
-        """Threads differ widely in speed, so that one can overtake all the steps of others within a
-        line.
-        """
-        self._runners.append(
-            Runner(name, self.rng.choice((0.003, 0.02, 0.1)), self.rng.choice((4, 8, 12, 24)))
-        )
-        return self._runners[-1]
+        # Speeds differ widely, so that one thread can run to its end within one line of another.
+        share = self.rng.choice((0.003, 0.02, 0.1))
+        bits = self.rng.choice((4, 8, 12, 24))
+        runner = Runner(name, share, bits)
+        self._runners.append(runner)
+        return runner
 
     def _delay(self, runner: Runner) -> None:
         runner.resumes_at = self._lines + int(2 ** self.rng.uniform(0, runner.bits))
@@ -175,21 +180,26 @@ class Switcher:
         runner.turn.acquire()
 
     def _pass_on(self) -> None:
+        """Give the turn to a thread that can run, or end the run if there is none."""
         self._turns += 1
-        ready = [each for each in self._runners if each.can_run()]
+        ready = [runner for runner in self._runners if runner.can_run()]
         if not ready or self._turns > TURNS_MAX:
             self._over.set()
             return
-        self._lines = max(self._lines, min(each.resumes_at for each in ready))
-        self.rng.choice([each for each in ready if each.resumes_at <= self._lines]).turn.release()
+        self._lines = max(self._lines, min(runner.resumes_at for runner in ready))
+        due = [runner for runner in ready if runner.resumes_at <= self._lines]
+        self.rng.choice(due).turn.release()
 
 
 class Event:
     """A ``threading.Event`` for threads that take turns."""
 
     def __init__(self, switcher: Switcher) -> None:
-        self._switcher, self._real = switcher, threading.Event()
-        self.set, self.clear, self.is_set = self._real.set, self._real.clear, self._real.is_set
+        self._switcher = switcher
+        self._real = threading.Event()
+        self.set = self._real.set
+        self.clear = self._real.clear
+        self.is_set = self._real.is_set
 
     def wait(self, timeout_s: float | None = None) -> bool:
         if self._switcher.name is not None:

@@ -10,8 +10,9 @@ PAUSE_MAX_S = 0.05
 
 
 def until(condition, what="", limit_s=LIMIT_S, pause=time.sleep):
-    """Wait until ``condition()`` is true, and return its value. Raises TimeoutError after
-    ``limit_s`` of wall time.
+    """Wait until ``condition()`` is true, and return its value.
+
+    Raises TimeoutError after ``limit_s`` of wall time.
 
     what: describes the condition in that error. It can be a function, which then describes the
         final state.

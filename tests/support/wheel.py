@@ -20,8 +20,9 @@ BUILD_LIMIT_S = 900
 
 
 def copy_sources(folder):
-    """Copy what a wheel is built from. A build in the checkout would see old files in ``build/``,
-    which hide gaps.
+    """Copy what a wheel is built from into a new folder.
+
+    A build in the checkout would see old files in ``build/``, which hide missing ones.
     """
     folder.mkdir()
     for name in FILES:
@@ -33,9 +34,7 @@ def copy_sources(folder):
 
 
 def wheel():
-    """Return the path of a wheel of the checkout as it is now. This Python needs setuptools to
-    build it.
-    """
+    """Return the path of a wheel of the checkout as it is now. Building it needs setuptools."""
     KEPT.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch, (KEPT / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
