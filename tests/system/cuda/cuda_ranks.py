@@ -36,9 +36,7 @@ NEIGHBOUR = {"rack": 1, "node": 9}
 
 
 class GpuPages(Pages):
-    """Pages with one allocation for each plane. A word names its request, plane, position
-    and head.
-    """
+    """Pages with one allocation for each plane. Each word names its room, plane, page and head."""
 
     def __init__(self, layout, planes):
         self.planes = [
@@ -55,7 +53,10 @@ class GpuPages(Pages):
         self.free += pages
 
     def _words(self, pair, plane, count):
-        return pair[0] << 32 | plane << 24 | np.arange(count)[:, None, None, None] << 8 | self.heads
+        """Return what a request's first ``count`` pages must hold in one plane."""
+        room, _ = pair
+        positions = np.arange(count)[:, None, None, None]
+        return room << 32 | plane << 24 | positions << 8 | self.heads
 
     def fill(self, pages, pair):
         for number, plane in enumerate(self.planes):
@@ -69,11 +70,18 @@ class GpuPages(Pages):
         return np.all(equal, axis=(0, 2, 3, 4)).tolist()
 
     def written(self, pages):
-        return int(np.any([plane[pages] != FREE for plane in self.planes], axis=(0, 2, 3, 4)).sum())
+        """Return how many of these pages have received some bytes."""
+        differs = [plane[pages] != FREE for plane in self.planes]
+        return int(np.any(differs, axis=(0, 2, 3, 4)).sum())
 
 
 class GpuEngine(Engine):
-    """One rank. machine: settings of the driver. prepare: is called before the endpoint starts."""
+    """One rank, whose methods a test runs through ``Worker.call``.
+
+    machine: the settings of the mock driver.
+    tp: its TP rank and the TP size.
+    prepare: is called before the endpoint starts.
+    """
 
     def __init__(self, report, machine, tp, prepare, settings):
         import torch
@@ -82,8 +90,11 @@ class GpuEngine(Engine):
         from kvpoll.harness.workers import engine
 
         logging.basicConfig(level=logging.INFO)
-        self.driver, self.ended, is_prefill = driver.install(**machine), {}, "bootstrap" in settings
-        layout = replace(LAYOUT, tp_rank=tp[0], tp_size=tp[1])
+        self.driver = driver.install(**machine)
+        self.ended = {}
+        is_prefill = "bootstrap" in settings
+        tp_rank, tp_size = tp
+        layout = replace(LAYOUT, tp_rank=tp_rank, tp_size=tp_size)
         torch.cuda.set_device(1 if is_prefill else 2)
         tensors = [
             torch.empty((layout.pages, layout.page_bytes), dtype=torch.uint8, device="cuda")
@@ -92,28 +103,35 @@ class GpuEngine(Engine):
         self.driver.allocates_fabric = False  # as in the engines, only the cache is special
         pool = KVPool.adopt(layout, dict(zip(layout.planes, tensors, strict=True)))
         self.prepared = prepare()
-        given = Settings(
-            pool.layout, pool=pool, numbers=NUMBERS, sizes=Sizes(tp=tp[1]), tp=tp[0], **settings
+        endpoint_settings = Settings(
+            pool.layout, pool=pool, numbers=NUMBERS, sizes=Sizes(tp=tp_size), tp=tp_rank, **settings
         )
-        engine.Pages = lambda *_: GpuPages(layout, [backing(each).numpy() for each in tensors])
-        super().__init__((PrefillEndpoint if is_prefill else DecodeEndpoint)(given), self._note)
+        engine.Pages = lambda *_: GpuPages(layout, [backing(tensor).numpy() for tensor in tensors])
+        endpoint_class = PrefillEndpoint if is_prefill else DecodeEndpoint
+        super().__init__(endpoint_class(endpoint_settings), self._note)
 
     def _note(self, event):
-        if isinstance(event, Ended):
-            self.ended[event.pair[0]] = event.failure or (
-                "ok" if all(event.intact) else "wrong bytes"
-            )
+        if not isinstance(event, Ended):
+            return
+        room, _ = event.pair
+        if event.failure:
+            self.ended[room] = event.failure
+        else:
+            self.ended[room] = "ok" if all(event.intact) else "wrong bytes"
 
     def outcome(self, room):
         return self.ended.get(room)
 
     def send_held(self, room):
+        """Begin a request that was admitted as held."""
         self._begin((room, 0), self.requests[room, 0])
 
     def count(self, name):
+        """Return a counter of the mock driver."""
         return getattr(self.driver, name)
 
     def set(self, name, value):
+        """Change a setting of the mock driver."""
         setattr(self.driver, name, value)
 
     def stall_gpu(self):
@@ -129,9 +147,11 @@ class GpuEngine(Engine):
         self._resumed.set()
 
     def held(self):
+        """Return how many pages are not free."""
         return LAYOUT.pages - len(self.pages.free)
 
     def overwritten(self):
+        """Return how many pages have held wrong bytes, or were written while free."""
         return self.wrong_pages + self.pages.written(list(self.pages.free))
 
     def health(self):
@@ -141,21 +161,24 @@ class GpuEngine(Engine):
         return [each.address for each in self.endpoint.pool.regions() if each.kind == "cuda"]
 
     def die_at_first_byte(self):
+        """Kill this process as soon as bytes reach the first page of an open request."""
+
+        def first_pages():
+            pages = []
+            for request in list(self.requests.values()):
+                if not request.has_ended:
+                    pages.extend(request.pages[:1])
+            return pages
+
         def watch():
-            while not self.pages.written(
-                [
-                    page
-                    for each in list(self.requests.values())
-                    if not each.has_ended
-                    for page in each.pages[:1]
-                ]
-            ):
+            while not self.pages.written(first_pages()):
                 time.sleep(0.0002)
             os.kill(os.getpid(), signal.SIGKILL)
 
         threading.Thread(target=watch).start()
 
     def library(self):
+        """Return the version of the transfer library."""
         return self.endpoint.transport.library.version
 
     def reading_threads(self):
@@ -170,27 +193,28 @@ class Cluster(ExitStack):
 
     def __init__(self, folder, transport, variables):
         super().__init__()
-        self.folder, self.transport, self.variables, self.numbers = (
-            folder,
-            transport,
-            variables,
-            itertools.count(1),
-        )
+        self.folder = folder
+        self.transport = transport
+        self.variables = variables
+        self.numbers = itertools.count(1)
         child.PRELOAD.append("torch")
 
     def bootstrap(self):
+        """Start a bootstrap server, and return its address."""
         return self.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0)).address
 
     def decode(self, tp=(0, 1), prepare=int, settings=(), **machine):
+        """Start a rank, and return its worker. The arguments are those of ``GpuEngine``."""
         log = self.folder / f"{next(self.numbers)}.log"
         rank = Worker("rank", Place(environment=os.environ | self.variables, log=log))
-        self.callback(lambda: (rank.kill(), print(log.read_text()[-3000:])))
+        self.callback(_kill_and_print_log, rank, log)
         rank.start(GpuEngine, machine, tp, prepare, {"transport": self.transport, **dict(settings)})
         return rank
 
-    def prefill(self, bootstrap=None, settings=(), **given):
+    def prefill(self, bootstrap=None, settings=(), **options):
+        """Start a prefill rank, by default with a new bootstrap server."""
         bootstrap = bootstrap or self.bootstrap()
-        rank = self.decode(settings={"bootstrap": bootstrap, **dict(settings)}, **given)
+        rank = self.decode(settings={"bootstrap": bootstrap, **dict(settings)}, **options)
         rank.bootstrap = bootstrap
         return rank
 
@@ -201,29 +225,37 @@ class Cluster(ExitStack):
             rank.call("admit_request", room, None, ranks[0].bootstrap, Script(pages, chunks))
         return room
 
-    def serve(self, *ranks, **given):
-        """The outcomes of a request on these ranks."""
-        room = self.begin(*ranks, **given)
+    def serve(self, *ranks, **options):
+        """Play a request on these ranks, and return the set of their outcomes."""
+        room = self.begin(*ranks, **options)
         return {outcome(rank, room) for rank in ranks}
 
 
+def _kill_and_print_log(rank, log):
+    rank.kill()
+    print(log.read_text()[-3000:])
+
+
 def on_another_machine():
+    """Make this rank report another machine than its peers do."""
     from kvpoll.runtime.transports.reading import paths as data_paths
 
     data_paths.machine = lambda: data_paths.MACHINE + "another"
 
 
 def with_a_nic():
-    """UCX's emulation stands in for RDMA, which cannot reach the mock's memory."""
+    """Report an RDMA NIC. UCX's emulation stands in, as RDMA cannot reach the mock's memory."""
     from kvpoll.runtime.transports.agents import nics
     from kvpoll.runtime.transports.nixl import transport
 
-    nics.active, transport.NO_EMULATION = lambda names: {"mlx5_0"}, {"PROTO_EMULATION_ENABLE": "y"}
+    nics.active = lambda names: {"mlx5_0"}
+    transport.NO_EMULATION = {"PROTO_EMULATION_ENABLE": "y"}
 
 
 def with_nvlink_between_nodes():
-    """Mooncake's x86 wheel lacks it, and moves the bytes over TCP. So only kvpoll's choice is
-    tested.
+    """Make Mooncake report NVLink between nodes.
+
+    Its x86 wheel lacks that, and moves the bytes over TCP. So only kvpoll's choice is tested.
     """
     import mooncake.engine
 
@@ -231,9 +263,11 @@ def with_nvlink_between_nodes():
 
 
 def paths(decode):
+    """Return the way in which KV has arrived on each of a decode rank's paths."""
     return sorted(each["way"] for each in decode.call("health")["paths"].values())
 
 
 def outcome(rank, room):
+    """Wait until a request has ended on a rank, and return its outcome."""
     until(lambda: rank.call("outcome", room), "the end of the request")
     return rank.call("outcome", room)
