@@ -1,4 +1,4 @@
-"""What the tests of both engines ask of a pair of servers."""
+"""Requests to a pair of servers, and readings of their metrics, for the tests of both engines."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from kvpoll.harness.servers.server import Pair, Refused, Server, Tokens
 
 
 def alone(pair: Pair, prompt: Tokens, count: int) -> Tokens:
-    """What a single server generates."""
+    """Return the tokens that a single server generates."""
     return asyncio.run(pair.single(prompt, count))
 
 
 def answered(pair: Pair, prompt: Tokens, count: int, **more: Any) -> Tokens | str:
-    """Tokens, or what the client was told instead."""
+    """Return the tokens that the pair generates, or the error that the client gets."""
     try:
         return pair.tokens(asyncio.run(pair.answer(prompt, count, **more)))
     except Refused as error:
@@ -31,7 +31,7 @@ def answered(pair: Pair, prompt: Tokens, count: int, **more: Any) -> Tokens | st
 
 
 def is_free(server: Server, limit_s: float = 60.0) -> bool:
-    """Does no request hold any of its KV cache, now or soon?"""
+    """Return whether all of a server's KV cache is free, now or within the limit."""
     with suppress(TimeoutError):
         until(lambda: not server.held(), limit_s=limit_s)
     return server.held() == 0
@@ -49,8 +49,9 @@ Read = Callable[[Server], Counter[str]]
 
 
 def settled_transfers(server: Server, read: Read = Server.transfers) -> Counter[str]:
-    """Return a server's transfers so far. Its /metrics lag by one interval, and do not show whether
-    more is to come.
+    """Wait for a server's /metrics to catch up, and return its transfers so far.
+
+    The metrics lag by one interval, and do not show whether more is to come.
     """
     time.sleep(1.5 * INTERVAL_S)
     return read(server)
@@ -60,8 +61,11 @@ def settled_transfers(server: Server, read: Read = Server.transfers) -> Counter[
 def counting(
     server: Server, expected: dict[str, int], limit_s: float = 20.0, read: Read = Server.transfers
 ) -> Iterator[None]:
-    """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can
-    come from recomputation. read: another counter in place of the transfers.
+    """Assert that exactly these transfers, by cause, end on a server during the block.
+
+    Right tokens do not prove a transfer, because they can come from recomputation.
+
+    read: another counter in place of the transfers.
     """
     before = settled_transfers(server, read)
     yield

@@ -30,6 +30,7 @@ def generate(engine, model, folder, prompt):
 
 
 def main(engine, model, folder, prompt):
+    """Run in the new interpreter: start the server, and print its tokens as JSON."""
     import torch
 
     assert torch.cpu._is_amx_tile_supported(), "this torch detects AMX in another way"
@@ -43,9 +44,8 @@ def main(engine, model, folder, prompt):
         server = SGLang("single", Path(model), Path(folder), [], {})
     with running(server):
         answer = asyncio.run(server.complete(json.loads(prompt), COUNT))
-    print(
-        json.dumps(answer["choices"][0]["token_ids"] if engine == "vllm" else answer["output_ids"])
-    )
+    tokens = answer["choices"][0]["token_ids"] if engine == "vllm" else answer["output_ids"]
+    print(json.dumps(tokens))
 
 
 if __name__ == "__main__":

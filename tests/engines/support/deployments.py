@@ -1,6 +1,4 @@
-"""What the deployment tests of both engines share: the models, a single server's answers, and the
-comparison.
-"""
+"""The models, the reference answers and the comparison for both engines' deployment tests."""
 
 from __future__ import annotations
 
@@ -51,54 +49,63 @@ ROOMS = count(1001)
 
 
 class Models:
-    """Makes each model once, and asks a single server about it once. single(model, name) starts
-    that server.
+    """Makes each model once, and asks a single server for its answers once.
+
+    single(model, name): starts that server.
+    tokens(response): returns the tokens in its response.
     """
 
     def __init__(
         self, folder: Path, single: Callable[[Path, str], Server], tokens: Callable[[Any], Tokens]
     ) -> None:
-        self.folder, self._single, self._tokens = folder, single, tokens
+        self.folder = folder
+        self._single = single
+        self._tokens = tokens
         self._answers: dict[str, list[Tokens]] = {}
 
     def path(self, name: str) -> Path:
+        """Return the folder of a model, which is made at its first use."""
         if not (self.folder / name).exists():
             make(self.folder / name, **MODELS[name])
         return self.folder / name
 
     def answers(self, name: str) -> list[Tokens]:
-        """A single server's answers to PROMPTS."""
+        """Return a single server's answers to ``PROMPTS``."""
         if name not in self._answers:
             with running(self._single(self.path(name), name)) as server:
                 self._answers[name] = [
-                    self._tokens(asyncio.run(server.complete(each, COUNT))) for each in PROMPTS
+                    self._tokens(asyncio.run(server.complete(asked, COUNT))) for asked in PROMPTS
                 ]
-            assert all(len(set(each)) > 2 for each in self._answers[name]), (
-                "a model that repeats itself proves nothing"
-            )
+            for answer in self._answers[name]:
+                assert len(set(answer)) > 2, "a model that repeats itself proves nothing"
         return self._answers[name]
 
 
 def served(pair: Pair, **more: Any) -> list[Tokens | str]:
-    """The answers to all prompts at once. They must be the same with warm caches, and both sides
-    must have the same bytes.
+    """Send all prompts at once, with cold and then with warm caches, and return the answers.
+
+    Asserts that both rounds agree, and that decode has received the bytes that prefill sent. If a
+    request fails, its round is returned at once, with the error in place of its tokens.
     """
+
+    def ask(asked: Tokens, room: int) -> Tokens | str:
+        return answered(pair, asked, COUNT, room=room, **more)
+
     rounds = []
     for is_cold in (True, False):
         rooms = [next(ROOMS) for _ in PROMPTS]
         with ThreadPoolExecutor(len(PROMPTS)) as pool:
-            got = list(
-                pool.map(
-                    lambda each, room: answered(pair, each, COUNT, room=room, **more),
-                    PROMPTS,
-                    rooms,
-                )
-            )
-        if any(isinstance(each, str) for each in got):
-            return got
-        rounds.append(got)
+            answers = list(pool.map(ask, PROMPTS, rooms))
+        if any(isinstance(answer, str) for answer in answers):
+            return answers
+        rounds.append(answers)
         for room in rooms:
             sent, received = recorded(pair.folder, room)
-            assert sent == received and (received or not is_cold)
-    assert is_free(pair.prefill, 20) and is_free(pair.decode, 20) and rounds[0] == rounds[1]
-    return rounds[0]
+            assert sent == received
+            if is_cold:
+                assert received
+    cold_answers, warm_answers = rounds
+    assert is_free(pair.prefill, 20)
+    assert is_free(pair.decode, 20)
+    assert cold_answers == warm_answers
+    return cold_answers

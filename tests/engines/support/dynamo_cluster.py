@@ -1,5 +1,4 @@
-"""Runs the commands of docs/dynamo.md: the frontend, and two workers of the engine that is
-installed.
+"""Runs the commands of docs/dynamo.md: the frontend, and two workers of the installed engine.
 
 Only the model's path is replaced. The flags that a small CPU needs are added, and options with
 which tests observe kvpoll.
@@ -18,7 +17,7 @@ from typing import Any
 
 import requests
 from engines.sglang.support.legs import metric
-from engines.support.guides import MODEL, commands
+from engines.support.guides import MODEL, commands, stream_events, streamed_text
 
 from kvpoll.harness.servers.server import Server, Tokens, run_python, running
 from kvpoll.harness.workers.ports import free_port
@@ -51,14 +50,16 @@ LOOPBACK = dict.fromkeys(
 
 
 def single_answers(model: Path, folder: Path, prompts: list[Tokens]) -> list[Tokens]:
-    """What one server of the engine generates, without Dynamo and kvpoll."""
-    with running(
-        VLLM("single", model, folder, {}, [])
-        if IS_VLLM
-        else SGLang("single", model, folder, [], {})
-    ) as one:
-        answers = [asyncio.run(one.complete(each, COUNT)) for each in prompts]
-    return [each["choices"][0]["token_ids"] if IS_VLLM else each["output_ids"] for each in answers]
+    """Return what one server of the engine generates, without Dynamo and kvpoll."""
+    if IS_VLLM:
+        single = VLLM("single", model, folder, {}, [])
+    else:
+        single = SGLang("single", model, folder, [], {})
+    with running(single) as server:
+        answers = [asyncio.run(server.complete(prompt, COUNT)) for prompt in prompts]
+    if IS_VLLM:
+        return [answer["choices"][0]["token_ids"] for answer in answers]
+    return [answer["output_ids"] for answer in answers]
 
 
 def words(tokens: Tokens) -> list[str]:
@@ -67,21 +68,24 @@ def words(tokens: Tokens) -> list[str]:
 
 
 def environment(folder: Path) -> dict[str, str | None]:
-    """The variables that the guide exports, and those that keep Dynamo on loopback and its files in
-    a folder.
-    """
+    """Return the guide's variables, and those that confine Dynamo to loopback and to a folder."""
     text = (Path(__file__).parents[3] / "docs" / PAGE).read_text()
-    exported = dict(
-        shlex.split(each)[0].split("=", 1)
-        for each in re.findall(r"^export (.*)", text, re.MULTILINE)
-    )
+    exported = {}
+    for line in re.findall(r"^export (.*)", text, re.MULTILINE):
+        assignment = shlex.split(line)[0]
+        name, value = assignment.split("=", 1)
+        exported[name] = value
     own = {"DYN_FILE_KV": str(folder / "discovery"), "XDG_CACHE_HOME": str(folder / "cache")}
     unset = {"SGLANG_HOST_IP": None}  # the harness sets it, and the guide does not
     return LOOPBACK | exported | own | unset
 
 
 class Worker(Server):
-    """kvpoll_url: of kvpoll's metrics. url: of Dynamo's health and the engine's metrics."""
+    """A Dynamo worker for "prefill" or "decode".
+
+    url: serves Dynamo's health and the engine's metrics.
+    kvpoll_url: serves kvpoll's metrics.
+    """
 
     def __init__(self, side: str, model: Path, folder: Path) -> None:
         super().__init__(side, folder)
@@ -93,43 +97,39 @@ class Worker(Server):
             "DYN_SYSTEM_PORT": str(self.port),
         }
         module = "dynamo.vllm" if IS_VLLM else "kvpoll.engines.sglang.dynamo"
-        (given,) = (each for each in commands(PAGE, f"python -m {module}", {}) if side in each)
-        given = [str(model) if each == MODEL else each for each in given]
+        (arguments,) = (each for each in commands(PAGE, f"python -m {module}", {}) if side in each)
+        arguments = [str(model) if each == MODEL else each for each in arguments]
         if IS_VLLM:
-            transfer = json.loads(given.pop())
-            transfer["kv_connector_extra_config"] = (
-                transfer.get("kv_connector_extra_config", {}) | options
-            )
-            given += [json.dumps(transfer), *VLLM_CPU]
+            transfer = json.loads(arguments.pop())
+            transfer.setdefault("kv_connector_extra_config", {}).update(options)
+            arguments += [json.dumps(transfer), *VLLM_CPU]
             # vLLM 0.31 would compile its sampler within the first request that has a temperature.
             variables["TORCH_COMPILE_DISABLE"] = "1"
         else:
             variables |= {"KVPOLL_OPTIONS": json.dumps(options), "SGLANG_MODEL_ON_CPU": str(model)}
-            given += [*CPU, *MODES[side][2:], "--enable-metrics"]
-        self.start(run_python, ["-m", module, *given], variables)
+            arguments += [*CPU, *MODES[side][2:], "--enable-metrics"]
+        self.start(run_python, ["-m", module, *arguments], variables)
 
     def ended_with(self, cause: str) -> float:
         """How many transfers have ended with this cause."""
         return metric(self.kvpoll_url, f'kvpoll_transfers_total{{cause="{cause}"')
 
     def cache_usage(self) -> float | None:
-        """The share of its KV cache that requests hold. None before the engine's first periodic
-        report.
-        """
+        """Return the share of the KV cache in use, or None before the engine's first report."""
         name = "vllm:kv_cache_usage_perc{" if IS_VLLM else "sglang:token_usage{"
-        return (
-            metric(self.url, name)
-            if name in requests.get(f"{self.url}/metrics", timeout=30).text
-            else None
-        )
+        if name not in requests.get(f"{self.url}/metrics", timeout=30).text:
+            return None
+        return metric(self.url, name)
 
 
 class Frontend(Server):
+    """Dynamo's HTTP frontend, which routes to the workers."""
+
     def __init__(self, model: Path, folder: Path) -> None:
         super().__init__("frontend", folder)
         self.model = str(model)
-        given = commands(PAGE, "python -m dynamo.frontend", {8000: self.port})[0]
-        self.start(run_python, ["-m", "dynamo.frontend", *given], environment(folder))
+        arguments = commands(PAGE, "python -m dynamo.frontend", {8000: self.port})[0]
+        self.start(run_python, ["-m", "dynamo.frontend", *arguments], environment(folder))
 
     def streamed(self, prompt: Tokens, **more: Any) -> list[str] | str:
         """The words of a streamed chat response, or the error that the client got."""
@@ -137,15 +137,8 @@ class Frontend(Server):
         sampling = {"temperature": 0, "max_tokens": COUNT, "ignore_eos": True} | more
         body = {"model": self.model, "messages": [message], "stream": True, **sampling}
         answer = requests.post(f"{self.url}/v1/chat/completions", json=body, timeout=60)
-        events: list[Any] = [
-            json.loads(line[5:]) for line in answer.text.split("\n") if line.startswith("data: {")
-        ]
-        if (
-            not answer.ok
-            or "event: error" in answer.text
-            or any("error" in each for each in events)
-        ):
+        events = stream_events(answer.text)
+        has_error_event = "event: error" in answer.text or any("error" in event for event in events)
+        if not answer.ok or has_error_event:
             return f"{answer.status_code}: {answer.text}"
-        return "".join(
-            choice["delta"].get("content") or "" for each in events for choice in each["choices"]
-        ).split()
+        return streamed_text(events).split()

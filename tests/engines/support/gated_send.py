@@ -1,9 +1,8 @@
-"""Fault for prefill in either engine: while the file ``gate`` exists, a transfer stops halfway
-through its last pages.
+"""A fault for prefill in either engine: a transfer stops halfway through its last pages.
 
-``gate.ROOM`` does the same to one request, and ``held`` appears when a transfer has stopped. The
-first half is written as usual, and the endpoint's thread goes on. The files are in the folder of
-the trace.
+It stays stopped while the file ``gate`` exists. ``gate.ROOM`` does the same to one request, and
+``held`` appears when a transfer has stopped. The first half is written as usual, and the endpoint's
+thread goes on. The files are in the folder of the trace.
 """
 
 from __future__ import annotations
@@ -18,14 +17,18 @@ send = PrefillTransfer.send
 
 
 def send_gated(self: PrefillTransfer, pages: Any, last: bool = False, **more: Any) -> bool:
-    gate, pages = Path(self.endpoint.settings.trace).with_name("gate"), tuple(page_list(pages))
-    if (own := gate.with_name(f"gate.{self.room}")).exists():
-        gate = own
+    gate = Path(self.endpoint.settings.trace).with_name("gate")
+    pages = tuple(page_list(pages))
+    room_gate = gate.with_name(f"gate.{self.room}")
+    if room_gate.exists():
+        gate = room_gate
     if not last or len(pages) < 2 or not gate.exists():
         return send(self, pages, last, **more)
-    send(self, pages[: len(pages) // 2], after=more.get("after"))
+    half = len(pages) // 2
+    send(self, pages[:half], after=more.get("after"))
     gate.with_name("held").touch()
-    return send(self, pages[len(pages) // 2 :], True, **more | {"after": lambda: not gate.exists()})
+    more["after"] = lambda: not gate.exists()
+    return send(self, pages[half:], True, **more)
 
 
 PrefillTransfer.send = send_gated

@@ -1,8 +1,7 @@
-"""Runs the commands of a guide: two prefill and two decode servers with a real model, behind the
-engine's real router.
+"""Runs a guide's commands: two prefill and two decode servers behind the engine's real router.
 
-The commands are taken from the page. Only their ports are replaced, and the flags that a small CPU
-needs are added.
+The servers have a real model. The commands are taken from the page. Only their ports are replaced,
+and the flags that a small CPU needs are added.
 """
 
 from __future__ import annotations
@@ -31,8 +30,9 @@ QUESTIONS = [
 
 
 def download() -> None:
-    """In another process, because this one is offline. Like the engines, it fetches only a part of
-    the repository.
+    """Download the model unless it is cached. Like the engines, fetch only the files it needs.
+
+    This takes another process, because this one is offline.
     """
     if not isinstance(try_to_load_from_cache(MODEL, "model.safetensors"), str):
         code = f"import huggingface_hub as h; h.snapshot_download({MODEL!r}, allow_patterns=['*.json', '*.safetensors', '*.txt'])"
@@ -42,19 +42,38 @@ def download() -> None:
 
 
 def commands(page: str, begin: str, ports: dict[int, int]) -> list[list[str]]:
-    """The arguments of the commands in a guide that begin so, with these ports replaced."""
+    """Return the arguments of a guide's commands that begin so, with these ports replaced."""
+
+    def replace_port(number: re.Match[str]) -> str:
+        return str(ports.get(int(number[0]), number[0]))
+
     text = (Path(__file__).parents[3] / "docs" / page).read_text().replace("MODEL", MODEL)
-    text = re.sub(r"\b\d{4,5}\b", lambda found: str(ports.get(int(found[0]), found[0])), text)
-    return [
-        shlex.split(each)
-        for each in re.findall(rf"^{begin} ((?:[^'\n]|'[^']*')*)", text, re.MULTILINE)
-    ]
+    text = re.sub(r"\b\d{4,5}\b", replace_port, text)
+    # A command ends at the first newline outside single quotes.
+    argument_lines = re.findall(rf"^{begin} ((?:[^'\n]|'[^']*')*)", text, re.MULTILINE)
+    return [shlex.split(line) for line in argument_lines]
 
 
 def equal_transfers(folder: Path) -> int:
-    """In how many rooms decode has received pages, and these had the bytes that prefill sent."""
-    pieces = [recorded(folder, room) for room in rooms_in(folder)]
-    return sum(sent == received != {} for sent, received in pieces)
+    """Count the rooms in which decode has received pages, with the bytes that prefill sent."""
+    count = 0
+    for room in rooms_in(folder):
+        sent, received = recorded(folder, room)
+        if received and sent == received:
+            count += 1
+    return count
+
+
+def stream_events(body: str) -> list[dict[str, Any]]:
+    """Return the JSON events in the body of a streamed response."""
+    lines = [line for line in body.split("\n") if line.startswith("data: {")]
+    return [json.loads(line.removeprefix("data:")) for line in lines]
+
+
+def streamed_text(events: list[dict[str, Any]]) -> str:
+    """Join the pieces of text in the events of a streamed chat response."""
+    choices = [choice for event in events for choice in event["choices"]]
+    return "".join(choice["delta"].get("content") or "" for choice in choices)
 
 
 def chat(server: Server, question: str, **more: Any) -> requests.Response:
@@ -73,14 +92,7 @@ def answers(server: Server) -> list[str]:
     def streamed(question: str) -> str:
         answer = chat(server, question, stream=True)
         assert answer.ok, answer.text
-        events = [
-            json.loads(line[5:])
-            for line in answer.content.decode().split("\n")
-            if line.startswith("data: {")
-        ]
-        return "".join(
-            choice["delta"].get("content") or "" for each in events for choice in each["choices"]
-        )
+        return streamed_text(stream_events(answer.content.decode()))
 
     with ThreadPoolExecutor(4) as pool:
         return list(pool.map(streamed, QUESTIONS))

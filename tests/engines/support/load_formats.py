@@ -1,5 +1,6 @@
-"""Writes the tiny model in the files of each load format. Each function returns the further flags
-that load them.
+"""Writes the tiny model in the files of each load format.
+
+Each writer returns the further flags that a server needs to load its files.
 """
 
 import json
@@ -24,42 +25,54 @@ MISTRAL = {
 
 
 def plain(tensors, folder, file="model.safetensors", architecture=None):
-    (save_file if file.endswith(".safetensors") else torch.save)(tensors, folder / file)
+    """Write all tensors to one file, and optionally name another architecture in the config."""
+    if file.endswith(".safetensors"):
+        save_file(tensors, folder / file)
+    else:
+        torch.save(tensors, folder / file)
     if architecture:
-        config = folder / "config.json"
-        config.write_text(
-            json.dumps(json.loads(config.read_text()) | {"architectures": [architecture]})
-        )
+        config_file = folder / "config.json"
+        config = json.loads(config_file.read_text())
+        config["architectures"] = [architecture]
+        config_file.write_text(json.dumps(config))
     return []
 
 
 def padded(tensors):
-    """The engines round the vocabulary up."""
-    rows = {name: each for name, each in tensors.items() if re.search("embed|head", name)}
-    return tensors | {
-        name: torch.nn.functional.pad(each, (0, 0, 0, -len(each) % 64))
-        for name, each in rows.items()
-    }
+    """Return the tensors with the vocabulary rounded up to 64 rows, as the engines do."""
+    result = dict(tensors)
+    for name, tensor in tensors.items():
+        if re.search("embed|head", name):
+            missing_rows = -len(tensor) % 64
+            result[name] = torch.nn.functional.pad(tensor, (0, 0, 0, missing_rows))
+    return result
 
 
 def state(tensors, rank=0, size=1, has_scales=False):
-    """The parameters of one TP rank, as an engine saves them on a GPU. On a CPU, vLLM would leave
-    out the matrices.
+    """Return the parameters of one TP rank, as an engine saves them on a GPU.
+
+    On a CPU, vLLM would leave out the matrices.
     """
-    found = {}
-    for name, each in padded(tensors).items():
-        axis = int(bool(re.search("o_proj|down_proj", name)))
-        found[name] = each.chunk(size, axis)[rank].contiguous() if each.ndim == 2 else each
-    for layer in {match[0] for name in tensors if (match := re.match(r"model\.layers\.\d+", name))}:
+    parameters = {}
+    for name, tensor in padded(tensors).items():
+        if tensor.ndim == 2:
+            split_axis = 1 if re.search("o_proj|down_proj", name) else 0
+            tensor = tensor.chunk(size, split_axis)[rank].contiguous()
+        parameters[name] = tensor
+    matches = [re.match(r"model\.layers\.\d+", name) for name in tensors]
+    for layer in {match[0] for match in matches if match}:
         for fused, parts in FUSED.items():
-            names = [f"{layer}.{fused.partition('.')[0]}.{part}_proj.weight" for part in parts]
-            found[f"{layer}.{fused}_proj.weight"] = torch.cat([found.pop(name) for name in names])
-        for scale in ("q", "k", "v", "prob") * has_scales:
-            found[f"{layer}.self_attn.attn._{scale}_scale"] = torch.tensor(1.0)
-    return found
+            module, _, _ = fused.partition(".")
+            weights = [parameters.pop(f"{layer}.{module}.{part}_proj.weight") for part in parts]
+            parameters[f"{layer}.{fused}_proj.weight"] = torch.cat(weights)
+        if has_scales:
+            for scale in ("q", "k", "v", "prob"):
+                parameters[f"{layer}.self_attn.attn._{scale}_scale"] = torch.tensor(1.0)
+    return parameters
 
 
 def sharded(tensors, folder, size=1, has_scales=False):
+    """Write one file for each TP rank. ``has_scales`` selects vLLM's form, and its flag."""
     for rank in range(size):
         save_file(
             state(tensors, rank, size, has_scales), folder / f"model-rank-{rank}-part-0.safetensors"
@@ -68,19 +81,16 @@ def sharded(tensors, folder, size=1, has_scales=False):
 
 
 def mistral(tensors, folder, is_vllm):
-    """Mistral has its own names, and another order of the rows of q and k, which only
-    vLLM undoes.
+    """Write Mistral's format, with its own names.
+
+    It also has another order of the rows of q and k, which only vLLM undoes.
     """
-    found = {}
-    for name, each in tensors.items():
+    renamed = {}
+    for name, tensor in tensors.items():
         if is_vllm and re.search("[qk]_proj", name):
-            each = each.view(-1, 2, 32, each.shape[1]).transpose(1, 2).reshape(each.shape)
-        for ours, theirs in MISTRAL.items():
-            name = name.replace(ours, theirs)
-        found[name] = each
-    return plain(
-        found,
-        folder,
-        "consolidated.safetensors",
-        "MistralForCausalLM" + "MistralFormat" * (not is_vllm),
-    )
+            tensor = tensor.view(-1, 2, 32, tensor.shape[1]).transpose(1, 2).reshape(tensor.shape)
+        for usual, mistrals in MISTRAL.items():
+            name = name.replace(usual, mistrals)
+        renamed[name] = tensor
+    architecture = "MistralForCausalLM" if is_vllm else "MistralForCausalLMMistralFormat"
+    return plain(renamed, folder, "consolidated.safetensors", architecture)

@@ -1,9 +1,8 @@
-"""What bytes a hand-over moves, page by page, and mistakes that a room number asks for. Servers
-import this.
+"""Records the bytes of a transfer page by page, and makes mistakes that a room number selects.
 
-Tokens alone prove little: attention sums over pages in any order, so that only a partly filled last
-page gives a wrong order away. Here prefill writes down in which order the engine has its pages, and
-what each of them holds as it is sent; decode writes down what the pages hold that it goes on with.
+Servers import this. Tokens alone prove little: attention sums over pages in any order, so only a
+partly filled last page reveals a wrong order. So prefill records the engine's order of its pages,
+and what each holds as it is sent. Decode records what its pages hold when it commits them.
 """
 
 from __future__ import annotations
@@ -24,30 +23,36 @@ from kvpoll.runtime.pools.page_list import page_list
 
 FILE = "pages.jsonl"
 RIGHT, REVERSED, SWAPPED = range(3)
-"""What prefill does with its pages: the rest of a room number divided by three."""
+"""What prefill does with its pages. A room's number modulo 3 selects one."""
 
 SEEN = {RIGHT: (True, True), REVERSED: (False, False), SWAPPED: (True, False)}
-"""Whole pages that change places change no token, and only the bytes give them away."""
+"""What ``compare_pages`` must return. Swapping whole pages changes the bytes, but no token."""
 
-send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTransfer.commit
+send = PrefillTransfer.send
+publish = DecodeTransfer.publish
+commit = DecodeTransfer.commit
 
 
 def note(trace: Any, room: int, what: str, value: Any) -> None:
-    """Write it down beside the trace of this process."""
+    """Append a record to the file beside this process's trace."""
     with Path(trace).with_name(FILE).open("a") as file:
         file.write(json.dumps([room, what, value]) + "\n")
 
 
 def spoiled(room: int, pages: Any) -> list[int]:
-    """The pages, as the room number asks."""
-    found = list(map(int, pages))
-    if room % 3 == REVERSED:
-        return found[::-1]
-    return [found[1], found[0], *found[2:]] if room % 3 == SWAPPED and len(found) > 2 else found
+    """Return the pages with the mistake that the room's number selects."""
+    order = list(map(int, pages))
+    mistake = room % 3
+    if mistake == REVERSED:
+        return order[::-1]
+    if mistake == SWAPPED and len(order) > 2:
+        first, second, *rest = order
+        return [second, first, *rest]
+    return order
 
 
 def digests(transfer: Any, pages: Sequence[int]) -> list[str]:
-    """One for each page, with all of its planes."""
+    """Return a digest of each page, over all of its planes."""
     pool = transfer.endpoint.pool
     planes = pool.layout.planes
     return [
@@ -57,13 +62,10 @@ def digests(transfer: Any, pages: Sequence[int]) -> list[str]:
 
 
 def noted_send(self: PrefillTransfer, pages: Any, *rest: Any, **more: Any) -> bool:
-    found = tuple(page_list(pages))
-    note(
-        self.endpoint.settings.trace,
-        self.pair[0],
-        "held",
-        dict(zip(found, digests(self, found), strict=True)),
-    )
+    sent_pages = tuple(page_list(pages))
+    digest_by_page = dict(zip(sent_pages, digests(self, sent_pages), strict=True))
+    room, _ = self.pair
+    note(self.endpoint.settings.trace, room, "held", digest_by_page)
     return send(self, pages, *rest, **more)
 
 
@@ -73,7 +75,8 @@ def noted_publish(self: Any, pages: Any, **more: Any) -> bool:
 
 
 def noted_commit(self: Any) -> None:
-    note(self.endpoint.settings.trace, self.pair[0], "got", digests(self, self.noted))
+    room, _ = self.pair
+    note(self.endpoint.settings.trace, room, "got", digests(self, self.noted))
     commit(self)
 
 
@@ -84,25 +87,32 @@ if DELAY in os.environ:  # in a server; the tests' own process has endpoints wit
 
 
 def moved(folder: Path, room: int) -> tuple[list[str], list[str]]:
-    """What the prompt's pages hold on prefill, in the engine's order, and what decode has got."""
-    lines = [json.loads(line) for line in (folder / FILE).read_text().splitlines()]
-    told = {
-        what: [value for number, each, value in lines if (number, each) == (room, what)]
-        for what in ("order", "held", "got")
-    }
-    held = {page: digest for pages in told["held"] for page, digest in pages.items()}
-    got = told["got"][0]  # the engine may say it more than once
-    return [held[str(page)] for pages in told["order"] for page in pages], got
+    """Return the digests of a prompt's pages on prefill, in the engine's order, and on decode."""
+    notes: dict[str, list[Any]] = {"order": [], "held": [], "got": []}
+    for line in (folder / FILE).read_text().splitlines():
+        noted_room, what, value = json.loads(line)
+        if noted_room == room and what in notes:
+            notes[what].append(value)
+    digest_by_page = {}
+    for chunk in notes["held"]:
+        digest_by_page.update(chunk)
+    on_prefill = [digest_by_page[str(page)] for chunk in notes["order"] for page in chunk]
+    on_decode = notes["got"][0]  # The engine may commit more than once.
+    return on_prefill, on_decode
 
 
 def compare_pages(pair: Pair) -> dict[int, tuple[bool, bool]]:
-    """Have a pair do it right, and make either mistake: are the tokens right, and is every page?"""
-    found = {}
+    """Serve a request without a mistake, and one with each.
+
+    Returns for each whether the tokens are right, and whether every page is.
+    """
+    results = {}
     for mistake in (RIGHT, REVERSED, SWAPPED):
         room = 3000 + mistake
         asked = prompt(100, room)
-        has_tokens = answered(pair, asked, 16, room=room) == alone(pair, asked, 16)
+        are_tokens_right = answered(pair, asked, 16, room=room) == alone(pair, asked, 16)
         held, got = moved(pair.folder, room)
-        assert sorted(held) == sorted(got) and len(got) > 3
-        found[mistake] = has_tokens, held == got
-    return found
+        assert sorted(held) == sorted(got)
+        assert len(got) > 3
+        results[mistake] = are_tokens_right, held == got
+    return results

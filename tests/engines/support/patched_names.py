@@ -66,6 +66,7 @@ def _assigned(module):
 
 
 def _is_needed(name, engine):
+    """Return whether the installed release should have this name, according to ``SINCE``."""
     # vLLM's CPU wheel has another distribution name, so the module gives the release.
     release = Version(import_module(engine).__version__)
     return name not in SINCE or release >= Version(SINCE[name])

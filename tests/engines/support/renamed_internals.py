@@ -1,6 +1,4 @@
-"""Renames the internals of the installed engine one at a time, in its loaded objects and in the
-source that is read.
-"""
+"""Renames the installed engine's internals one at a time, in its objects and in its source."""
 
 from __future__ import annotations
 
@@ -21,9 +19,7 @@ from kvpoll.spec.source import BadInput
 
 
 def declared_names(table: Internals, version: str) -> set[str]:
-    """Return the names in an adapter's table that the installed release has, as
-    "module:Class.member".
-    """
+    """Return the names of an adapter's table that this release has, as "module:Class.member"."""
     listed = set(table.imports())
     for part in (table, *table.features):
         listed.update(part.members)
@@ -49,8 +45,9 @@ def complaints(check: Callable[[], None], log: logging.Logger) -> str:
 
 
 def unnoticed(names: set[str], check: Callable[[], None], log: logging.Logger) -> list[str]:
-    """Return the internals whose renaming the check does not report. It must report nothing without
-    a renaming.
+    """Return the internals whose renaming the check does not report.
+
+    Asserts that it reports nothing without a renaming.
     """
     assert len(names) > 250, "the table was not read"
     silent = []
@@ -94,6 +91,7 @@ def _parsing_once() -> Iterator[None]:
 
 @contextmanager
 def _renamed(module: str, owners: list[str], attribute: str) -> Iterator[None]:
+    """Inside the block, an attribute is gone from its owner, and renamed in the owner's source."""
     owner = sys.modules.get(module)
     for part in owners:
         owner = getattr(owner, part, None)
@@ -121,15 +119,14 @@ def _renamed(module: str, owners: list[str], attribute: str) -> Iterator[None]:
 
 
 def _holders(owner: Any) -> list[Any]:
-    """Return the objects from which this one can get an attribute. A module that is not loaded has
-    none.
-    """
+    """Return the objects from which this one can get an attribute. An unloaded module has none."""
     if owner is None:
         return []
     return list(owner.__mro__) if inspect.isclass(owner) else [owner, type(owner)]
 
 
 def _remove(holder: Any, attribute: str, undo: ExitStack) -> None:
+    """Delete an attribute that this object defines itself, until ``undo`` is closed."""
     if attribute not in vars(holder):
         return
     value = vars(holder)[attribute]

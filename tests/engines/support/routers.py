@@ -23,9 +23,7 @@ class Router(Server):
         self.start(run_python, ["-c", code, *arguments, *own], {})
 
     def workers(self):
-        """Return what the router reports of each server, by URL. That of a DP rank ends with "@"
-        and its number.
-        """
+        """Return what the router reports of each server, by URL. A DP rank's URL ends in "@N"."""
         workers = requests.get(f"{self.url}/workers", timeout=60).json()["workers"]
         return {each["url"]: each for each in workers}
 

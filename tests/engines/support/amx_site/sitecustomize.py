@@ -1,5 +1,4 @@
-"""Python imports this in every process that has this folder on its path. torch then reports a CPU
-with AMX.
+"""Makes torch report a CPU with AMX, in every process that has this folder on its path.
 
 It does not claim the rest of AVX-512, for which vLLM would load a library that another CPU cannot
 execute.

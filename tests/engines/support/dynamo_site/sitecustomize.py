@@ -1,6 +1,4 @@
-"""Python imports this in every process of a Dynamo worker under test. Dynamo spawns them, so they
-inherit no patches.
-"""
+"""Patches every process of a Dynamo worker under test. They are spawned, so they inherit none."""
 
 import os
 from pathlib import Path
