@@ -1,4 +1,4 @@
-"""The engines of ``vllm_without_model`` with bytes for each token, to compare unequal blocks."""
+"""The engines of ``without_model`` with bytes for each token, to compare unequal blocks."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ HEADS = 2
 
 
 def attention(config, windows=(None, None)):
+    """Add one attention layer for each of these windows. None is full attention."""
     local_heads = max(1, HEADS // config.parallel_config.tensor_parallel_size)
     for number, window in enumerate(windows):
         layer = Attention(
@@ -94,12 +95,14 @@ class TokenEngine(Engine):
         return sampled
 
     def _layers(self):
+        """Yield each rank and layer name, with the cache manager of the layer's group."""
         managers = self.scheduler.kv_cache_manager.coordinator.single_type_managers
         groups = self.scheduler.kv_cache_config.kv_cache_groups
         for group, manager in zip(groups, managers, strict=True):
             yield from ((rank, name, manager) for rank in self.ranks for name in group.layer_names)
 
     def _record(self, request, end):
+        """Record what the caches hold of the first ``end`` tokens, and what they should hold."""
         loaded = self.loaded.setdefault(request.request_id, {})
         computed = self.computed.setdefault(request.request_id, {})
         if not end:

@@ -1,8 +1,8 @@
-"""The caches of models that cannot run on a CPU, made of vLLM's own cache classes, with few layers
-of real size.
+"""The caches of models that cannot run on a CPU, with few layers of real size.
 
-Each function adds one rank's layers to a configuration. A class that holds weights is made without
-its constructor, from the attributes that its cache depends on.
+They are made of vLLM's own cache classes. Each function adds one rank's layers to a configuration.
+A class that holds weights is made without its constructor, from the attributes that its cache
+depends on.
 """
 
 from __future__ import annotations
@@ -29,27 +29,30 @@ LAYERS = 4
 
 
 def _bare(config: Any, cls: type, name: str, **attributes: Any) -> None:
-    made = type(
-        cls.__name__,
-        (cls,) if issubclass(cls, torch.nn.Module) else (torch.nn.Module, cls),
-        attributes,
-    )
-    made.__abstractmethods__ = frozenset()
-    layer = config.compilation_config.static_forward_context[name] = made.__new__(made)
+    """Add a layer of this class with these attributes, without running its constructor."""
+    bases = (cls,) if issubclass(cls, torch.nn.Module) else (torch.nn.Module, cls)
+    subclass = type(cls.__name__, bases, attributes)
+    subclass.__abstractmethods__ = frozenset()
+    layer = subclass.__new__(subclass)
+    config.compilation_config.static_forward_context[name] = layer
     torch.nn.Module.__init__(layer)
 
 
 def _layers(config: Any) -> list[str]:
-    return [f"model.layers.{at}" for at in range(LAYERS + (config.speculative_config is not None))]
+    """Return the names of the target's layers, followed by the draft's if there is one."""
+    count = LAYERS if config.speculative_config is None else LAYERS + 1
+    return [f"model.layers.{number}" for number in range(count)]
 
 
 def _attention(config: Any, name: str, heads: int, **more: Any) -> None:
+    """Add an attention layer with this many KV heads on all ranks together."""
     local = max(1, heads // config.parallel_config.tensor_parallel_size)
     layer = Attention(local, 128, 1.0, local, cache_config=config.cache_config, prefix=name, **more)
     layer.heads_of_model = heads
 
 
 def _latent(config: Any, name: str, backend: type, indexer: Any = None) -> None:
+    """Add an MLA layer."""
     _bare(
         config,
         MLAAttention,
@@ -66,7 +69,10 @@ def _latent(config: Any, name: str, backend: type, indexer: Any = None) -> None:
 
 
 def _state(config: Any, name: str, kind: str, shapes: Any, projections: tuple[int, ...]) -> None:
-    """projections: the widths of those in the convolution's state, on all ranks together."""
+    """Add a layer with a recurrent state.
+
+    projections: the widths of those in the convolution's state, on all ranks together.
+    """
     _bare(
         config,
         MambaBase,
@@ -78,27 +84,25 @@ def _state(config: Any, name: str, kind: str, shapes: Any, projections: tuple[in
     )
     # from 0.36 on, as vLLM's own layers do
     if hasattr(mamba_utils, "create_conv_temporal_state_spec"):
-        layer, size = (
-            config.compilation_config.static_forward_context[name],
-            config.parallel_config.tensor_parallel_size,
-        )
-        whole, parts = (
-            layer.get_kv_cache_spec,
-            {str(at): width // size for at, width in enumerate(projections)},
-        )
+        layer = config.compilation_config.static_forward_context[name]
+        size = config.parallel_config.tensor_parallel_size
+        get_whole_spec = layer.get_kv_cache_spec
+        parts = {str(number): width // size for number, width in enumerate(projections)}
         layer.get_kv_cache_spec = lambda config: mamba_utils.create_conv_temporal_state_spec(
-            whole(config), parts
+            get_whole_spec(config), parts
         )
 
 
 def _pad_states(config: Any, attention_bytes_per_token: int) -> None:
-    """What vLLM's platform does for a hybrid model."""
+    """Pad a state's page to an attention page, as vLLM's platform does for a hybrid model."""
     cache = config.cache_config
     cache.mamba_page_size_padded = cache.block_size * attention_bytes_per_token
-    cache.mamba_block_size = (
-        cache.block_size if cache.enable_prefix_caching else config.model_config.max_model_len
-    )
-    cache.mamba_cache_mode = "align" if cache.enable_prefix_caching else "none"
+    if cache.enable_prefix_caching:
+        cache.mamba_block_size = cache.block_size
+        cache.mamba_cache_mode = "align"
+    else:
+        cache.mamba_block_size = config.model_config.max_model_len
+        cache.mamba_cache_mode = "none"
 
 
 def qwen3(config: Any) -> None:
@@ -132,7 +136,8 @@ def llama4(config: Any) -> None:
 
 def dsa(config: Any) -> None:
     """DeepSeek-V3.2 and GLM-5: an index beside each latent cache."""
-    config.cache_config.cache_dtype, config.cache_config.block_size = "fp8_ds_mla", 64
+    config.cache_config.cache_dtype = "fp8_ds_mla"
+    config.cache_config.block_size = 64
     for layer in _layers(config):
         index = DeepseekV32IndexerCache(
             132, torch.uint8, f"{layer}.self_attn.indexer.k_cache", config.cache_config
@@ -141,8 +146,9 @@ def dsa(config: Any) -> None:
 
 
 def deepseek_v4(config: Any, index_bytes: int = 132) -> None:
-    """A window in every layer. Compressed layers add their KV and a compressor's state; at ratio 4,
-    also an index.
+    """A window in every layer, and compressed KV with its compressor's state in most.
+
+    A layer with compression ratio 4 also has an index.
     """
     from vllm.models.deepseek_v4.attention import DeepseekV4Attention, DeepseekV4IndexerCache
     from vllm.models.deepseek_v4.compressor import CompressorStateCache
@@ -150,38 +156,45 @@ def deepseek_v4(config: Any, index_bytes: int = 132) -> None:
     from vllm.v1.attention.backends.mla.sparse_swa import DeepseekV4SWACache
 
     cache = config.cache_config
-    cache.cache_dtype, cache.block_size = "fp8_ds_mla", 256
+    cache.cache_dtype = "fp8_ds_mla"
+    cache.block_size = 256
     for layer, ratio in zip(_layers(config), (4, 128, 4, 128, 1), strict=False):
-        at = f"{layer}.attn"
+        prefix = f"{layer}.attn"
         if ratio == 4:
-            DeepseekV4IndexerCache(index_bytes, torch.uint8, f"{at}.indexer.k_cache", cache, ratio)
-            CompressorStateCache(512, torch.float32, ratio, f"{at}.indexer.compressor.state_cache")
-        DeepseekV4SWACache(512, 128, torch.uint8, f"{at}.swa_cache", cache)
+            DeepseekV4IndexerCache(
+                index_bytes, torch.uint8, f"{prefix}.indexer.k_cache", cache, ratio
+            )
+            CompressorStateCache(
+                512, torch.float32, ratio, f"{prefix}.indexer.compressor.state_cache"
+            )
+        DeepseekV4SWACache(512, 128, torch.uint8, f"{prefix}.swa_cache", cache)
         if ratio > 1:
             _bare(
                 config,
                 DeepseekV4Attention,
-                at,
+                prefix,
                 compress_ratio=ratio,
                 kv_cache_dtype=cache.cache_dtype,
                 head_dim=512,
                 backend_cls=DeepseekV4FlashMLABackend,
             )
             CompressorStateCache(
-                2048 if ratio == 4 else 1024, torch.float32, ratio, f"{at}.compressor.state_cache"
+                2048 if ratio == 4 else 1024,
+                torch.float32,
+                ratio,
+                f"{prefix}.compressor.state_cache",
             )
 
 
 def deepseek_v41(config: Any) -> None:
-    """The two caches that it adds to DeepSeek-V4's: a ring buffer, and a window that is kept out of
-    the prefix cache.
-    """
+    """What V4.1 adds to DeepSeek-V4: a ring buffer, and a window outside the prefix cache."""
     from vllm.models.deepseek_v4.attention import DeepseekV4IndexerCache
     from vllm.models.deepseek_v41.compressor import CompressorStateCache
     from vllm.v1.attention.backends.mla.sparse_swa import DeepseekV4SWACache
 
     cache = config.cache_config
-    cache.cache_dtype, cache.block_size = "fp8_ds_mla", 256
+    cache.cache_dtype = "fp8_ds_mla"
+    cache.block_size = 256
     for layer in _layers(config):
         DeepseekV4IndexerCache(132, torch.uint8, f"{layer}.attn.indexer.k_cache", cache, 2)
         DeepseekV4SWACache(
@@ -191,9 +204,7 @@ def deepseek_v41(config: Any) -> None:
 
 
 def minimax_m3(config: Any) -> None:
-    """Heads that are split over the ranks, and in most layers an index that every rank
-    has whole.
-    """
+    """Heads that are split over the ranks, and in most layers an index that every rank has."""
     index = import_text_model("vllm.models.minimax_m3.common.indexer").MiniMaxM3IndexerCache
     config.cache_config.block_size = 128
     for at, layer in enumerate(_layers(config)):
@@ -207,7 +218,10 @@ def kimi_k2(config: Any, block_size: int = 64) -> None:
     config.cache_config.block_size = block_size
     for at, layer in enumerate(_layers(config)):
         name = f"{layer}.self_attn.attn"
-        _latent(config, name, TritonMLABackend) if at < LAYERS else _attention(config, name, 8)
+        if at < LAYERS:
+            _latent(config, name, TritonMLABackend)
+        else:
+            _attention(config, name, 8)
 
 
 def kimi_k3(config: Any) -> None:
@@ -233,10 +247,8 @@ def index_and_draft_window(config: Any) -> None:
         index(132, torch.uint8, f"{layer}.self_attn.indexer.k_cache", config.cache_config)
     _attention(config, draft + ".self_attn.attn", 2)
     layer = config.compilation_config.static_forward_context[draft + ".self_attn.attn"]
-    spec, window = (
-        layer.get_kv_cache_config(config).spec,
-        {"sliding_window": 128, "num_speculative_tokens": 2},
-    )
+    spec = layer.get_kv_cache_config(config).spec
+    window = {"sliding_window": 128, "num_speculative_tokens": 2}
     layer.get_kv_cache_config = lambda config: DFlashSlidingWindowManager.layer_config(
         spec, **window
     )
@@ -247,6 +259,7 @@ def index_and_draft_window(config: Any) -> None:
 def _hybrid(
     config: Any, kind: str, shapes: Any, projections: tuple[int, ...], block_size: int = 128
 ) -> None:
+    """Add three layers with a state, followed by attention."""
     config.cache_config.block_size = block_size
     _pad_states(config, 2 // config.parallel_config.tensor_parallel_size * 128 * 2 * 2)
     for layer in _layers(config)[: LAYERS - 1]:
@@ -270,18 +283,14 @@ def mamba2(config: Any) -> None:
 
 
 def described_state(config: Any) -> None:
-    """A state with projections of three widths, which only its spec's description can split (from
-    vLLM 0.36 on).
-    """
+    """A state with projections of three widths. Only its spec describes the split (vLLM 0.36)."""
     size = config.parallel_config.tensor_parallel_size
     conv = (448 // size, 3) if mamba_utils.is_conv_state_dim_first() else (3, 448 // size)
     _hybrid(config, "SHORT_CONV", (conv, (4 // size, 64, 16)), (64, 256, 128))
 
 
 def described_kv(config: Any) -> None:
-    """A spec class that the adapter has never seen, with all keys before all values, as in
-    FlashInfer's NVFP4 page.
-    """
+    """A spec class unknown to the adapter: all keys, then all values, as in FlashInfer's NVFP4."""
     from vllm.v1.kv_cache_interface import AttentionSpec, MultiComponentSpec
 
     @dataclass(frozen=True, kw_only=True)
@@ -293,6 +302,7 @@ def described_kv(config: Any) -> None:
         layer = config.compilation_config.static_forward_context[name]
         plain = layer.get_kv_cache_config(config)
         halves = tuple((side, replace(plain.spec, head_size_v=0)) for side in "kv")
-        given = {each.name: getattr(plain.spec, each.name) for each in fields(plain.spec)}
-        own = replace(plain, spec=KeysThenValuesSpec(**given, component_specs=halves))
-        layer.get_kv_cache_config, layer.halves = lambda config, own=own: own, 2
+        plain_fields = {field.name: getattr(plain.spec, field.name) for field in fields(plain.spec)}
+        own = replace(plain, spec=KeysThenValuesSpec(**plain_fields, component_specs=halves))
+        layer.get_kv_cache_config = lambda config, own=own: own
+        layer.halves = 2

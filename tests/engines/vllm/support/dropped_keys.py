@@ -1,4 +1,4 @@
-"""Lists what proxies make of prefill's ``kv_transfer_params``."""
+"""The keys that a proxy may drop from prefill's ``kv_transfer_params``."""
 
 ADDED_KEYS = {
     "0.1.0": ("do_remote_prefill", "do_remote_decode", "room", "bootstrap"),
@@ -10,16 +10,17 @@ ADDED_KEYS = {
 """The keys that each release of kvpoll has added."""
 
 
-def drops(told):
+def drops(params):
     """Return the sets of keys to drop: each one alone, and all that each release lacked."""
-    found = [{key} for key in told]
-    lacking = set(told)
+    key_sets = [{key} for key in params]
+    lacking = set(params)
     for added in ADDED_KEYS.values():
         lacking = lacking.difference(added)
-        if lacking not in found:
-            found.append(lacking)
-    return found
+        if lacking not in key_sets:
+            key_sets.append(lacking)
+    return key_sets
 
 
-def without(keys, told):
-    return {key: value for key, value in told.items() if key not in keys}
+def without(keys, params):
+    """Return the parameters without these keys."""
+    return {key: value for key, value in params.items() if key not in keys}

@@ -53,14 +53,14 @@ def _last_layer(weights: dict[str, torch.Tensor], prefix: str) -> dict[str, torc
     """A copy of a model's last layer under another name."""
     last = f"model.layers.{SIZES['num_hidden_layers'] - 1}."
     return {
-        prefix + name.removeprefix(last): each.clone()
-        for name, each in weights.items()
+        prefix + name.removeprefix(last): tensor.clone()
+        for name, tensor in weights.items()
         if name.startswith(last)
     }
 
 
 def _projection() -> torch.Tensor:
-    """From a token's embedding and the target's hidden state to the draft's input."""
+    """Return the matrix from a token's embedding and the target's state to the draft's input."""
     return torch.randn(HIDDEN, 2 * HIDDEN, generator=torch.Generator().manual_seed(3)) / 12
 
 
@@ -68,22 +68,27 @@ def _mtp_weights(name: str, weights: dict[str, torch.Tensor]) -> dict[str, torch
     """The MTP layer of a checkpoint, which transformers does not create."""
     if name == "qwen3.5":
         norms = {
-            f"mtp.{each}.weight": torch.zeros(HIDDEN)
-            for each in ("norm", "pre_fc_norm_hidden", "pre_fc_norm_embedding")
+            f"mtp.{norm}.weight": torch.zeros(HIDDEN)
+            for norm in ("norm", "pre_fc_norm_hidden", "pre_fc_norm_embedding")
         }
         return _last_layer(weights, "mtp.layers.0.") | norms | {"mtp.fc.weight": _projection()}
     if name == "mla-mtp":
-        at = f"model.layers.{SIZES['num_hidden_layers']}."
+        prefix = f"model.layers.{SIZES['num_hidden_layers']}."
         norms = {
-            f"{at}{each}.weight": torch.ones(HIDDEN)
-            for each in ("enorm", "hnorm", "shared_head.norm")
+            f"{prefix}{norm}.weight": torch.ones(HIDDEN)
+            for norm in ("enorm", "hnorm", "shared_head.norm")
         }
         shared = {"embed_tokens": "model.embed_tokens", "shared_head.head": "lm_head"}
         copies = {
-            f"{at}{own}.weight": weights[f"{theirs}.weight"].clone()
+            f"{prefix}{own}.weight": weights[f"{theirs}.weight"].clone()
             for own, theirs in shared.items()
         }
-        return _last_layer(weights, at) | norms | copies | {f"{at}eh_proj.weight": _projection()}
+        return (
+            _last_layer(weights, prefix)
+            | norms
+            | copies
+            | {f"{prefix}eh_proj.weight": _projection()}
+        )
     return {}
 
 
@@ -118,12 +123,10 @@ def speculation(method: str, **more: str) -> list[str]:
 
 
 def write_adapter(folder: Path, seed: int) -> str:
-    """A LoRA adapter of rank 8 for the keys of the first layer."""
+    """Write a LoRA adapter of rank 8 for the keys of the first layer, and return its path."""
     folder.mkdir()
-    draw, name = (
-        torch.Generator().manual_seed(seed),
-        "base_model.model.model.layers.0.self_attn.k_proj",
-    )
+    draw = torch.Generator().manual_seed(seed)
+    name = "base_model.model.model.layers.0.self_attn.k_proj"
     shapes = {f"{name}.lora_A.weight": (8, 256), f"{name}.lora_B.weight": (128, 8)}
     save_file(
         {key: torch.randn(shape, generator=draw) / 4 for key, shape in shapes.items()},

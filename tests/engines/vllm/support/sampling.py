@@ -1,4 +1,4 @@
-"""The engines of ``vllm_without_model`` with a worker and a model runner that kvpoll can find."""
+"""The engines of ``without_model`` with a worker and a model runner that kvpoll can find."""
 
 from collections import defaultdict
 from dataclasses import replace
@@ -12,8 +12,8 @@ from engines.vllm.support.without_model import Engine, Rank
 class Worker(Rank):
     """Its output passes through a model runner, as a result that is not ready yet."""
 
-    def __init__(self, *given):
-        super().__init__(*given)
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
         self.model_runner = SimpleNamespace(sample_tokens=Pending)
 
     def get_model(self):
@@ -27,6 +27,8 @@ class Worker(Rank):
 
 
 class Pending:
+    """An output of the model runner that is not ready yet, as with asynchronous scheduling."""
+
     def __init__(self, output):
         self._output = output
 
@@ -47,9 +49,8 @@ class SamplingEngine(Engine):
         with (
             mock.patch.object(vllm_without_model, "Rank", Worker),
             mock.patch("vllm.config.VllmConfig.use_v2_model_runner", True, create=True),
-            mock.patch(
-                "vllm.config.vllm.HAS_TRITON", True, create=True
-            ),  # Until 0.33, V2 needs it.
+            # Until 0.33, V2 needs Triton.
+            mock.patch("vllm.config.vllm.HAS_TRITON", True, create=True),
         ):
             labelled = {"model": "tiny"} | options  # There are no weights to compare.
             super().__init__(model, caches, "kvpoll", role, labelled, **arguments)

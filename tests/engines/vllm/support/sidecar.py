@@ -1,6 +1,4 @@
-"""A proxy that does what llm-d's sidecar does with its ``nixlv2`` connector, and the ways in which
-proxies re-encode JSON.
-"""
+"""A proxy like llm-d's sidecar with its ``nixlv2`` connector, and how proxies re-encode JSON."""
 
 from __future__ import annotations
 
@@ -51,14 +49,14 @@ def sidecar(
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             options = {"headers": {"x-request-id": str(uuid.uuid1())}, "timeout": 120}
-            first = {
+            prefill_body = {
                 key: value
                 for key, value in (body | TO_PREFILL).items()
                 if key not in NOT_TO_PREFILL
             }
             if sets_min_tokens:
-                first["min_tokens"] = 1
-            answer = requests.post(prefill + self.path, json=first, **options)
+                prefill_body["min_tokens"] = 1
+            answer = requests.post(prefill + self.path, json=prefill_body, **options)
             if answer.ok:
                 params = answer.json(parse_int=NUMBERS[numbers]).get("kv_transfer_params")
                 answer = requests.post(

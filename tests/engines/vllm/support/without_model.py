@@ -1,5 +1,4 @@
-"""vLLM's engine core in this process, with its real scheduler, cache allocation and KV connector,
-and no model.
+"""vLLM's engine core in this process: a real scheduler, cache and KV connector, but no model.
 
 A forward pass fills each block that it computes with bytes that depend on the layer, the prompt and
 the rank's share. Decode records what its caches hold before its first pass, so any connector can be
@@ -9,6 +8,7 @@ compared with those bytes.
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import time
 import zlib
@@ -18,9 +18,10 @@ from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import torch
@@ -64,15 +65,21 @@ Pieces = dict[tuple[int, str, int], bytes]
 """The contents of a request's blocks, by TP rank, layer and position. A state has position -1."""
 
 
+class Block(NamedTuple):
+    """One layer's block on one rank: its key in ``Pieces``, its memory, and what belongs there."""
+
+    key: tuple[int, str, int]
+    page: torch.Tensor
+    content: torch.Tensor
+
+
 class Rank:
     """A worker. The executor calls its methods by name; those that it lacks do nothing."""
 
     def __init__(self, config: Any, rank: int, broadcast: dict[str, Any]) -> None:
-        self.config, self.rank, self.size = (
-            config,
-            rank,
-            config.parallel_config.tensor_parallel_size,
-        )
+        self.config = config
+        self.rank = rank
+        self.size = config.parallel_config.tensor_parallel_size
         self.layers = config.compilation_config.static_forward_context
         self.group = SimpleNamespace(
             rank_in_group=rank,
@@ -82,6 +89,7 @@ class Rank:
 
     @contextmanager
     def is_current(self) -> Iterator[None]:
+        """Make vLLM's global parallel state and configuration those of this rank."""
         alone = SimpleNamespace(rank_in_group=0, world_size=1, broadcast_object=lambda first: first)
         with (
             mock.patch.multiple(parallel_state, _TP=self.group, _PP=alone),
@@ -108,6 +116,7 @@ class Rank:
         return self.tensors
 
     def compute(self, page: torch.Tensor, content: torch.Tensor) -> None:
+        """Write a block, as the forward pass would."""
         page.copy_(content)
 
     def sampled(self, output: ModelRunnerOutput) -> ModelRunnerOutput:
@@ -115,7 +124,8 @@ class Rank:
         return output
 
     def initialize_from_config(self, configs: list[Any]) -> None:
-        caches, layout = configs[self.rank], self.config.cache_config.get_resolved_kv_cache_layout()
+        caches = configs[self.rank]
+        layout = self.config.cache_config.get_resolved_kv_cache_layout()
         tensors = self.allocate(caches, layout)
         for each in self.tensors.values():
             each.view(torch.uint8).fill_(UNWRITTEN)
@@ -123,31 +133,32 @@ class Rank:
             self.config, KVConnectorRole.WORKER, caches
         )
         with mock.patch.object(kv_connector, "get_kv_transfer_group", lambda: self.connector):
-            takes_more = (
-                "kv_cache_config" in inspect.signature(kv_connector.ActiveKVConnector).parameters
-            )  # from 0.36 on
-            arguments = (caches, tensors, None) if takes_more else (tensors,)
+            parameters = inspect.signature(kv_connector.ActiveKVConnector).parameters
+            takes_config = "kv_cache_config" in parameters  # from 0.36 on
+            arguments = (caches, tensors, None) if takes_config else (tensors,)
             self.hooks = kv_connector.ActiveKVConnector(self.config, *arguments)
 
     def get_kv_connector_handshake_metadata(self) -> dict[tuple[int, int], Any] | None:
-        found = self.connector.get_handshake_metadata()
-        return found and {(0, self.rank): found}
+        metadata = self.connector.get_handshake_metadata()
+        return metadata and {(0, self.rank): metadata}
 
     def shutdown(self) -> None:
         self.connector.shutdown()
 
     def content(self, name: str, tokens: Tokens) -> torch.Tensor:
-        """What this rank keeps of a layer's block after these tokens: its share of the same bytes
-        on every engine.
+        """Return what this rank keeps of a layer's block after these tokens.
+
+        That is its share of bytes that are the same on every engine, whatever its TP size.
         """
-        layer, page = self.layers[name], self.tensors[name][0].view(torch.uint8)
+        layer = self.layers[name]
+        page = self.tensors[name][0].view(torch.uint8)
         draw = torch.Generator().manual_seed(zlib.crc32(f"{name}{tokens}".encode()))
 
         def share(parts: int, *shape: int) -> torch.Tensor:
             whole = torch.randint(256, shape, dtype=torch.uint8, generator=draw)
-            return whole.chunk(min(parts, self.size))[
-                self.rank * min(parts, self.size) // self.size
-            ]
+            # With fewer parts than ranks, neighbouring ranks hold the same one.
+            chunk_count = min(parts, self.size)
+            return whole.chunk(chunk_count)[self.rank * chunk_count // self.size]
 
         if hasattr(layer, "projections"):
             conv = torch.cat([share(width, width, 3, 2) for width in layer.projections])
@@ -155,16 +166,15 @@ class Rank:
             recurrent = share(self.size, (page.numel() - conv.numel()) * self.size)
             return torch.cat([conv.flatten(), recurrent]).view(page.shape)
         if hasattr(layer, "halves"):
-            heads, width = layer.heads_of_model, page[0].numel() // layer.halves
-            return torch.cat([share(heads, heads, width) for _ in range(layer.halves)]).view(
-                page.shape
-            )
+            heads = layer.heads_of_model
+            width = page[0].numel() // layer.halves
+            halves = [share(heads, heads, width) for _ in range(layer.halves)]
+            return torch.cat(halves).view(page.shape)
         if hasattr(layer, "heads_of_model"):
             return share(layer.heads_of_model, layer.heads_of_model, *page.shape[1:])
         shards = self.config.parallel_config.decode_context_parallel_size
-        return torch.randint(256, (shards, *page.shape), dtype=torch.uint8, generator=draw)[
-            self.rank % shards
-        ]
+        by_shard = torch.randint(256, (shards, *page.shape), dtype=torch.uint8, generator=draw)
+        return by_shard[self.rank % shards]
 
 
 class Ranks(Executor):
@@ -182,36 +192,30 @@ class Ranks(Executor):
     def collective_rpc(
         self, method: Any, timeout: Any = None, args: Any = (), *rest: Any, **more: Any
     ) -> list[Any]:
-        found = []
+        results = []
         for rank in self.ranks:
             with rank.is_current():
-                found += [getattr(rank, method)(*args)] if hasattr(rank, str(method)) else []
-        return found
+                if hasattr(rank, str(method)):
+                    results.append(getattr(rank, method)(*args))
+        return results
 
     def execute_model(self, scheduler_output: Any, non_block: bool = False) -> Any:
-        outputs, future = [], Future()
         for rank in self.ranks:
             with rank.is_current():
                 rank.hooks.pre_forward(scheduler_output)
         sampled = self.forward(scheduler_output)
-        # newer releases derive it
-        is_given = "req_id_to_index" in inspect.signature(ModelRunnerOutput).parameters
-        places = (
-            {"req_id_to_index": {rid: at for at, rid in enumerate(sampled)}} if is_given else {}
-        )
+        outputs = []
         for rank in self.ranks:
             with rank.is_current():
-                output = ModelRunnerOutput(
-                    [*sampled], **places, sampled_token_ids=[*sampled.values()]
-                )
-                take = getattr(rank.hooks, "transfer_results_taker", lambda: None)()  # from 0.36 on
-                output = replace(
-                    output,
-                    kv_connector_output=rank.hooks.post_forward(scheduler_output.finished_req_ids),
-                )
-                if take is not None:
-                    take(output)
+                output = _runner_output(sampled)
+                # vLLM has this from 0.36 on.
+                take_results = getattr(rank.hooks, "transfer_results_taker", lambda: None)()
+                connector_output = rank.hooks.post_forward(scheduler_output.finished_req_ids)
+                output = replace(output, kv_connector_output=connector_output)
+                if take_results is not None:
+                    take_results(output)
                 outputs.append(rank.sampled(output))
+        future = Future()
         future.set_result(self.kv_output_aggregator.aggregate(outputs))
         return future
 
@@ -219,9 +223,19 @@ class Ranks(Executor):
         """They cannot fail."""
 
 
+def _runner_output(sampled: dict[str, list[int]]) -> ModelRunnerOutput:
+    """Return a model runner's output with these tokens, by request."""
+    fields: dict[str, Any] = {"sampled_token_ids": list(sampled.values())}
+    # Newer releases derive the index.
+    if "req_id_to_index" in inspect.signature(ModelRunnerOutput).parameters:
+        fields["req_id_to_index"] = {rid: index for index, rid in enumerate(sampled)}
+    return ModelRunnerOutput(list(sampled), **fields)
+
+
 def _nixl_without_threads() -> Any:
-    """NIXL's progress threads spin, and outlive their connector. The steps of the engines make
-    progress without them.
+    """Turn off NIXL's progress threads, which spin and outlive their connector.
+
+    The steps of the engines make progress without them.
     """
     from vllm.distributed.kv_transfer.kv_connector.v1.nixl import base_worker
 
@@ -230,14 +244,14 @@ def _nixl_without_threads() -> Any:
 
 
 class Engine:
-    """One engine. caches: of ``vllm_cache_sets``. options: of the connector. arguments: of
-    ``EngineArgs``.
+    """One engine core, which a test steps.
 
-    Among the arguments, ``policy`` is the failure policy, and ``partner`` a connector beside this
-    one in a MultiConnector.
-
+    caches: a function of ``cache_sets``.
+    options: the connector's options.
+    arguments: those of ``EngineArgs``. In addition, ``policy`` is the failure policy, and
+        ``partner`` a connector beside this one in a MultiConnector.
     loaded, computed: by request, what decode's blocks held before its first pass, and what they
-    should have held.
+        should have held.
     """
 
     def __init__(
@@ -253,11 +267,10 @@ class Engine:
         self.computed: dict[str, Pieces] = {}
         self.ended: dict[str, Any] = {}
         self.tokens: dict[str, Tokens] = defaultdict(list)
-        extra = (
-            {"bootstrap": f"127.0.0.1:{free_port()}"}
-            if connector == "kvpoll"
-            else {"num_threads": 0}
-        )
+        if connector == "kvpoll":
+            extra = {"bootstrap": f"127.0.0.1:{free_port()}"}
+        else:
+            extra = {"num_threads": 0}
         own = {**CONNECTORS[connector], "kv_role": role, EXTRA: extra | options}
         if partner := arguments.pop("partner", None):
             own = {
@@ -282,22 +295,23 @@ class Engine:
                 kv_transfer_config=transfer,
                 **arguments,
             ).create_engine_config()
-            config.cache_config.enable_prefix_caching = (
-                config.scheduler_config.enable_chunked_prefill
-            ) = True
-            config.scheduler_config.max_num_batched_tokens = (
-                config.scheduler_config.max_num_scheduled_tokens
-            ) = 512
+            config.cache_config.enable_prefix_caching = True
+            config.scheduler_config.enable_chunked_prefill = True
+            config.scheduler_config.max_num_batched_tokens = 512
+            config.scheduler_config.max_num_scheduled_tokens = 512
             with set_current_vllm_config(config), set_default_torch_dtype(torch.bfloat16):
                 caches(config)
             self.core = core.EngineCore(config, Ranks, False)
-        self.scheduler, self.ranks = self.core.scheduler, self.core.model_executor.ranks
+        self.scheduler = self.core.scheduler
+        self.ranks = self.core.model_executor.ranks
         self.pool = self.scheduler.kv_cache_manager.block_pool
         self.core.model_executor.forward = self._forward
 
     def add(self, rid: str, prompt: Tokens, params: dict[str, Any], **more: Any) -> None:
-        """Start a request. more: ``max_tokens`` (by default 1), ``prompt_logprobs``, other
-        parameters under ``sampling``, and arguments of vLLM's ``Request``.
+        """Start a request with these ``kv_transfer_params``.
+
+        more: ``max_tokens`` (by default 1), ``prompt_logprobs``, other sampling parameters under
+            ``sampling``, and arguments of vLLM's ``Request``.
         """
         fields = {
             "max_tokens": more.pop("max_tokens", 1),
@@ -319,7 +333,8 @@ class Engine:
 
     def step(self) -> None:
         """One step of the scheduler and the workers, if there is work."""
-        for outputs in (self.core.step()[0] or {}).values():
+        outputs_by_client, *_ = self.core.step()
+        for outputs in (outputs_by_client or {}).values():
             self.ended |= {each.request_id: each for each in outputs.outputs if each.finished}
             for output in outputs.outputs:
                 self.tokens[output.request_id] += output.new_token_ids
@@ -334,58 +349,59 @@ class Engine:
         self.scheduler.shutdown()
 
     def _forward(self, step: Any) -> dict[str, list[int]]:
+        """Fill the blocks of the scheduled tokens, and return the sampled tokens by request."""
         sampled = {}
         for rid, count in step.num_scheduled_tokens.items():
             request = self.scheduler.requests[rid]
             end = min(request.num_computed_tokens, request.num_prompt_tokens)
             begin = request.num_computed_tokens - count
             if not request.kv_transfer_params.get("do_remote_decode") and rid not in self.loaded:
-                found = [*self._blocks(request, 0, begin)]
-                self.loaded[rid] = {key: page.numpy().tobytes() for key, page, _ in found}
-                self.computed[rid] = {key: content.numpy().tobytes() for key, _, content in found}
+                blocks = list(self._blocks(request, 0, begin))
+                self.loaded[rid] = {block.key: block.page.numpy().tobytes() for block in blocks}
+                self.computed[rid] = {
+                    block.key: block.content.numpy().tobytes() for block in blocks
+                }
             for (rank, _, _), page, content in self._blocks(request, begin, end):
                 self.ranks[rank].compute(page, content)
             sampled[rid] = [7] if end == request.num_prompt_tokens else []
         return sampled
 
-    def _blocks(
-        self, request: Any, begin: int, end: int
-    ) -> Iterator[tuple[Any, torch.Tensor, torch.Tensor]]:
-        """The key, the memory and the right content of each block with any of these tokens, by
-        vLLM's managers.
-        """
+    def _blocks(self, request: Any, begin: int, end: int) -> Iterator[Block]:
+        """Yield each block with any of these tokens, for every rank and layer."""
         managers = self.scheduler.kv_cache_manager.coordinator.single_type_managers
-        for group, manager in zip(
-            self.scheduler.kv_cache_config.kv_cache_groups, managers, strict=True
-        ):
-            blocks, size, kind = (
-                manager.req_to_blocks[request.request_id],
-                manager.block_size,
-                type(manager).__name__,
-            )
-            if kind in ("MambaManager", "CircularBufferManager"):
-                used = [(-1, blocks[(end - 1) // size if kind == "MambaManager" else 0], end)]
-            else:
-                used = [
-                    (at, blocks[at], at * size + 1) for at in range(begin // size, -(-end // size))
-                ]
-            for at, block, tokens in (each for each in used if not each[1].is_null):
-                for rank, name in (
-                    (rank, name) for rank in self.ranks for name in group.layer_names
-                ):
+        groups = self.scheduler.kv_cache_config.kv_cache_groups
+        for group, manager in zip(groups, managers, strict=True):
+            for position, block, token_count in _used_blocks(manager, request, begin, end):
+                if block.is_null:
+                    continue
+                tokens = request.prompt_token_ids[:token_count]
+                for rank, name in product(self.ranks, group.layer_names):
                     page = rank.tensors[name][block.block_id].view(torch.uint8)
-                    yield (
-                        (rank.rank, name, at),
-                        page,
-                        rank.content(name, request.prompt_token_ids[:tokens]),
-                    )
+                    yield Block((rank.rank, name, position), page, rank.content(name, tokens))
+
+
+def _used_blocks(manager: Any, request: Any, begin: int, end: int) -> list[tuple[int, Any, int]]:
+    """Return a manager's blocks with any of these tokens.
+
+    Each comes after its position, and before the number of tokens that decide its content.
+    """
+    blocks = manager.req_to_blocks[request.request_id]
+    size = manager.block_size
+    kind = type(manager).__name__
+    if kind == "MambaManager":
+        return [(-1, blocks[(end - 1) // size], end)]
+    if kind == "CircularBufferManager":
+        return [(-1, blocks[0], end)]
+    positions = range(begin // size, math.ceil(end / size))
+    return [(position, blocks[position], position * size + 1) for position in positions]
 
 
 class Pair:
     """Prefill and decode, which step in turn. proxy: turns prefill's parameters into decode's."""
 
     def __init__(self, prefill: Engine, decode: Engine) -> None:
-        self.prefill, self.decode = prefill, decode
+        self.prefill = prefill
+        self.decode = decode
         self.proxy: Callable[[dict[str, Any]], dict[str, Any]] = dict
 
     def run(self, is_done: Callable[[], Any]) -> None:
@@ -405,8 +421,9 @@ class Pair:
         self.decode.add(rid, prompt, self.proxy(self.prefill.ended[rid].kv_transfer_params))
 
     def hand_over(self, rid: str, prompt: Tokens) -> Pieces | None:
-        """What decode has loaded, or None if it has failed the request. Returns when no block is
-        held.
+        """Serve a request, and wait until no block is held.
+
+        Returns what decode has loaded, or None if it has failed the request.
         """
         self.begin(rid, prompt)
         self.run(
