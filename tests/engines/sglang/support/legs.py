@@ -43,30 +43,29 @@ def leg(pair: Pair, server: Any, asked: Tokens, count: int, **more: Any) -> Toke
 
 
 def traced(folder: Path, side: str, event: str) -> list[dict[str, Any]]:
-    """The events of one kind in kvpoll's traces of "prefill" or "decode", of all its ranks and
-    process instances.
-    """
-    lines = (
-        line for file in folder.glob(f"{side}*.jsonl") for line in file.read_text().split("\n")[:-1]
-    )
-    return [each for each in map(json.loads, lines) if each.get("event") == event]
+    """Return the events of one kind from all ranks and restarts of "prefill" or "decode"."""
+    events = []
+    for file in folder.glob(f"{side}*.jsonl"):
+        *complete_lines, _unfinished = file.read_text().split("\n")
+        events.extend(map(json.loads, complete_lines))
+    return [fields for fields in events if fields.get("event") == event]
 
 
 def has_traced(folder: Path, side: str, room: int) -> bool:
-    """Whether a rank of "prefill" or "decode" has heard of a room with a long number."""
+    """Return whether a side's traces mention a room. A short number could match by chance."""
     return any(str(room) in file.read_text() for file in folder.glob(f"{side}*.jsonl"))
 
 
 def listening(server: Server) -> set[int]:
-    """The TCP ports of a server's processes, on all its nodes."""
-    mains = [psutil.Process(each.pid) for each in (server, *server.nodes)]
-    sockets = (
-        each
-        for main in mains
-        for process in (main, *main.children(True))
-        for each in process.net_connections()
-    )
-    return {each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN}
+    """Return the TCP ports on which a server's processes listen, on all its nodes."""
+    ports = set()
+    for node in (server, *server.nodes):
+        main = psutil.Process(node.pid)
+        for process in (main, *main.children(recursive=True)):
+            for connection in process.net_connections():
+                if connection.status == psutil.CONN_LISTEN:
+                    ports.add(connection.laddr.port)
+    return ports
 
 
 def metric(url: str, begin: str) -> float:
@@ -78,7 +77,8 @@ def metric(url: str, begin: str) -> float:
 @contextmanager
 def slow_down(server: Server, step_s: float) -> Iterator[None]:
     """Make every forward pass of a server take this much longer."""
-    url, limit_s = f"{server.url}/slow_down", 2 * step_s + 30
+    url = f"{server.url}/slow_down"
+    limit_s = 2 * step_s + 30
     requests.post(url, json={"forward_sleep_time": step_s}, timeout=limit_s).raise_for_status()
     try:
         yield

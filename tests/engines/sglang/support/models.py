@@ -1,5 +1,6 @@
-"""Tiny random models for SGLang that need more than a configuration: drafts, window pools, sparse
-attention, LoRA.
+"""Tiny random models for SGLang that need more than a configuration.
+
+They cover drafts, window pools, sparse attention and LoRA.
 """
 
 from __future__ import annotations
@@ -13,30 +14,30 @@ from safetensors.torch import load_file, save_file
 
 from kvpoll.harness.servers.model import SIZES, make
 
-HIDDEN, LAYERS = SIZES["hidden_size"], SIZES["num_hidden_layers"]
+HIDDEN = SIZES["hidden_size"]
+LAYERS = SIZES["num_hidden_layers"]
 
 
 def rewrite(folder: Path, weights=dict, **settings) -> None:
     """Change a saved model. weights: from its tensors to the new ones."""
-    config, file = folder / "config.json", folder / "model.safetensors"
+    config = folder / "config.json"
+    file = folder / "model.safetensors"
     config.write_text(json.dumps({**json.loads(config.read_text()), **settings}))
     save_file(weights(load_file(file)), file, {"format": "pt"})
 
 
 def mixer() -> torch.Tensor:
-    """The projection with which a draft combines a token's embedding and the target's
-    hidden state.
-    """
+    """Return a draft's projection of a token's embedding and the target's hidden state."""
     return torch.randn(HIDDEN, 2 * HIDDEN) * HIDDEN**-0.5
 
 
 def eagle(folder: Path, seed: int = 3) -> None:
     """One layer with more KV heads than its target, so that the two caches have different pages."""
 
-    def as_head(found):
+    def as_head(weights):
         layer = {
-            name.removeprefix("model."): each
-            for name, each in found.items()
+            name.removeprefix("model."): tensor
+            for name, tensor in weights.items()
             if name.startswith("model.layers")
         }
         del layer["layers.0.input_layernorm.weight"]
@@ -47,14 +48,15 @@ def eagle(folder: Path, seed: int = 3) -> None:
 
 
 def gemma(folder: Path) -> None:
-    """Every other layer has a window. Its embeddings are tied, so a plain final norm would repeat
-    the last token.
+    """Write a Gemma 2, which has a window in every other layer.
+
+    Its embeddings are tied, so with a plain final norm it would repeat the last token.
     """
     make(
         folder, kind="gemma2", sliding_window=48, query_pre_attn_scalar=64, tie_word_embeddings=True
     )
     scrambled = {"model.norm.weight": -2.0 * (torch.rand(HIDDEN) < 0.5)}
-    rewrite(folder, lambda found: found | scrambled, hidden_act="gelu_pytorch_tanh")
+    rewrite(folder, lambda weights: weights | scrambled, hidden_act="gelu_pytorch_tanh")
 
 
 def gpt_oss(folder: Path) -> None:
@@ -69,7 +71,7 @@ def gpt_oss(folder: Path) -> None:
 
 
 def deepseek(folder: Path, **settings) -> None:
-    """With an MTP layer behind the others."""
+    """Write a DeepSeek-V3 with an MTP layer after the others."""
     shape = {**MLA, "q_lora_rank": 128, "moe_intermediate_size": 64}
     make(folder, kind="deepseek_v3", num_hidden_layers=LAYERS + 1, **shape)
     mtp = {
@@ -78,13 +80,13 @@ def deepseek(folder: Path, **settings) -> None:
         "shared_head.norm": torch.ones(HIDDEN),
     }
     added = {
-        f"model.layers.{LAYERS}.{name}.weight": each
-        for name, each in {**mtp, "eh_proj": mixer()}.items()
+        f"model.layers.{LAYERS}.{name}.weight": tensor
+        for name, tensor in {**mtp, "eh_proj": mixer()}.items()
     }
     routing = {"topk_method": "noaux_tc", "scoring_func": "sigmoid"}
     rewrite(
         folder,
-        lambda found: found | added,
+        lambda weights: weights | added,
         num_hidden_layers=LAYERS,
         num_nextn_predict_layers=1,
         **routing,
@@ -103,15 +105,12 @@ def lora(folder: Path, seed: int = 1) -> None:
     folder.mkdir()
     torch.manual_seed(seed)
     sizes = {"q_proj": HIDDEN, "k_proj": HIDDEN // 2, "v_proj": HIDDEN // 2}
-    weights = {
-        f"base_model.model.model.layers.{layer}.self_attn.{name}.lora_{half}.weight": torch.randn(
-            shape
-        )
-        / 6
-        for layer in range(LAYERS)
-        for name, size in sizes.items()
-        for half, shape in (("A", (8, HIDDEN)), ("B", (size, 8)))
-    }
+    weights = {}
+    for layer in range(LAYERS):
+        for name, size in sizes.items():
+            module = f"base_model.model.model.layers.{layer}.self_attn.{name}"
+            weights[f"{module}.lora_A.weight"] = torch.randn((8, HIDDEN)) / 6
+            weights[f"{module}.lora_B.weight"] = torch.randn((size, 8)) / 6
     save_file(weights, folder / "adapter_model.safetensors")
     config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": [*sizes]}
     (folder / "adapter_config.json").write_text(json.dumps(config))
@@ -125,6 +124,8 @@ MAKERS = {
 
 
 class SGLangModels(Models):
+    """The shared models, and those of ``MAKERS``."""
+
     def path(self, name: str) -> Path:
         if name not in MODELS and not (self.folder / name).exists():
             MAKERS[name](self.folder / name)

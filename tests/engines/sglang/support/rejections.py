@@ -13,7 +13,8 @@ from support.waiting import until
 from kvpoll.harness.servers.server import prompt
 
 SOON_S = 2.0
-BAD_REQUEST, NOT_SERVED = (400, "bad_request"), (500, "not_served")
+BAD_REQUEST = (400, "bad_request")
+NOT_SERVED = (500, "not_served")
 KEY = {"Authorization": "Bearer sesame"}
 ASKED = prompt(40)
 SAMPLING = {"temperature": 0, "max_new_tokens": 2}
@@ -43,35 +44,34 @@ IN_THE_SCHEDULER = {
 
 
 def post(server: Any, fields: dict[str, Any], headers: dict[str, str] = KEY) -> requests.Response:
+    """Send a small request with these changes. The field "route" selects another API."""
     body = {"input_ids": ASKED, "sampling_params": SAMPLING, **fields}
-    return requests.post(
-        f"{server.url}/{body.pop('route', 'generate')}", json=body, headers=headers, timeout=20
-    )
+    route = body.pop("route", "generate")
+    return requests.post(f"{server.url}/{route}", json=body, headers=headers, timeout=20)
 
 
 def statuses(pair: Any, fields: dict[str, Any]) -> list[int]:
+    """Send a request to prefill and decode at once, and return their HTTP statuses."""
     with ThreadPoolExecutor(2) as pool:
-        return [
-            each.status_code
-            for each in pool.map(lambda each: post(each, fields), (pair.prefill, pair.decode))
-        ]
+        responses = pool.map(lambda server: post(server, fields), (pair.prefill, pair.decode))
+        return [response.status_code for response in responses]
 
 
 def held(server: Any) -> int:
-    return int(
-        server.read_held(requests.get(server.url + server.LOADS, headers=KEY, timeout=20).text)
-    )
+    """Return how much of its KV cache requests hold, on a server that needs the API key."""
+    loads = requests.get(server.url + server.LOADS, headers=KEY, timeout=20)
+    return int(server.read_held(loads.text))
 
 
 def other_leg(
     pair: Any, side: str, wrong: dict[str, Any], room: int | None = None
 ) -> tuple[int, str]:
-    """The status and cause with which one side answers when the other rejects its leg. It must free
-    its pages soon.
+    """Make ``side`` reject its leg, and return the status and cause of the other side's answer.
 
-    Without DP, decode has pages by then, and the room is used again.
+    Decode must free its pages soon. Without DP, it has pages by then, and the room is used again.
     """
-    other, meeting = "decode" if side == "prefill" else "prefill", pair.meeting(room)
+    other = "decode" if side == "prefill" else "prefill"
+    meeting = pair.meeting(room)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(post, getattr(pair, other), meeting)
         until(lambda: has_traced(pair.folder, other, meeting["bootstrap_room"]))
@@ -83,6 +83,7 @@ def other_leg(
     until(lambda: not held(pair.decode), limit_s=end_s - time.monotonic())
     if room is None:
         assert statuses(pair, meeting) == [200, 200]
-    return answer.status_code, next(
-        (each for each in ("bad_request", "not_served") if each in answer.text), answer.text
-    )
+    for cause in ("bad_request", "not_served"):
+        if cause in answer.text:
+            return answer.status_code, cause
+    return answer.status_code, answer.text
