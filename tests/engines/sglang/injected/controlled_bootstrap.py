@@ -1,5 +1,6 @@
-"""Lets a test stop and start the bootstrap server of SGLang's prefill, through ``BootstrapControl`` in the
-folder of the trace.
+"""Lets a test stop and start the bootstrap server of SGLang's prefill.
+
+The test uses a ``BootstrapControl`` in the folder of the trace.
 """
 
 import json
@@ -10,6 +11,5 @@ from pathlib import Path
 from kvpoll.engines.sglang.backend import CLASSES
 from kvpoll.harness.servers.bootstrap import Controlled
 
-CLASSES["bootstrap_server"] = partial(
-    Controlled, Path(json.loads(os.environ["KVPOLL_OPTIONS"])["trace"]).parent
-)
+options = json.loads(os.environ["KVPOLL_OPTIONS"])
+CLASSES["bootstrap_server"] = partial(Controlled, Path(options["trace"]).parent)

@@ -1,6 +1,4 @@
-"""Registers SGLang's model for Mistral's format. The test servers leave most models out, to start
-sooner.
-"""
+"""Registers SGLang's model for Mistral's format. Test servers omit most models to start sooner."""
 
 from sglang.srt.models.mistral import MistralForCausalLMMistralFormat as Model
 from sglang.srt.models.registry import ModelRegistry

@@ -1,5 +1,4 @@
-"""Fault for SGLang's prefill: one TP rank blocks just before it posts a write, for as long as a
-file exists.
+"""A fault for SGLang's prefill: while a file exists, one TP rank blocks before it posts a write.
 
 Only the endpoint's thread blocks. The scheduler and the other ranks continue, and the write lands
 late. Decode cannot refuse it, as with a one-sided transport.
@@ -18,14 +17,16 @@ start = Manager.__init__
 
 
 def start_with_gate(self: Manager, *arguments: Any) -> None:
-    """The file is ``hold.tp<rank>`` beside the trace. ``held.tp<rank>`` appears when a write is
-    blocked.
+    """Start a manager whose writes obey files beside the trace.
 
-    While ``fail.tp<rank>`` exists, the rank's writes fail.
+    While ``hold.tp<rank>`` exists, the rank's writes block, and it creates ``held.tp<rank>``. While
+    ``fail.tp<rank>`` exists, they fail.
     """
     start(self, *arguments)
-    settings, transport = self.endpoint.settings, self.endpoint.transport
-    folder, post = Path(settings.trace).parent, transport.post
+    settings = self.endpoint.settings
+    transport = self.endpoint.transport
+    folder = Path(settings.trace).parent
+    post = transport.post
 
     def post_late(*write: Any) -> Any:
         while (folder / f"hold.tp{settings.tp}").exists():

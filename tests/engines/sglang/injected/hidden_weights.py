@@ -1,6 +1,4 @@
-"""Makes kvpoll find no weight files, as for a model that the engine streams from an
-object store.
-"""
+"""Makes kvpoll find no weight files, as for a model that is streamed from an object store."""
 
 from kvpoll.engines.weights import checkpoints
 

@@ -1,7 +1,6 @@
-"""Puts prometheus_client into the mode in which a spawned SGLang scheduler imports it. Forked ones
-have it already.
+"""Puts prometheus_client into multiprocess mode, and records the server's pages.
 
-Also records the pages of the server.
+A spawned SGLang scheduler imports it in that mode. A forked one has imported it already.
 """
 
 from engines.support import page_probe

@@ -1,6 +1,4 @@
-"""Makes SGLang look like a nightly build in which internals have moved that only some of kvpoll's
-features need.
-"""
+"""Makes SGLang look like a nightly build without the internals of kvpoll's optional features."""
 
 import sglang
 from sglang.srt.disaggregation.base.conn import KVArgs
@@ -16,11 +14,10 @@ sglang.__version__ = "9.9.9"
 del LoRAManager.load_lora_adapter_from_tensors, Req.build_rebootstrap_payload
 del SchedulerPPMixin.process_decode_transfer_queue
 
-record, launch, source = (
-    Scheduler.record_weight_version_change,
-    Engine._launch_scheduler_processes,
-    internals._source,
-)
+record = Scheduler.record_weight_version_change
+launch = Engine._launch_scheduler_processes
+source = internals._source
+# The wrappers work as before, but hide the signatures and the source that kvpoll checks.
 Scheduler.record_weight_version_change = lambda self, *version, **named: record(
     self, *version, **named
 )

@@ -1,5 +1,4 @@
-"""Fault for SGLang's servers: a function that the adapter calls raises, on one rank, for as long as
-a file exists.
+"""A fault for SGLang's servers: while a file exists, a function of the adapter raises on a rank.
 
 The file is ``raise.SIDE.RANK.NAME`` beside the logs, where RANK counts TP ranks and stages.
 ``raised.NAME`` appears when it has happened. The endpoint's own thread is never affected.
@@ -33,11 +32,11 @@ THREADS = ("MainThread", "kvpoll metrics", "kvpoll recompute")
 
 
 def own_file(verb: str, name: str) -> Path:
+    """Return this rank's control file ``VERB.SIDE.RANK.NAME``."""
     parallel = get_parallel()
     rank = parallel.pp_rank * parallel.tp_size + parallel.tp_rank
-    return Path(os.environ[DELAY]).with_name(
-        f"{verb}.{get_disagg().disaggregation_mode}.{rank}.{name}"
-    )
+    side = get_disagg().disaggregation_mode
+    return Path(os.environ[DELAY]).with_name(f"{verb}.{side}.{rank}.{name}")
 
 
 def confirmed_snapshot(*arguments: Any, take: Any = reporting.snapshot) -> Iterator[Any]:
@@ -50,6 +49,8 @@ def confirmed_snapshot(*arguments: Any, take: Any = reporting.snapshot) -> Itera
 
 
 def raising(name: str, function: Any) -> Any:
+    """Wrap a function, so that it raises in ``THREADS`` while this name's file exists."""
+
     def call(*arguments: Any, **more: Any) -> Any:
         if threading.current_thread().name.startswith(THREADS):
             file = own_file("raise", name)
@@ -65,8 +66,10 @@ def raising(name: str, function: Any) -> Any:
 
 
 def raising_store(parallel: Any, make: Any = releases.stage_store) -> Any:
+    """Return the pipeline stages' store, with the faults "report" and "collect"."""
     store = make(parallel)
-    store.get, store.collect = raising("report", store.get), raising("collect", store.collect)
+    store.get = raising("report", store.get)
+    store.collect = raising("collect", store.collect)
     return store
 
 

@@ -21,6 +21,7 @@ deregister = Manager.deregister_buffer_to_engine
 
 
 def note_buffers(manager):
+    """Remember where the KV cache lies before it is deregistered, or ignore the release."""
     buffers[:] = zip(manager.kv_args.kv_data_ptrs, manager.kv_args.kv_data_lens, strict=True)
     if manager.endpoint.settings.trace.with_name("ignore-release").exists():
         manager.updates.discarded = lambda keeps_draft: None
@@ -33,10 +34,13 @@ def protect(protection):
     for address, length in buffers:
         start = address + -address % mmap.PAGESIZE
         size = (address + length - start) // mmap.PAGESIZE * mmap.PAGESIZE
-        assert not LIBC.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(size), protection)
+        status = LIBC.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(size), protection)
+        assert status == 0
 
 
 class Saver:
+    """Stands in for the memory saver. A pause destroys the KV cache or the weights."""
+
     enabled = True
 
     def region(self, **kwargs):

@@ -1,6 +1,4 @@
-"""Makes SGLang on a CPU copy KV heads to surplus TP ranks, as it does on a GPU. By itself it adds
-empty heads.
-"""
+"""Makes SGLang on a CPU copy KV heads to surplus TP ranks, as on a GPU, and not add empty ones."""
 
 from engines.sglang.injected import probed_sender  # noqa: F401
 from sglang.srt.model_executor import model_runner

@@ -1,5 +1,4 @@
-"""Imported by SGLang's servers: records the bytes of every buffer at the pages that the scheduler
-names.
+"""Records, in SGLang's servers, the bytes of every buffer at the pages that the scheduler names.
 
 It reads SGLang's own lists and knows nothing of kvpoll's layout, so a group that kvpoll overlooks
 shows as a difference. A piece is one head of one page of one buffer, or for data that is not made
@@ -29,51 +28,60 @@ from kvpoll.statemachine.prefill.chunks import Chunks
 HEAD_BYTES = 256
 """One head of one token in every tiny model that is not MLA."""
 
-send, publish, tell, parts = (
-    Sender.send,
-    Receiver.send_metadata,
-    Receiver._check_and_commit,
-    Chunks.parts,
-)
+send = Sender.send
+publish = Receiver.send_metadata
+commit = Receiver._check_and_commit
+parts = Chunks.parts
 post = Writes.post
 
 
 def lists_of(args, pages, states):
-    """Each list of buffers as (name, addresses, page sizes, pages)."""
-    own = len(args.kv_data_ptrs) - args.num_draft_entries
-    yield "kv", args.kv_data_ptrs[:own], args.kv_item_lens[:own], pages
-    yield "draft", args.kv_data_ptrs[own:], args.kv_item_lens[own:], pages
-    for kind, addresses, sizes, numbers in zip(
+    """Yield each of SGLang's lists of buffers as (name, addresses, page sizes, pages)."""
+    target_count = len(args.kv_data_ptrs) - args.num_draft_entries
+    yield "kv", args.kv_data_ptrs[:target_count], args.kv_item_lens[:target_count], pages
+    yield "draft", args.kv_data_ptrs[target_count:], args.kv_item_lens[target_count:], pages
+    for kind, addresses, sizes, state_pages in zip(
         args.state_types, args.state_data_ptrs, args.state_item_lens, states or (), strict=True
     ):
-        yield kind.value, addresses, sizes, np.ravel(numbers)
+        yield kind.value, addresses, sizes, np.ravel(state_pages)
 
 
 def record(transfer, side, pages, states):
-    args, parallel, found = transfer.kv_mgr.kv_args, get_parallel(), {}
+    """Write the digest of each piece of a transfer beside the server's log."""
+    args = transfer.kv_mgr.kv_args
+    parallel = get_parallel()
     is_mla = hasattr(args.kvpoll_pool, "kv_lora_rank")
-    for name, addresses, sizes, numbers in lists_of(args, pages, states):
+    digests = {}
+    for name, addresses, sizes, list_pages in lists_of(args, pages, states):
         for entry, (address, size) in enumerate(zip(addresses, sizes, strict=True)):
-            # keys and then values, of equally many layers in each stage
+            if not size:
+                continue
             if parallel.pp_size > 1 and name != "draft":
-                layers = len(addresses) // (1 if is_mla else 2)
-                entry += (entry // layers * (parallel.pp_size - 1) + parallel.pp_rank) * layers
-            for place, page in enumerate(numbers[::-1] if size else ()):
+                entry = _entry_in_whole_model(entry, len(addresses), is_mla, parallel)
+            for place, page in enumerate(list_pages[::-1]):
                 data = np.frombuffer(ctypes.string_at(address + int(page) * size, size), np.uint8)
-                rows = (
-                    data.reshape(1, -1, HEAD_BYTES)
-                    if name == "mamba"
-                    else data.reshape(
-                        args.page_size, -1, size // args.page_size if is_mla else HEAD_BYTES
-                    )
-                )
-                first = 0 if is_mla else parallel.attn_tp_rank * rows.shape[1]
-                for head in range(rows.shape[1]):
-                    found[f"{name}/{entry}/{first + head}/{place}"] = hashlib.sha1(
-                        rows[:, head].tobytes()
-                    ).hexdigest()
+                if name == "mamba":
+                    rows = data.reshape(1, -1, HEAD_BYTES)
+                else:
+                    head_bytes = size // args.page_size if is_mla else HEAD_BYTES
+                    rows = data.reshape(args.page_size, -1, head_bytes)
+                _, head_count, _ = rows.shape
+                first_head = 0 if is_mla else parallel.attn_tp_rank * head_count
+                for head in range(head_count):
+                    piece = f"{name}/{entry}/{first_head + head}/{place}"
+                    digests[piece] = hashlib.sha1(rows[:, head].tobytes()).hexdigest()
     with Path(os.environ[DELAY]).with_name(f"{os.getpid()}.buffers").open("a") as file:
-        file.write(json.dumps([transfer.room, side, found]) + "\n")
+        file.write(json.dumps([transfer.room, side, digests]) + "\n")
+
+
+def _entry_in_whole_model(entry, entry_count, is_mla, parallel):
+    """Return the index that a pipeline stage's buffer would have in a server with one stage.
+
+    A list has all keys and then all values, and each stage has equally many layers.
+    """
+    stage_layers = entry_count if is_mla else entry_count // 2
+    half, layer = divmod(entry, stage_layers)
+    return (half * parallel.pp_size + parallel.pp_rank) * stage_layers + layer
 
 
 def probed_send(self, pages, states=None, *rest, **more):
@@ -88,33 +96,40 @@ def probed_publish(self, pages, row=-1, state_indices=None, *rest, **more):
     publish(self, pages, row, state_indices, *rest, **more)
 
 
-def probed_tell(self):
+def probed_commit(self):
     record(self, "decode", *self.probed)
-    tell(self)
+    commit(self)
+
+
+def _contains(group, page):
+    return 0 <= page - group.first < group.pages
 
 
 def lose(name):
     """Make prefill leave out the groups whose names start with ``name()``, unless that is empty."""
 
     def lossy_parts(self, entry, destination, pages):
-        if lost := name():
-            kept = [each for each in self.rank.config.all_groups if not each.name.startswith(lost)]
-            pages = [
-                page for page in pages if any(0 <= page - each.first < each.pages for each in kept)
+        lost = name()
+        if lost:
+            kept = [
+                group for group in self.rank.config.all_groups if not group.name.startswith(lost)
             ]
+            pages = [page for page in pages if any(_contains(group, page) for group in kept)]
         return parts(self, entry, destination, pages)
 
     Chunks.parts = lossy_parts
 
 
 def post_late(self, writer, own, destination, chunk, first, pages, *rest):
-    """While the file ``hold`` names a group, its writes wait, as they may in a network card.
-    ``held`` then appears.
+    """Post a write, unless the file ``hold`` names its group. Then create ``held``, and retry.
+
+    A write can wait like this in a network card.
     """
-    hold, groups = Path(os.environ[DELAY]).with_name("hold"), self.pool.layout.outline
-    name = next(
-        (each.name for each in groups if pages and 0 <= pages[0] - each.first < each.pages), None
-    )
+    hold = Path(os.environ[DELAY]).with_name("hold")
+    groups = self.pool.layout.outline
+    name = None
+    if pages:
+        name = next((group.name for group in groups if _contains(group, pages[0])), None)
     if hold.exists() and hold.read_text() == name:
         hold.with_name("held").touch()
         self.host.after(0.02, post_late, self, writer, own, destination, chunk, first, pages, *rest)
@@ -123,42 +138,46 @@ def post_late(self, writer, own, destination, chunk, first, pages, *rest):
 
 
 def install():
+    """Record every transfer of this process, and obey the files ``hold`` and ``lose``."""
     Writes.post = post_late
     # as with a one-sided transport, decode cannot reject a late write
     Host.refuse = lambda *room: False
-    Sender.send, Receiver.send_metadata, Receiver._check_and_commit = (
-        probed_send,
-        probed_publish,
-        probed_tell,
-    )
+    Sender.send = probed_send
+    Receiver.send_metadata = probed_publish
+    Receiver._check_and_commit = probed_commit
     lost = Path(os.environ[DELAY]).with_name("lose")
     lose(lambda: lost.read_text() if lost.exists() else "")
 
 
 def pieces_of(folder: Path, room: int) -> dict[str, dict[str, set[str]]]:
-    """On each side, the digests of each piece of a request."""
-    found = {"prefill": defaultdict(set), "decode": defaultdict(set)}
-    for line in (
-        line for file in folder.glob("*.buffers") for line in file.read_text().splitlines()
-    ):
-        number, side, pieces = json.loads(line)
-        for piece, digest in pieces.items() if number == room else ():
-            found[side][piece].add(digest)
-    return found
+    """Return the digests of each piece of a request, by side."""
+    by_side = {"prefill": defaultdict(set), "decode": defaultdict(set)}
+    for file in folder.glob("*.buffers"):
+        for line in file.read_text().splitlines():
+            recorded_room, side, digests = json.loads(line)
+            if recorded_room != room:
+                continue
+            for piece, digest in digests.items():
+                by_side[side][piece].add(digest)
+    return by_side
 
 
 def compared(folder: Path, room: int) -> dict[str, bool]:
-    """For each list that decode has published pages of and prefill has too: did every
-    piece arrive?
-    """
-    found = pieces_of(folder, room)
-    buffers, verdicts = {tuple(piece.split("/")[:2]) for piece in found["prefill"]}, {}
-    for piece, digests in found["decode"].items():
-        if (buffer := tuple(piece.split("/")[:2])) in buffers:
-            verdicts[buffer[0]] = (
-                verdicts.get(buffer[0], True) and digests == found["prefill"][piece]
-            )
-    return verdicts
+    """Return whether every piece has arrived, for each list that both sides have recorded."""
+    pieces = pieces_of(folder, room)
+    prefill_buffers = {_buffer_of(piece) for piece in pieces["prefill"]}
+    has_arrived = {}
+    for piece, digests in pieces["decode"].items():
+        name, entry = _buffer_of(piece)
+        if (name, entry) in prefill_buffers:
+            is_equal = digests == pieces["prefill"].get(piece, set())
+            has_arrived[name] = has_arrived.get(name, True) and is_equal
+    return has_arrived
+
+
+def _buffer_of(piece):
+    name, entry, *_ = piece.split("/")
+    return name, entry
 
 
 if DELAY in os.environ:

@@ -1,6 +1,4 @@
-"""SGLang's prefill sends its pages as the room number asks, and the engine's order is
-written down.
-"""
+"""Makes SGLang's prefill send its pages with the mistake that the room's number selects."""
 
 from typing import Any
 
@@ -12,7 +10,7 @@ send = Sender.send
 
 
 def send_spoiled(self: Sender, kv_indices: Any, *rest: Any, **more: Any) -> None:
-    """Everything else is right."""
+    """Record the engine's order of the pages, and then spoil it. Everything else is right."""
     note(self.kv_mgr.endpoint.settings.trace, self.room, "order", list(map(int, kv_indices)))
     send(self, spoiled(self.room, kv_indices), *rest, **more)
 

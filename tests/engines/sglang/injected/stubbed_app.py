@@ -1,5 +1,6 @@
-"""An operator's own application for SGLang's HTTP workers. These are spawned, so they need the
-stubs for a CPU again.
+"""An operator's own application for SGLang's HTTP workers.
+
+These are spawned, so they need the stubs for a CPU again.
 """
 
 from importlib import import_module

@@ -1,5 +1,6 @@
-"""Makes SGLang look like an unknown release that lacks two internals: one that the adapter imports,
-one that it calls.
+"""Makes SGLang look like an unknown release that lacks two internals.
+
+The adapter imports one of them, and calls the other.
 """
 
 import sglang

@@ -1,9 +1,8 @@
-"""vLLM's connector in a process that records its pages, with controls that are files beside the
-trace.
+"""vLLM's connector in a process that records its pages, controlled by files beside the trace.
 
-``unsent``: prefill leaves out the layer whose id it holds. ``hold``: prefill posts one more write
-and blocks before the next, which creates ``held``. ``digest.<n>``: each decode rank writes a digest
-of all its KV memory to ``<n>.tp<rank>``.
+* ``unsent``: prefill leaves out the layer whose id the file holds.
+* ``hold``: prefill posts one more write, and blocks before the next. It then creates ``held``.
+* ``digest.<n>``: each decode rank writes a digest of all its KV memory to ``<n>.tp<rank>``.
 """
 
 from __future__ import annotations
@@ -49,25 +48,34 @@ class KvpollConnector(vllm.KvpollConnector):
 
 
 def hold_second_write(transport: Any) -> None:
-    post, passed = transport.post, []
+    """While the file ``hold`` exists, let one write pass and block the next."""
+    post = transport.post
+    hold = FOLDER / "hold"
+    has_one_passed = False
 
     def post_late(*write: Any) -> Any:
-        while passed and (FOLDER / "hold").exists():
+        nonlocal has_one_passed
+        while has_one_passed and hold.exists():
             (FOLDER / "held").touch()
             time.sleep(0.02)
-        passed[:] = [write] * (FOLDER / "hold").exists()
+        has_one_passed = hold.exists()
         return post(*write)
 
     transport.post = post_late
 
 
 def write_digests(pool: Any) -> None:
+    """Answer each file ``digest.<n>`` once, for as long as the process lives."""
     while True:
-        for asked in FOLDER.glob("digest.*"):
-            if not (answer := FOLDER / f"{asked.suffix[1:]}.tp{pool.layout.tp_rank}").exists():
-                digests = [
-                    hashlib.sha1(bytes_of(region)).hexdigest() for region in pool.regions()[:-1]
-                ]
-                (partial := FOLDER / f"partial.{os.getpid()}").write_text(str(digests))
-                partial.rename(answer)
+        for request in FOLDER.glob("digest.*"):
+            number = request.suffix.removeprefix(".")
+            answer = FOLDER / f"{number}.tp{pool.layout.tp_rank}"
+            if answer.exists():
+                continue
+            *kv_regions, _aux_rows = pool.regions()
+            digests = [hashlib.sha1(bytes_of(region)).hexdigest() for region in kv_regions]
+            # The rename keeps the test from reading half an answer.
+            partial = FOLDER / f"partial.{os.getpid()}"
+            partial.write_text(str(digests))
+            partial.rename(answer)
         time.sleep(0.1)

@@ -1,6 +1,7 @@
-"""vLLM's connector with exceptions injected: a function of ``TARGETS`` raises once if the file
-``SIDE.NAME`` exists beside the server's log. It removes the file, which shows that the fault has
-fired.
+"""vLLM's connector with injected exceptions.
+
+A function of ``TARGETS`` raises once if the file ``SIDE.NAME`` exists beside the server's log. It
+removes the file, which shows that the fault has fired.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ TARGETS = [
 
 
 def inject(owner, name):
+    """Make a function of a module or class raise MemoryError when its file exists."""
     original = getattr(owner, name)
 
     @functools.wraps(original)

@@ -1,6 +1,4 @@
-"""vLLM's connector, in a server that reports FlashAttention as its backend. A CPU has only one real
-backend.
-"""
+"""vLLM's connector, in a server that reports FlashAttention. A CPU has only one real backend."""
 
 from types import SimpleNamespace
 

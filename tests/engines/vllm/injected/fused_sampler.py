@@ -8,6 +8,7 @@ LOGGED = "the fused sampler has run"
 
 
 def serve(arguments):
+    """Run vLLM's server with workers that install the fused sampler."""
     from vllm.v1.worker.cpu_worker import CPUWorker
 
     init_device = CPUWorker.init_device
@@ -21,6 +22,7 @@ def serve(arguments):
 
 
 def _install():
+    """Offer a stand-in for FlashInfer's sampler to both of vLLM's model runners."""
     from vllm.v1.sample.ops import topk_topp_sampler as operators
     from vllm.v1.worker.gpu.sample import sampler as v2
 

@@ -1,6 +1,4 @@
-"""Makes vLLM look to kvpoll like a build that has moved some internals. vLLM itself still finds
-them.
-"""
+"""Makes vLLM look to kvpoll like a build with moved internals. vLLM itself still finds them."""
 
 from __future__ import annotations
 
@@ -17,16 +15,12 @@ from kvpoll.engines.internals import Feature
 
 
 def move(features: Iterable[Feature], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The start-up check no longer finds the members of these features, and the adapter raises if
-    it reads one.
-    """
-    listed = [
-        name
-        for each in features
-        for members in (each.members, *each.if_present.values())
-        for name in members
-    ]
-    names = {each for name in listed for each in name.split("|")}
+    """Hide these features' members from the startup check, and make the adapter's reads raise."""
+    names = set()
+    for feature in features:
+        for members in (feature.members, *feature.if_present.values()):
+            for alternatives in members:
+                names.update(alternatives.split("|"))
     find = internals._find
 
     def find_others(name: str) -> Any:
@@ -43,15 +37,17 @@ def move(features: Iterable[Feature], monkeypatch: pytest.MonkeyPatch) -> None:
         except (ImportError, AttributeError):  # of another release
             continue
         if inspect.isclass(found):
-            monkeypatch.setattr(
-                found, "__getattribute__", _hiding(found.__getattribute__, attribute), raising=False
-            )
+            read_others = _hiding(found.__getattribute__, attribute)
+            monkeypatch.setattr(found, "__getattribute__", read_others, raising=False)
 
 
 def _hiding(read: Any, hidden: str) -> Any:
+    """Wrap a ``__getattribute__``, so that only the adapter cannot read one attribute."""
+
     def read_others(self: Any, attribute: str) -> Any:
         if attribute == hidden:
             caller = sys._getframe(1)
+            # A class has one such wrapper for each hidden attribute.
             while caller.f_code is read_others.__code__:
                 caller = caller.f_back
             if caller.f_globals["__name__"].startswith("kvpoll.engines.vllm"):

@@ -1,6 +1,4 @@
-"""vLLM's connector, in a process that records its pages, and whose vLLM has moved the internals of
-every feature.
-"""
+"""vLLM's connector, in a vLLM that has moved every feature's internals. It records its pages."""
 
 import importlib
 

@@ -1,10 +1,9 @@
-"""The control for a comparison by bytes: prefill's copies leave out some layers, and the transfer
-still succeeds.
-"""
+"""The control for a comparison by bytes: prefill leaves out layers, yet the transfer succeeds."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -16,16 +15,15 @@ plan = Copier.plan
 
 
 def leaving_out(chosen: Callable[[], Collection[int]]) -> Callable[..., Any]:
-    """A replacement for ``Copier.plan``. chosen: the ids of the layers that are not sent at the
-    moment.
-    """
+    """Return a replacement for ``Copier.plan``. ``chosen()`` gives the layers to leave out now."""
 
     def partial_plan(self: Copier, source_pages: Any, *rest: Any) -> Any:
-        found, layers = plan(self, source_pages, *rest), chosen()
+        planned = plan(self, source_pages, *rest)
+        layers = chosen()
         if not layers:
-            return found
-        copies = found if isinstance(found, Copies) else found.expanded()
-        is_sent = np.ones(len(copies[0]), bool)
+            return planned
+        copies = planned if isinstance(planned, Copies) else planned.expanded()
+        is_sent = np.ones(len(copies.source), bool)
         for first, group in self.source.groups:
             pages = [page - first for page in source_pages if 0 <= page - first < group.pages]
             starts = [
@@ -33,8 +31,10 @@ def leaving_out(chosen: Callable[[], Collection[int]]) -> Callable[..., Any]:
                 for plane, start in zip(group.planes, group.starts, strict=True)
                 if plane.layer in layers
             ]
-            for begin in (start + page * group.page_stride for start in starts for page in pages):
-                is_sent &= (copies[0] < begin) | (copies[0] >= begin + group.page_bytes)
+            for start, page in product(starts, pages):
+                begin = start + page * group.page_stride
+                end = begin + group.page_bytes
+                is_sent &= (copies.source < begin) | (copies.source >= end)
         return Copies(*(column[is_sent] for column in copies))
 
     return partial_plan

@@ -1,6 +1,4 @@
-"""vLLM's connector, in a server whose weights a test can change in each of vLLM's ways, without a
-GPU.
-"""
+"""vLLM's connector, in a CPU server whose weights a test can change in each of vLLM's ways."""
 
 from __future__ import annotations
 
@@ -39,21 +37,23 @@ class Overtaken(KvpollConnector):
 
 
 def tensors(folder: str) -> list[Any]:
+    """Return the names and tensors of the checkpoint in a folder."""
     return list(load_file(f"{folder}/model.safetensors").items())
 
 
 @dataclass
 class Half(base.WeightTransferUpdateInfo):
+    """One update: a checkpoint's odd layers if ``half`` is 1, and all else if it is 0."""
+
     folder: str
     half: int
 
 
 class FromFiles(base.WeightTransferEngine):
-    """Stands in for NCCL. Each call brings the layers of a checkpoint with even or with odd
-    numbers.
-    """
+    """Stands in for NCCL. Each update loads one ``Half`` of a checkpoint."""
 
-    init_info_cls, update_info_cls = base.WeightTransferInitInfo, Half
+    init_info_cls = base.WeightTransferInitInfo
+    update_info_cls = Half
 
     def start_weight_update(self) -> None:
         initialize_layerwise_reload(self.model)
@@ -65,13 +65,11 @@ class FromFiles(base.WeightTransferEngine):
         def is_odd(name: str) -> bool:
             return ".layers.1." in name or ".layers.3." in name
 
-        self.model.load_weights(
-            [
-                each
-                for each in tensors(update_info["folder"])
-                if is_odd(each[0]) == update_info["half"]
-            ]
-        )
+        checkpoint = tensors(update_info["folder"])
+        half = [
+            (name, tensor) for name, tensor in checkpoint if is_odd(name) == update_info["half"]
+        ]
+        self.model.load_weights(half)
 
     def ignore(self, *arguments: Any) -> None:
         """It has no connection."""
@@ -86,13 +84,13 @@ class Extension:
     """For ``--worker-extension-cls``, as trainers use it."""
 
     def load_tensors(self: Any, folder: str) -> None:
-        # a CPU keeps its weights in a packed form
-        initialize_layerwise_reload(model := self.get_model())
+        model = self.get_model()
+        initialize_layerwise_reload(model)  # A CPU keeps its weights in a packed form.
         model.load_weights(tensors(folder))
         finalize_layerwise_reload(model, self.model_config)
 
     def change_one_value(self: Any) -> None:
-        """In a place that no sample covers."""
+        """Change one weight, in a place that no sample covers."""
         self.get_model().model.embed_tokens.weight.data[100, 7] += 1
 
     def use_backend(self: Any, name: str) -> None:
