@@ -46,11 +46,20 @@ class Model(NamedTuple):
     kv_cache_dtype: str = "auto"
 
 
+class Buffers(NamedTuple):
+    """SGLang's description of a pool's buffers: three lists with an entry for each."""
+
+    addresses: list
+    lengths: list
+    page_lengths: list
+
+
 def is_decode():
     return get_disagg().disaggregation_mode == "decode"
 
 
 def speculate(algorithm):
+    """Turn on speculative decoding with four draft tokens in this process."""
     get_spec()._set("speculative_algorithm", algorithm)
     get_spec()._set("speculative_num_draft_tokens", 4)
 
@@ -69,6 +78,7 @@ def shape(page_size=16, **changes):
 
 
 def latent_shape(page_size=16):
+    """Return the arguments of an MLA pool of eight pages."""
     return {
         "size": 7 * page_size,
         "page_size": page_size,
@@ -80,6 +90,7 @@ def latent_shape(page_size=16):
 
 
 def v4_pool(ratios, **more):
+    """Build DeepSeek-V4's pool, with a layer for each of these compression ratios."""
     return DeepSeekV4TokenToKVPool(
         max_num_reqs=4,
         swa_size=2048,
@@ -121,8 +132,9 @@ def deepseek_v4_mtp_on_decode():
 
 
 def linear_states(tp_size, blocks=(64, 64, 128), device="cpu", layers=(0, 2)):
-    """The pool of a gated delta net, or without blocks of Mamba-2, whose convolution state SGLang
-    does not describe.
+    """Build the state pool of a gated delta net, or without ``blocks`` that of Mamba-2.
+
+    SGLang does not describe Mamba-2's convolution state.
     """
     shape = Mamba2StateShape.create(
         tp_world_size=tp_size,
@@ -145,8 +157,11 @@ def linear_states(tp_size, blocks=(64, 64, 128), device="cpu", layers=(0, 2)):
 
 
 def hybrid(states, layers, tp_size=1):
-    heads = sglang_rank.HEADS // tp_size, sglang_rank.HEAD_DIM
-    return HybridLinearKVPool(128, torch.float16, 16, *heads, layers, states.device, states)
+    """Build a pool with full attention in these layers, beside a pool of linear states."""
+    local_heads = sglang_rank.HEADS // tp_size
+    return HybridLinearKVPool(
+        128, torch.float16, 16, local_heads, sglang_rank.HEAD_DIM, layers, states.device, states
+    )
 
 
 def qwen3_5():
@@ -212,6 +227,7 @@ def glm_next(layers=LAYERS):
 
 
 def minimax_layers(layers, dense):
+    """Return the arguments of a MiniMax pool in which all but the ``dense`` layers are sparse."""
     sparse = [layer for layer in LAYERS if layer not in dense]
     return {
         "idx_head_dim": 128,
@@ -269,6 +285,7 @@ def fp4(layers=LAYERS):
 
 
 def draft_ring(pool, page_size=None):
+    """Build the ring in which a DFlash draft keeps its window."""
     return import_module("sglang.srt.speculative.dflash_draft_ring").DFlashDraftKVRing(
         rows_per_req=16,
         window_left=11,
@@ -336,6 +353,7 @@ def with_draft(build):
 
 
 def without_draft(build):
+    """Build a model as it is without speculative decoding."""
     # Speculative decoding also changes the size of these two targets' state.
     if build in (deepseek_v4, deepseek_v4_dspark):
         return Model(v4_pool([0, 4, 128, 4]))
@@ -385,12 +403,12 @@ def describe(args, pool, draft=None, ring=None, corrector=None, kv_cache_dtype="
             num_hidden_layers=len(LAYERS),
         )
         of_storage = {"storage": storage}
-    of_target = utils.get_kv_transfer_buf_infos(storage)
-    of_draft = draft.get_contiguous_buf_infos() if draft else ([], [], [])
-    args.kv_data_ptrs = [*of_target[0], *of_draft[0]]
-    args.kv_data_lens = [*of_target[1], *of_draft[1]]
-    args.kv_item_lens = [*of_target[2], *of_draft[2]]
-    args.num_draft_entries = len(of_draft[0])
+    of_target = Buffers(*utils.get_kv_transfer_buf_infos(storage)[:3])
+    of_draft = Buffers(*draft.get_contiguous_buf_infos()[:3]) if draft else Buffers([], [], [])
+    args.kv_data_ptrs = [*of_target.addresses, *of_draft.addresses]
+    args.kv_data_lens = [*of_target.lengths, *of_draft.lengths]
+    args.kv_item_lens = [*of_target.page_lengths, *of_draft.page_lengths]
+    args.num_draft_entries = len(of_draft.addresses)
     args.kv_layer_ids = utils.build_kv_layer_ids(
         token_to_kv_pool=pool,
         draft_token_to_kv_pool=draft,

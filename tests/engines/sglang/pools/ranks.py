@@ -1,4 +1,4 @@
-"""Runs a transfer backend on the pools of ``sglang_pools``, with a process for each rank."""
+"""Runs a transfer backend on the pools of ``pools``, with a process for each rank."""
 
 from __future__ import annotations
 
@@ -116,6 +116,7 @@ class Rank(sglang_pools.HookedRank):
                 yield (name, position, entry), data
 
     def is_sharded(self, name, position, entry):
+        """Return whether the TP ranks split a buffer by heads, instead of each having a copy."""
         args = self.manager.kv_args
         if name == "mamba":
             return args.state_dim_per_tensor[position - 1][entry] > 0
@@ -162,6 +163,7 @@ class Rank(sglang_pools.HookedRank):
             request.transfer.send(pages[1:], states)
 
     def lose(self, group):
+        """Make prefill leave out the groups whose names start with this."""
         self.lost = group
 
     def pages_free(self, number):
@@ -188,7 +190,8 @@ class Servers:
         self.backend.classes()  # This imports them once, and not in every forked rank.
         prepare_forks()
         self.folder = folder
-        self.sizes = {"bootstrap": 1, "prefill": tp_sizes[0], "decode": tp_sizes[1]}
+        prefill_tp, decode_tp = tp_sizes
+        self.sizes = {"bootstrap": 1, "prefill": prefill_tp, "decode": decode_tp}
         self.port = free_port()
         self.workers = {}
         self.number = 0
@@ -207,6 +210,7 @@ class Servers:
             self.kill(side)
 
     def start(self, side):
+        """Fork the ranks of "prefill" or "decode", or the "bootstrap" server."""
         kind = sglang_rank.Server if side == "bootstrap" else Rank
 
         def create(report, place):
@@ -225,9 +229,11 @@ class Servers:
             worker.kill()
 
     def call(self, side, method, *args):
+        """Call a method on every rank of a side, and return the results."""
         return [worker.expect(method, *args) for worker in self.workers[side]]
 
     def polls(self, side):
+        """Return the latest polls of the current request on a side's ranks."""
         return {NAMES[polls[-1]] for polls in self.call(side, "polls", self.number)}
 
     def wait(self, side, wanted):
@@ -237,11 +243,12 @@ class Servers:
             LIMIT_S,
         )
         if wanted != "Failed" and "Failed" in self.polls(side):
-            # Prefill can fail before decode has heard of it, so decode may have no cause yet.
+            # Prefill can fail before decode is notified, so decode may have no cause yet.
             until(lambda: self.polls("decode") == {"Failed"}, LIMIT_S)
         assert self.polls(side) == {wanted}, self.call("decode", "cause", self.number)
 
     def has_failed(self, wanted):
+        """Return whether decode has failed although the test waits for another poll."""
         return wanted != "Failed" and "Failed" in self.polls("decode")
 
     def begin(self, tokens=TOKENS, cached=0):
