@@ -104,7 +104,7 @@ def problems(case: Case, events: list | None = None) -> list[str]:
             found += [*_idle_problems(cluster), *_trace_problems(cluster, events)]
     unfired = list(cluster.injector.unfired)
     if cluster.pending_stop is not None:
-        unfired.append(cluster.pending_stop.before)
+        unfired.append(cluster.pending_stop.before.__qualname__)
     return found + [f"fault {name} never fired" for name in unfired]
 
 

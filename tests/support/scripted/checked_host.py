@@ -5,32 +5,53 @@ from __future__ import annotations
 from collections import Counter
 
 from kvpoll.spec import trace
+from kvpoll.statemachine.decode.endings import DecodeEndings
+from kvpoll.statemachine.decode.finder import Finder
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.hosting.probes import QuickRetries
+from kvpoll.statemachine.prefill.attempts import Attempts
+from kvpoll.statemachine.prefill.aux_rows import AuxRows
+from kvpoll.statemachine.prefill.chunks import Chunks
+from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.ranks import messages
+from kvpoll.statemachine.ranks.fence import Generations
+from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 from support.scripted.recounts import LIVE_POLLS
 
+
+def _has_failed_with_fence(rank, own):
+    return rank.rooms[own.room].local.cause and rank.host.fences
+
+
 WAKE_UPS = {
-    "_replay": lambda rank, number: number in rank.inbox.backlog.early,
-    "_start_waiting": lambda rank: rank.rows.waiting,
-    "_fence": lambda rank, own: rank.rooms[own.room].local.cause and rank.host.fences,
-    "_unpark": lambda rank, entry: entry.is_parked,
-    "_confirm_retry": lambda rank, own: own.attempt and not rank.client.engine.counts_attempts,
-    "_expire_numbers": lambda rank: rank.numbers._ended,
-    "_check_device": lambda rank: _may_wait_for_device(rank) and not rank.stopped,
-    "_renew": lambda rank: rank.entries and rank.renewal_s and (rank.parked or not rank.stopped),
-    "_refresh": lambda rank: rank.registrar.accepted,
-    "_next_slice": lambda rank: not rank.timers._left_in_slice,
-    "_go_on": lambda rank, wanted: rank.finder._fetching[wanted],
-    "_ask_topology": lambda rank, engine, attempt: rank.finder._asking[engine],
+    Attempts._replay: lambda rank, number: number in rank.inbox.backlog.early,
+    AuxRows._start_waiting: lambda rank: rank.rows.waiting,
+    Receiver._fence: _has_failed_with_fence,
+    Generations._fence: _has_failed_with_fence,
+    Rank._unpark: lambda rank, entry: entry.is_parked,
+    DecodeEndings._confirm_retry: lambda rank, own: (
+        own.attempt and not rank.client.engine.counts_attempts
+    ),
+    Rank._expire_numbers: lambda rank: rank.numbers._ended,
+    Receiver._check_device: lambda rank: rank.in_use and not rank.stopped,
+    Chunks._check_device: lambda rank: not rank.is_quiet and not rank.stopped,
+    Rank._renew: lambda rank: rank.entries and rank.renewal_s and (rank.parked or not rank.stopped),
+    Registrar._refresh: lambda rank: rank.registrar.accepted,
+    Timers._next_slice: lambda rank: not rank.timers._left_in_slice,
+    Finder._go_on: lambda rank, wanted: rank.finder._fetching[wanted],
+    Finder._ask_topology: lambda rank, engine, attempt: rank.finder._asking[engine],
 }
 """A function that a rank schedules -> the work that must exist at that moment."""
 
-SCHEDULED_ONCE = ("_repeat", "_retry", "_ask_again")
+SCHEDULED_ONCE = (Timers._repeat, Registrar._retry, QuickRetries._retry, Finder._ask_again)
 """The functions that must not be pending twice with the same arguments."""
 
 
-def _may_wait_for_device(rank):
-    return rank.in_use if rank.role == "receiver" else not rank.is_quiet
+def unbound(callback):
+    """Return the plain function behind a bound method, or behind a ``partial`` of one."""
+    method = getattr(callback, "func", callback)
+    return getattr(method, "__func__", method)
 
 
 def _tp_of(node):
@@ -99,10 +120,10 @@ class CheckedHost:
         if key is not None:
             self._pending.add(key)
         # A periodic call is checked as the function that it repeats, which takes no arguments.
-        is_periodic = function.__name__ == "_repeat"
+        is_periodic = unbound(function) is Timers._repeat
         work = arguments[1] if is_periodic else function
         work_arguments = () if is_periodic else arguments
-        if has_work := WAKE_UPS.get(work.__name__):
+        if has_work := WAKE_UPS.get(unbound(work)):
             self.worker.require(
                 has_work(self.rank, *work_arguments), f"needless timer for {work.__name__}"
             )
@@ -112,10 +133,10 @@ class CheckedHost:
     def _key_of_timer(self, function, arguments):
         """Return what no two pending calls may share, or None if this call may be repeated."""
         # A jump of the wall clock makes the timers schedule a second call for one timeout.
-        if function.__name__ == "_ring" and self.profile.values["deadline_clock"] != "wall":
+        if unbound(function) is Timers._ring and self.profile.values["deadline_clock"] != "wall":
             timeout_name, _ = arguments
             return timeout_name
-        return (function, arguments) if function.__name__ in SCHEDULED_ONCE else None
+        return (function, arguments) if unbound(function) in SCHEDULED_ONCE else None
 
     later = after
 

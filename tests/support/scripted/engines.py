@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Callable
 from typing import NamedTuple
 
 from kvpoll.runtime import KVPoll, RankGroup
@@ -15,7 +16,7 @@ from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Request
 from support.scripted import recounts
-from support.scripted.checked_host import CheckedHost
+from support.scripted.checked_host import CheckedHost, unbound
 from support.scripted.legs import NEVER, START_S, SUCCEEDS
 from support.scripted.parts import Part
 
@@ -30,7 +31,7 @@ class Stop(NamedTuple):
     """
 
     engine: str
-    before: str
+    before: Callable[..., object]
     exits: bool
 
 
@@ -348,8 +349,7 @@ class ScriptedCluster(Cluster):
     def scheduled(self, engine, function):
         """A rank waits for the call of a function. Stop its engine first, if the case says so."""
         stop = self.pending_stop
-        name = getattr(function, "func", function).__name__
-        if stop is not None and stop.engine == engine.name and stop.before == name:
+        if stop is not None and stop.engine == engine.name and stop.before is unbound(function):
             self.world.after(0.0, self._stop, engine, stop.exits)
             self.pending_stop = None
 

@@ -4,6 +4,19 @@ from dataclasses import replace
 from itertools import product
 from random import Random
 
+from kvpoll.statemachine.decode.backoff import Backoff
+from kvpoll.statemachine.decode.endings import DecodeEndings
+from kvpoll.statemachine.decode.finder import Finder
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.decode.successors import Successors
+from kvpoll.statemachine.prefill.attempts import Attempts
+from kvpoll.statemachine.prefill.aux_rows import AuxRows
+from kvpoll.statemachine.prefill.chunks import Chunks
+from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
+from kvpoll.statemachine.prefill.registration import Registrar
+from kvpoll.statemachine.ranks.fence import Generations
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.timers import Timers
 from support.scripted import calls, faults, instances, rooms
 from support.scripted.cases import Case
 from support.scripted.disturbances import Timed, crash, drain_of, fault, late_write, on_rank
@@ -115,7 +128,7 @@ def interruptions():
         for function, exits in product(functions, (False, True)):
             yield replace(
                 case,
-                name=f"{engine} {'exits' if exits else 'stops its loop'} before {function}",
+                name=f"{engine} {'exits' if exits else 'stops its loop'} before {function.__name__}",
                 legs=legs,
                 stop=Stop(engine, before=function, exits=exits),
                 breaks=("R1", "L1", "L2", "L5", "S4", "S10"),
@@ -132,10 +145,12 @@ def _scheduled_functions():
     ]
     one_row = {"transport": "nixl", "prefill": {"rows": 1}} | UNCOUNTED
     scarce = Case("", legs, topology=one_row, faults=[late_write(late_s=9.0)])
-    yield scarce, "P0", ["_unpark", "_start_waiting", "_check_device"]
-    yield scarce, "D0", ["_unpark", "_check_device", "_fence", "_opened", "_closed"]
+    yield scarce, "P0", [Rank._unpark, AuxRows._start_waiting, Chunks._check_device]
+    yield scarce, "D0", [Rank._unpark, Receiver._check_device, Receiver._fence]
+    yield scarce, "D0", [Generations._opened, Generations._closed]
 
-    yield Case("", [prefill_leg(), decode_leg(wait_s=99)]), "D0", ["_check", "_renew", "_ring"]
+    waiting = Case("", [prefill_leg(), decode_leg(wait_s=99)])
+    yield waiting, "D0", [Backoff._check, Rank._renew, Timers._ring]
 
     legs = [
         prefill_leg(abort_at_s=0),
@@ -143,24 +158,29 @@ def _scheduled_functions():
         decode_leg(room=2, abort_at_s=0.1),
         prefill_leg(room=2, at_s=1),
     ]
-    yield Case("", legs, topology=UNCOUNTED), "P0", ["_use_overdue", "_request_overdue", "_replay"]
+    aborted = Case("", legs, topology=UNCOUNTED)
+    yield aborted, "P0", [Attempts._use_overdue, Attempts._request_overdue, Attempts._replay]
 
     legs = [prefill_leg(), decode_leg(), decode_leg(at_s=1, attempt=1, wait_s=9)]
-    yield Case("", legs, topology=UNCOUNTED), "D0", ["_confirm_retry"]
+    yield Case("", legs, topology=UNCOUNTED), "D0", [DecodeEndings._confirm_retry]
 
     legs = both_legs(at_s=0, room=0, gap_s=9)
     lost = Case("", legs, topology=TCP, faults=[crash("P0", at_s=1, for_s=9)])
-    yield lost, "D0", ["_checked"]
+    yield lost, "D0", [Successors._checked]
     sees_exit = on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))
-    yield replace(lost, calls=[sees_exit]), "D0", ["_answered", "_ask"]
+    yield replace(lost, calls=[sees_exit]), "D0", [Successors._answered, Successors._ask]
 
     conflict = Case("", [prefill_leg(dp=1), decode_leg()], topology=SHAPES["dp by room"])
-    yield conflict, "P0", ["check", "_answered", "_dp_rank_answered"]
+    yield (
+        conflict,
+        "P0",
+        [ConflictRelay.check, ConflictRelay._answered, Registrar._dp_rank_answered],
+    )
 
     legs = [prefill_leg(), decode_leg(room=2), decode_leg(room=4), prefill_leg(room=4)]
     lookups = Case("", legs, topology=SHAPES["dp by lookup"])
-    yield lookups, "P0", ["_refresh"]
-    yield lookups, "D0", ["_first_answered", "_ask_again", "_dp_ranks_answered"]
+    yield lookups, "P0", [Registrar._refresh]
+    yield lookups, "D0", [Finder._first_answered, Finder._ask_again, Finder._dp_ranks_answered]
 
 
 def _random_leg(rng, engine, at_s, **given):
