@@ -178,6 +178,7 @@ class Diagnosis(LogScan):
     def _checked_against_figures(self, group: Group) -> Group:
         """Withdraw a lack of memory as the cause, if all figures in the logs show enough room."""
         name = group.message.name
+        # None stands for a log without figures, which does not count against the others.
         had_room = [log.figures.had_room.get(name) for log in self.logs.values()]
         if group.log.figures.had_room.get(name) and False not in had_room:
             return replace(group, message=known_messages()["allocation-refused"])

@@ -144,7 +144,7 @@ def _launch(operator: Any, *arguments: Any, **named: Any) -> Any:
     host_arguments, host_named = _pytree.tree_map_only(
         torch.Tensor, lambda each: operands[id(each)], (arguments, named)
     )
-    # scalar tensors arrive as numbers
+    # Scalar tensors arrive as numbers, which this overload may refuse, so torch chooses one again.
     kernel = partial(operator.overloadpacket, *host_arguments, **host_named)
     if operator in RETURN_TO_HOST:
         stream.synchronize()

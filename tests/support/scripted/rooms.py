@@ -35,7 +35,11 @@ FIRST_ATTEMPTS = {
 
 
 def retries():
-    """The times lie before and after the end of each side's tombstone."""
+    """Retry a room after each of ``FIRST_ATTEMPTS``, and then abort a third attempt.
+
+    Decode gets the retry at ``at_s``, and prefill ``lag_s`` later. The times lie before and after
+    the end of each side's tombstone.
+    """
     for (name, topology), (history, first) in product(SETTINGS.items(), FIRST_ATTEMPTS.items()):
         for at_s, (lag_s, wait_s) in product((5, 60, 400), ((-1.5, 0), (1.5, 0), (0, 130))):
             by_s = at_s + 2 + wait_s

@@ -140,6 +140,7 @@ def _relevant_probes(finding: Finding) -> frozenset[int]:
     Those are its own. If it names no request, they are all that were sent before it.
     """
     first = finding.violations[0]
+    # Without a request, a leak is traced to the rooms of the entries that were left behind.
     rooms = {first.pair[0]} if first.pair else set[int]().union(*finding.evidence.left.values())
     # An outage (L4) is reported only for a second probe, so it needs the earlier ones too.
     if not rooms or first.invariant == "L4":

@@ -149,7 +149,10 @@ def show_cuda(packages: tuple[str, ...]) -> None:
 
 
 def adopt(connector: type) -> None:
-    """Give each process its own copy of the global variables of a connector's package."""
+    """Give each process its own copy of the global variables of a connector's package.
+
+    Also give vLLM's NIXL modules the platform with which they can use a host buffer.
+    """
     package = sys.modules[connector.__module__].__package__ or connector.__module__
     for name, module in list(sys.modules.items()):
         if name == package or name.startswith(f"{package}."):

@@ -64,7 +64,7 @@ class Child:
         return None if self._process is None else self._process.exitcode
 
     def begin(self, log: Path | None, run: Callable[..., None], *arguments: Any) -> None:
-        """Start a process that calls ``run(*arguments)``. Everything is pickled.
+        """Start a process that calls ``run(*arguments)``. Without ``fork``, both are pickled.
 
         log: the file to which its output is appended; None keeps the fork server's streams.
         """

@@ -82,7 +82,8 @@ class ClusterEndpoint(Endpoint):
         return Loop(self._plane, self.config.origin, self.config.speed)
 
     def _start(self) -> None:
-        """The engine's allocator traces the pages, and the start waits for the launcher."""
+        """Put off the real start, which ``_run`` makes once the launcher has sent BEGIN."""
+        # The engine's allocator traces the pages, so the endpoint must not trace them again.
         self._page_trace = None
         self.host.rng = Random(f"{self.config.plan.seed}/{self.node}/{self.epoch}")
 
@@ -115,6 +116,7 @@ class ClusterEndpoint(Endpoint):
     def _choose_pair(self, transfer: Transfer) -> Pair:
         pair = super()._choose_pair(transfer)
         if not transfer.is_counted:
+            # The rank has numbered the attempt itself, so the trace must link it to the router's.
             incarnation = Incarnation(*pair, self.epoch)
             self.host.emit(Assigned(self.host.now, self.node, incarnation, request_of(transfer)))
         return pair
