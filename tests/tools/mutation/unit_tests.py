@@ -52,6 +52,7 @@ LEFT_OUT = {
     "unit/repository/test_*.py": "reads source text and documents",
     "unit/runtime/test_old_c_library.py": "tests imports",
     "unit/sim/campaigns/test_shrink.py": "compares minimized scenarios",
+    "unit/sim/inputs/test_order.py": "tests the text of orders",
     "unit/tools/test_*.py": "tests the tools",
     "verification/test_explore_proof.py": "compares state counts",
     "verification/test_page_lifetime.py": "applies mutants of its own",

@@ -14,6 +14,7 @@ from support.sim_stage import Stage
 
 from kvpoll import sim, statemachine
 from kvpoll.sim.inputs.topology import Topology
+from kvpoll.sim.schedulers.direct import LegalCall
 from kvpoll.spec import trace
 from kvpoll.statemachine.ranks.host import Request
 
@@ -86,7 +87,7 @@ def test_a_retry_takes_the_steps_of_the_page() -> None:
                 ("open", Request(f"r{attempt}", (7, attempt), 1.0, 64, 1, 0, 0, 0, 0))
             )
         if not states:
-            cluster.worker(node).call("decline r0")
+            cluster.worker(node).call(LegalCall("decline", "r0"))
         stage.until(stage.world.now + wait_s)
         states.append(cluster.rank("P0").attempts.states[7].state)
     assert states == re.findall(r"[Tt]he room is ([A-Z]\w+)", README.read_text(encoding="utf-8"))

@@ -14,6 +14,7 @@ from support.sim_stage import Stage, shape
 
 from kvpoll import sim
 from kvpoll.sim.inputs.topology import Topology
+from kvpoll.sim.schedulers.direct import LegalCall
 from kvpoll.spec.trace import Committed
 from kvpoll.statemachine.ranks.host import Request
 
@@ -66,7 +67,7 @@ class Room(Stage):
     def arrive(self, worker, request, deed):
         worker.accept(("open", request))
         if deed == "decline":
-            worker.call(f"decline {request.rid}")
+            worker.call(LegalCall("decline", request.rid))
         elif deed == "abort":
             self.world.after(0.1, worker.accept, ("abort", request.rid, "aborted"))
 

@@ -1,8 +1,9 @@
 """Runs SGLang's unmodified schedulers and a KV-transfer backend as virtual processes.
 
-Read in this order. Only ``driver``, ``options`` and ``promises`` can be imported without SGLang.
+Read in this order. Only ``cluster``, ``driver``, ``options`` and ``promises`` need no SGLang.
 
-* ``driver``: the cluster. ``options``: the flags and the model of a case.
+* ``cluster``: what the ranks share. ``driver`` starts and drives them.
+* ``options``: the flags and the model of a case.
 * ``host``: fits SGLang into a virtual process. ``collectives``, ``events`` and ``hicache`` replace
   ``torch.distributed``, device events and HiCache's copy kernels. ``launch`` starts a process.
 * ``front``: replaces the tokenizer manager. ``fields``: the request fields that it passes on.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.fuzzing import architecture, limits
 from kvpoll.fuzzing.adapter_options import TRANSPORTS, kvpoll_paths
@@ -30,6 +30,7 @@ from kvpoll.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster, RunUntil
 from kvpoll.fuzzing.sglang import options
+from kvpoll.fuzzing.sglang.cluster import SGLangCluster
 from kvpoll.fuzzing.sglang.promises import promises_of
 from kvpoll.fuzzing.virtual.kernel import Kernel
 from kvpoll.spec import trace
@@ -37,7 +38,6 @@ from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
 if TYPE_CHECKING:
-    from kvpoll.fuzzing.sglang.collectives import World
     from kvpoll.fuzzing.sglang.front import Front
     from kvpoll.fuzzing.sglang.rank import Rank
 
@@ -90,14 +90,8 @@ def _without(lacking: set[str]) -> tuple[tuple[str, ...], ...]:
     return tuple(groups)
 
 
-class SchedulerCluster(EngineCluster):
-    """The engines of one case.
-
-    * backend: their ``--disaggregation-transfer-backend``.
-    * jobs: by their number.
-    * worlds: the collectives of each engine, by its first rank.
-    * reopened: the rooms of retracted requests.
-    """
+class SchedulerCluster(SGLangCluster):
+    """Starts and drives the engines of one case."""
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
     faults = (*EngineCluster.faults, THREAD_HOLD)
@@ -117,8 +111,6 @@ class SchedulerCluster(EngineCluster):
         Case(Topology(Engine(pp=2)), (Request(),), setup=Setup(options=("mla",))),
         Case(steps=(Request(),), setup=Setup(options=("window", "prefix_cache"))),
     )
-    suite: ClassVar[BackendConformance]
-    backend: ClassVar[str]
 
     @classmethod
     def prepare(cls) -> None:
@@ -187,9 +179,9 @@ class SchedulerCluster(EngineCluster):
 
     def __init__(self, case: Case, processes: Kernel) -> None:
         super().__init__(case, processes)
-        self.jobs: dict[int, Job] = {}
-        self.worlds: dict[Node, World] = {}
-        self.reopened: set[int | None] = set()
+        self.jobs = {}
+        self.worlds = {}
+        self.reopened = set()
         self._ranks: dict[str, Rank] = {}
         # Nothing else refers to a bootstrap server, which must not be collected.
         self._servers: list[object] = []
@@ -267,10 +259,6 @@ class SchedulerCluster(EngineCluster):
             return first.decode()
         return None
 
-    def job_of(self, rid: str) -> Job:
-        """Return the job that has this request id in SGLang."""
-        return self.jobs[int(rid.rpartition("-")[2])]
-
     def _enter(self, name: str) -> Rank:
         """Switch to a rank's process, so that SGLang's globals are that rank's."""
         self.kernel.enter(self.kernel[name])
@@ -285,13 +273,11 @@ class SchedulerCluster(EngineCluster):
     # -- turns
 
     def mark_active(self, node: Node) -> None:
-        """Note that a rank has got input or has computed, so its engine is not idle."""
         self.is_active = True
         if node.name in self._ranks:
             self._ranks[node.name].quiet_steps = 0
 
     def has_work(self, node: Node) -> bool:
-        """Return whether any rank of a node's engine is not idle."""
         world = self._ranks[node.name].world
         return not all(rank.is_idle for rank in self._ranks.values() if rank.world is world)
 

@@ -26,7 +26,7 @@ from kvpoll.spec import trace
 from sglang.srt.managers import io_struct
 
 if TYPE_CHECKING:
-    from kvpoll.fuzzing.sglang.driver import SchedulerCluster
+    from kvpoll.fuzzing.sglang.cluster import SGLangCluster
 
 OUT_OF_MEMORY: Final = "Out of memory even after retracting"
 """How SGLang's reason begins when decode aborts its last running request.
@@ -49,7 +49,7 @@ class Front:
     It lives in the process of the engine's first rank.
     """
 
-    def __init__(self, cluster: SchedulerCluster, node: Node) -> None:
+    def __init__(self, cluster: SGLangCluster, node: Node) -> None:
         self._cluster = cluster
         self._node = node
         self._clients: dict[str, Respond] = {}  # By SGLang's request id.

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
     from sglang.srt.model_executor.forward_batch_info import ForwardBatch
 
-    from kvpoll.fuzzing.sglang.driver import SchedulerCluster
+    from kvpoll.fuzzing.sglang.cluster import SGLangCluster
 
 QUEUES: Final = {
     "prefill_bootstrap": ("disagg_prefill_bootstrap_queue.queue",),
@@ -71,7 +71,7 @@ class Rank:
     here: ClassVar[Rank | None] = None
     """The rank of the calling process."""
 
-    def __init__(self, cluster: SchedulerCluster, node: Node) -> None:
+    def __init__(self, cluster: SGLangCluster, node: Node) -> None:
         self._cluster = cluster
         self.node = node
         engine = cluster.case.topology.engine(node.side)

@@ -14,7 +14,7 @@ from kvpoll.testing.backend_cluster import NAMES
 if TYPE_CHECKING:
     from sglang.srt.disaggregation.base.conn import BaseKVManager, BaseKVReceiver, BaseKVSender
 
-    from kvpoll.fuzzing.sglang.driver import SchedulerCluster
+    from kvpoll.fuzzing.sglang.cluster import SGLangCluster
 
 
 class Transfers:
@@ -25,7 +25,7 @@ class Transfers:
     arriving: the job that the scheduler is adding to its queue, until that has a transfer.
     """
 
-    def __init__(self, cluster: SchedulerCluster, node: str, manager: BaseKVManager) -> None:
+    def __init__(self, cluster: SGLangCluster, node: str, manager: BaseKVManager) -> None:
         self._cluster = cluster
         self._polls = polls.Polls(cluster, node, cluster.jobs)
         self._contract = contract.Contract(cluster.calls)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pickle
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from vllm.distributed import parallel_state
 from vllm.v1.executor.abstract import Executor
@@ -19,9 +19,8 @@ from kvpoll.fuzzing.vllm.worker import Worker
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.engine.core import EngineCoreProc
     from vllm.v1.outputs import ModelRunnerOutput
-
-    from kvpoll.fuzzing.vllm.engine import Engine
 
 
 class _Call(NamedTuple):
@@ -107,11 +106,27 @@ class StepFuture(Future["ModelRunnerOutput"]):
         """No-op: ``poll`` has waited."""
 
 
+class StepObserver(Protocol):
+    """What the executor needs from its engine, which checks and disturbs each step."""
+
+    workers: Workers
+    core: EngineCoreProc
+
+    def note_preempted(self, rids: Iterable[str], /) -> None:
+        """Record the requests that the scheduler has preempted for this step."""
+
+    def during_step(self, has_pass: bool, /) -> None:
+        """Let the step take its time."""
+
+    def after_step(self, outputs: list[ModelRunnerOutput], /) -> None:
+        """Let input arrive before the core has seen the workers' outputs."""
+
+
 class VirtualExecutor(Executor):
     """vLLM's executor for ``Workers``. vLLM creates the instance, so a subclass sets ``engine``."""
 
     supports_pp = True
-    engine: Engine
+    engine: StepObserver
 
     @classmethod
     def supports_async_scheduling(cls) -> bool:
