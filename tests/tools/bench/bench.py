@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tools.bench.campaigns import campaigns
+from tools.bench.children import ROOT
 from tools.bench.end_to_end import serving
 from tools.bench.engines import busy_prefill, engines
 from tools.bench.exploring import exploring
@@ -67,9 +68,8 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
 MEASURED_ONCE: Final = {"long-prompts"}
 """Parts that take too long for several rounds."""
 
-HOUSE: Final = Path(__file__).resolve().parents[3]
-STORE: Final = HOUSE / "reports" / "results" / "bench.json"
-PAGE: Final = HOUSE / "docs" / "benchmarks.md"
+STORE: Final = ROOT / "reports" / "results" / "bench.json"
+PAGE: Final = ROOT / "docs" / "benchmarks.md"
 BEGIN, END = "<!-- written by kvpoll bench --save -->", "<!-- end of the figures -->"
 COLUMNS: Final = ("figure", "measured", "target", "note")
 
@@ -114,8 +114,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     found: dict[str, Part] = {}
     for name in dict.fromkeys(arguments.parts) or PARTS:
         rounds = 1 if name in MEASURED_ONCE else arguments.rounds
-        with screen.status(f"measuring {name}") as tell:
-            rows = list(PARTS[name](Rounds(rounds, arguments.trace, tell, arguments.requests)))
+        with screen.status(f"measuring {name}") as show_progress:
+            rows = list(
+                PARTS[name](Rounds(rounds, arguments.trace, show_progress, arguments.requests))
+            )
         found[name] = {"on": machine(), "rounds": rounds, "rows": rows}
         if not arguments.json:
             screen.say(title(name, found[name]), "bold")
@@ -124,12 +126,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.json:
         screen.json(found)
     else:
-        more = ["--requests", str(arguments.requests)] * ("serving" in found)
-        screen.say(
-            " ".join(
-                ["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds), *more]
-            )
-        )
+        command = ["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds)]
+        if "serving" in found:
+            command += ["--requests", str(arguments.requests)]
+        screen.say(" ".join(command))
     if arguments.out:
         with open_to_write(Path(arguments.out)) as file:
             json.dump(found, file)

@@ -10,6 +10,7 @@ from statistics import median
 from typing import Any, Final
 
 from tools.bench import children, engines
+from tools.bench.children import ROOT
 from tools.bench.measured import Rounds, Row, highest_percentile, number, percentile
 
 TITLES: Final = {"vllm": "vLLM over NIXL", "sglang": "SGLang over Mooncake"}
@@ -29,7 +30,7 @@ Runs = list[dict[str, Any]]
 
 def download_model(engine: str) -> None:
     """Fetch the model of the guides, before a script runs without a network."""
-    python = engines.HOUSE / f".venv-{engine}/bin/python"
+    python = ROOT / f".venv-{engine}/bin/python"
     download = [python, "-c", "from engines.support import guides; guides.download()"]
     subprocess.run(download, env=children.environment(), check=True)
 
@@ -37,13 +38,13 @@ def download_model(engine: str) -> None:
 def serving(rounds: Rounds) -> Iterator[Row]:
     """Each figure beside that of the built-in connector."""
     for engine, title in TITLES.items():
-        has_routers = (engines.HOUSE / ROUTERS).exists()
+        has_routers = (ROOT / ROUTERS).exists()
         if note := engines.not_installed(engine) or (
             "" if has_routers else f"not installed: make {ROUTERS}"
         ):
             yield Row(title, None, "x", note=note)
             continue
-        rounds.tell(f"{title}: four servers and two routers, some minutes")
+        rounds.show_progress(f"{title}: four servers and two routers, some minutes")
         download_model(engine)
         yield from rows(
             title,

@@ -8,15 +8,14 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 from tools.bench import children
+from tools.bench.children import ROOT
 from tools.bench.measured import Rounds, Row
 from tools.bench.transfers import LONELY
 
-HOUSE: Final = Path(__file__).resolve().parents[3]
 ENGINES: Final = {"vllm": ("vLLM", "NixlConnector"), "sglang": ("SGLang", "Mooncake over TCP")}
 FIGURES: Final = {
     "330": ("from prefill's last chunk to decode's first token, 330 tokens", 1.0),
@@ -41,7 +40,7 @@ STAMPS: Final = {"vllm": ".venv-vllm/nixl/.unpacked", "sglang": ".venv-sglang/.i
 
 def not_installed(engine: str) -> str:
     """The note for an engine that cannot be measured, or an empty text."""
-    return "" if (HOUSE / STAMPS[engine]).exists() else f"not installed: make {STAMPS[engine]}"
+    return "" if (ROOT / STAMPS[engine]).exists() else f"not installed: make {STAMPS[engine]}"
 
 
 def run_script(engine: str, script: str, *arguments: str, release: str = "") -> list[Any]:
@@ -49,7 +48,7 @@ def run_script(engine: str, script: str, *arguments: str, release: str = "") -> 
 
     release: an unpacked release of the engine, in place of the installed one.
     """
-    home = HOUSE / f".venv-{engine}"
+    home = ROOT / f".venv-{engine}"
     command = [*LONELY, *children.command(home / "bin/python", f"servers.{script}", *arguments)]
     environment = children.environment(home / "nixl") | OVER_TCP
     if release:
@@ -65,7 +64,7 @@ def engines(rounds: Rounds) -> Iterator[Row]:
         if note := not_installed(engine):
             yield Row(f"{name} with kvpoll beside {other}", None, "x", note=note)
             continue
-        rounds.tell(f"two {name} servers, and two others, some minutes")
+        rounds.show_progress(f"two {name} servers, and two others, some minutes")
         ours, theirs = run_script(engine, "speed", engine, str(rounds.count))
         for figure, (what, most) in FIGURES.items():
             one, two = median(ours[figure]), median(theirs[figure])
@@ -92,7 +91,7 @@ def busy_prefill(rounds: Rounds) -> Iterator[Row]:
     if note := not_installed("vllm"):
         yield Row(what, None, "x", note=note)
         return
-    rounds.tell("two vLLM servers, and then two others, two minutes")
+    rounds.show_progress("two vLLM servers, and then two others, two minutes")
     ours, theirs = run_script("vllm", "busy_prefill", str(rounds.count))
     one, two = median(ours), median(theirs)
     slowest = (

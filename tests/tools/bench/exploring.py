@@ -25,7 +25,7 @@ def exploring(rounds: Rounds) -> Iterator[Row]:
     for number in range(rounds.count):
         found = []
         for label in tlc.PROFILES:
-            rounds.tell(f"{label}, round {number + 1} of {rounds.count}")
+            rounds.show_progress(f"{label}, round {number + 1} of {rounds.count}")
             found.append(tlc.by_both(protocol, label))
         for who, taken in spent_s.items():
             taken.append(sum(each[who].seconds for each in found))

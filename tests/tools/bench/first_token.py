@@ -7,6 +7,7 @@ from statistics import mean, median
 from typing import Any, Final
 
 from tools.bench import engines
+from tools.bench.children import ROOT
 from tools.bench.end_to_end import ROUTERS, download_model
 from tools.bench.measured import Rounds, Row
 
@@ -19,7 +20,7 @@ SECOND_SAVED_STEPS_MIN: Final = 0.8
 
 def not_installed() -> str:
     """The note for a part that cannot be measured, or an empty text."""
-    is_unpacked = (engines.HOUSE / UNPACKED).exists()
+    is_unpacked = (ROOT / UNPACKED).exists()
     return engines.not_installed("vllm") or (
         "" if is_unpacked else f"not installed: make {UNPACKED}"
     )
@@ -30,7 +31,7 @@ def first_token(rounds: Rounds) -> Iterator[Row]:
     if note := not_installed():
         yield Row("vLLM: steps to the first token", None, "x", note=note)
         return
-    rounds.tell("two vLLM servers, and then two others, three minutes")
+    rounds.show_progress("two vLLM servers, and then two others, three minutes")
     script = "first_token_steps"
     ours, theirs = engines.run_script("vllm", script, str(rounds.count), release=RELEASE)
     for step_ms in ours:
@@ -69,11 +70,11 @@ def step_rows(title: str, ours: dict[str, Any], theirs: dict[str, Any]) -> Itera
 
 def tokenize_once(rounds: Rounds) -> Iterator[Row]:
     """The option ``tokenize_once``, through the router: ``tests/tools/bench/servers/tokenize_once.py``."""
-    has_router = (engines.HOUSE / ".venv-vllm/bin/vllm-router").exists()
+    has_router = (ROOT / ".venv-vllm/bin/vllm-router").exists()
     if note := not_installed() or ("" if has_router else f"not installed: make {ROUTERS}"):
         yield Row("vLLM: saved by tokenize_once", None, " ms", note=note)
         return
-    rounds.tell("four vLLM servers and two routers, two minutes")
+    rounds.show_progress("four vLLM servers and two routers, two minutes")
     download_model("vllm")
     once, twice = engines.run_script("vllm", "tokenize_once", str(rounds.count), release=RELEASE)
     for length in once:

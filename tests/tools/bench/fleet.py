@@ -74,7 +74,7 @@ def ratio(what: str, ours: float, theirs: float, unit: str, most: float) -> Row:
 
 def measured(rounds: Rounds, module: str) -> dict[str, float]:
     """The medians of a module's figures."""
-    rounds.tell(f"{module}, about a minute per round")
+    rounds.show_progress(f"{module}, about a minute per round")
     python = ENGINES if module == "fleet_sglang" else sys.executable
     ran = subprocess.run(
         children.command(python, "fleet", module, rounds.count),

@@ -39,7 +39,7 @@ def fuzzing(rounds: Rounds) -> Iterator[Row]:
                     f"{engine}, {backend}", None, " cases/s", note=f"make .venv-{engine}/.installed"
                 )
                 continue
-            rounds.tell(f"{engine} with {backend}, about {15 + 10 * rounds.count} s")
+            rounds.show_progress(f"{engine} with {backend}, about {15 + 10 * rounds.count} s")
             ran = subprocess.run(
                 children.command(python, "fuzzing", backend, rounds.count),
                 env=children.environment(),

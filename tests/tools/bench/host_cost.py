@@ -65,7 +65,7 @@ def host_cost(rounds: Rounds) -> Iterator[Row]:
         if not (stamp := home / ("nixl/.unpacked" if engine == "vllm" else ".installed")).exists():
             yield Row(title, None, " ms", note=f"make {stamp.relative_to(ROOT)}")
             continue
-        rounds.tell(f"{title}, a minute")
+        rounds.show_progress(f"{title}, a minute")
         command = children.command(home / "bin/python", "host_cost", engine, rounds.count)
         ran = subprocess.run(
             command,

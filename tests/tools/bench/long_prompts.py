@@ -315,8 +315,8 @@ def measure(subject: str, case: Case) -> dict[str, float]:
                 stack.enter_context(
                     subprocess.Popen(
                         command,
-                        stdin=-1,
-                        stdout=-1,
+                        stdin=subprocess.PIPE,
+                        stdout=subprocess.PIPE,
                         text=True,
                         bufsize=1,
                         env=children.environment(),
@@ -353,7 +353,7 @@ def long_prompts(rounds: Rounds) -> Iterator[Row]:
     for case in itertools.starmap(
         Case, itertools.product((32 << 10, 128 << 10), (1, 16, 64), (1, 2))
     ):
-        rounds.tell(str(case))
+        rounds.show_progress(str(case))
         ours = measured("kvpoll", case)
         yield Row(f"{case}: longest stall", ours["stall_ms"], " ms", most=STALL_BEFORE_MS / 100)
         yield Row(f"{case}: extra memory", ours["mib"], " MiB", most=256)
@@ -371,7 +371,7 @@ def long_prompts(rounds: Rounds) -> Iterator[Row]:
             )
         yield Row(f"{case}: beside SGLang's Mooncake classes", ratio, "x", 2, note)
     million = Case(1 << 20, 1, 2, head_dim=8)
-    rounds.tell(str(million))
+    rounds.show_progress(str(million))
     found = measured("kvpoll", million)
     yield Row(
         f"{million}: extra memory",

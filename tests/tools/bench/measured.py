@@ -5,11 +5,12 @@ and rows.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from statistics import median, quantiles
 from typing import Final, NamedTuple
 
-ENGINES: Final = Path(__file__).resolve().parents[3] / ".venv-sglang" / "bin" / "python"
+from tools.bench.children import ROOT
+
+ENGINES: Final = ROOT / ".venv-sglang" / "bin" / "python"
 """The interpreter that has the peers of the runtime: SGLang, Mooncake and NIXL. `make engines`
 makes it.
 """
@@ -36,20 +37,22 @@ class Row(NamedTuple):
     def cells(self) -> list[str]:
         """What people see: figure, measured, target, note."""
         shown = "open" if self.value is None else f"{number(self.value)}{self.unit}"
-        bar = self.least if self.most is None else self.most
-        if bar is None:
-            return [self.what, shown, "", self.note]
-        is_reached = self.value is not None and (
-            self.value >= bar if self.most is None else self.value <= bar
-        )
-        verdict = "open" if self.value is None else "reached" if is_reached else "NOT reached"
-        side = "at least" if self.most is None else "at most"
-        return [
-            self.what,
-            shown,
-            f"{side} {number(bar)}{self.unit.split(' ')[0]}: {verdict}",
-            self.note,
-        ]
+        return [self.what, shown, self._verdict(), self.note]
+
+    def _verdict(self) -> str:
+        """Return the target and whether it is reached, or an empty text if there is none."""
+        if self.most is not None:
+            target = f"at most {number(self.most)}"
+            is_reached = self.value is not None and self.value <= self.most
+        elif self.least is not None:
+            target = f"at least {number(self.least)}"
+            is_reached = self.value is not None and self.value >= self.least
+        else:
+            return ""
+        target += self.unit.split(" ")[0]  # only the "x" of a ratio
+        if self.value is None:
+            return f"{target}: open"
+        return f"{target}: reached" if is_reached else f"{target}: NOT reached"
 
 
 def number(value: float) -> str:
@@ -79,7 +82,7 @@ class Rounds(NamedTuple):
 
     count: int = 1
     trace: str | None = None
-    tell: Callable[[str], None] = lambda text: None
+    show_progress: Callable[[str], None] = lambda text: None
     requests: int = 20
 
     def medians(self, subjects: Mapping[str, Callable[[], float]]) -> dict[str, float]:
@@ -89,6 +92,6 @@ class Rounds(NamedTuple):
         taken: dict[str, list[float]] = {name: [] for name in subjects}
         for current in range(self.count):
             for name, measure in subjects.items():
-                self.tell(f"{name}, round {current + 1} of {self.count}")
+                self.show_progress(f"{name}, round {current + 1} of {self.count}")
                 taken[name].append(measure())
         return {name: float(f"{median(values):.4g}") for name, values in taken.items()}

@@ -125,17 +125,17 @@ class _Process:
             subprocess.Popen(
                 children.command(sys.executable, "peers", *words),
                 env=children.environment(),
-                stdin=-1,
-                stdout=-1,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
                 text=True,
             )
         )
         stack.callback(self._process.stdin.close)  # type: ignore[union-attr]  (which ends it)
 
-    def tell(self, order: Any) -> None:
+    def send(self, order: Any) -> None:
         print(json.dumps(order), file=self._process.stdin, flush=True)
 
-    def hear(self) -> str:
+    def read_line(self) -> str:
         line = self._process.stdout.readline()  # type: ignore[union-attr]
         if not line:
             raise BadInput("a process of the benchmark has ended; its last words are above")
@@ -149,7 +149,7 @@ class _Cluster:
         self.ranks: list[Rank] = []
         self._stack, self._prefills, self._turn = stack, dict[str, list[_Process]](), 0
         self._decode = _Process(stack)
-        self._decode.hear()
+        self._decode.read_line()
 
     def grow(self, count: int) -> None:
         """One more engine, of so many ranks, and a request for each."""
@@ -165,7 +165,7 @@ class _Cluster:
             _Process(self._stack, server.address, *place) for place in places
         ]
         for process in made:
-            process.hear()
+            process.read_line()
         fresh = [(server.address, count, dp) for dp in range(count)]
         self.ranks += fresh
         self.serve(fresh)
@@ -181,10 +181,10 @@ class _Cluster:
         for address, processes in self._prefills.items():
             rooms = [room for where, room in asked if where == address]
             for process in processes if rooms else ():
-                process.tell(rooms)
-                process.hear()
-        self._decode.tell(asked)
-        return list(json.loads(self._decode.hear()))
+                process.send(rooms)
+                process.read_line()
+        self._decode.send(asked)
+        return list(json.loads(self._decode.read_line()))
 
 
 def peers(rounds: Rounds) -> Iterator[Row]:
@@ -192,7 +192,7 @@ def peers(rounds: Rounds) -> Iterator[Row]:
     with ExitStack() as stack:
         cluster = _Cluster(stack)
         for count in PEERS:
-            rounds.tell(f"{count:,} peers")
+            rounds.show_progress(f"{count:,} peers")
             cluster.grow(count - len(cluster.ranks))
             evenly = [cluster.ranks[i * count // REQUESTS] for i in range(REQUESTS)]
             found = [cluster.serve(evenly) for _ in range(rounds.count)]
@@ -203,4 +203,7 @@ def peers(rounds: Rounds) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    prefill(*sys.argv[1:]) if sys.argv[1:] else decode()
+    if sys.argv[1:]:
+        prefill(*sys.argv[1:])
+    else:
+        decode()

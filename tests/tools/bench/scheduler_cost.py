@@ -20,11 +20,11 @@ from statistics import median
 from typing import NamedTuple
 
 from tools.bench import children
+from tools.bench.children import ROOT
 from tools.bench.engines import not_installed
 from tools.bench.gil.tombstones import tracked_objects
 from tools.bench.measured import Rounds, Row, number
 
-ROOT = Path(__file__).resolve().parents[3]
 ALONE = (
     "unshare",
     "-rnpf",
@@ -133,7 +133,7 @@ def scheduler_cost(rounds: Rounds) -> Iterator[Row]:
         if note := not_installed(engine):
             yield Row(TITLES[engine], None, "x", note=note)
             continue
-        rounds.tell(f"{TITLES[engine]}, two or three minutes")
+        rounds.show_progress(f"{TITLES[engine]}, two or three minutes")
         results = in_engine(engine, ROOT / f".venv-{engine}", rounds.count)
         for (library, load, targets), taken in zip(cases, results, strict=True):
             for figure, most in targets.items():
@@ -147,22 +147,37 @@ def scheduler_cost(rounds: Rounds) -> Iterator[Row]:
         )
 
 
+class Sides(NamedTuple):
+    """What one connector cost in one round: the figures of each side, by their keys in FIGURES."""
+
+    prefill: dict[str, float]
+    decode: dict[str, float]
+
+
+def medians_by_side(figure: str, rounds: list[Sides]) -> dict[str, float]:
+    """Return the figure's median over the rounds, for each side on which it is measured."""
+    decode = median(sides.decode.get(figure, 0) for sides in rounds)
+    if figure in OF_DECODE:
+        return {"decode": decode}
+    prefill = median(sides.prefill.get(figure, 0) for sides in rounds)
+    return {"prefill": prefill, "decode": decode}
+
+
 def row(case, figure, most, taken):
-    """taken: the figures by round, connector (the built-in one first) and side."""
-    (what, unit), sides = (
-        FIGURES[figure],
-        {1: ""} if figure in OF_DECODE else {0: "prefill ", 1: "decode "},
-    )
-    theirs, ours = (
-        [median(each[at][side].get(figure, 0) for each in taken) for side in sides] for at in (0, 1)
-    )
-    note = (
-        ", ".join(name + number(value) for name, value in zip(sides.values(), ours, strict=True))
-        + unit
-    )
-    if any(theirs):
-        note += f"; built-in {' and '.join(map(number, theirs))}{unit}"
-    value, unit = (sum(ours), unit) if figure in ABSOLUTE else (sum(ours) / sum(theirs), "x")
+    """Return a figure's row. taken: the figures by round, connector (built-in first) and side."""
+    what, unit = FIGURES[figure]
+    theirs = medians_by_side(figure, [Sides(*built_in) for built_in, _ in taken])
+    ours = medians_by_side(figure, [Sides(*kvpoll) for _, kvpoll in taken])
+    if figure in OF_DECODE:
+        note = number(ours["decode"]) + unit
+    else:
+        note = f"prefill {number(ours['prefill'])}, decode {number(ours['decode'])}{unit}"
+    if any(theirs.values()):
+        note += f"; built-in {' and '.join(map(number, theirs.values()))}{unit}"
+    value = sum(ours.values())
+    if figure not in ABSOLUTE:
+        value /= sum(theirs.values())
+        unit = "x"
     return Row(f"{case}: {what}", round(value, 2), unit, note=note, most=most)
 
 

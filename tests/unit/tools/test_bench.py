@@ -174,7 +174,9 @@ def test_vllm_without_nixl_is_not_started(
 ) -> None:
     (tmp_path / ".venv-vllm/bin").mkdir(parents=True)
     (tmp_path / ".venv-vllm/bin/python").touch()
-    monkeypatch.setattr("tools.bench.engines.HOUSE", tmp_path)
+    monkeypatch.setattr("tools.bench.engines.ROOT", tmp_path)
+    monkeypatch.setattr("tools.bench.end_to_end.ROOT", tmp_path)
+    monkeypatch.setattr("tools.bench.first_token.ROOT", tmp_path)
     row = next(bench.PARTS[part](Rounds()))
     assert row.value is None and row.note.endswith("make .venv-vllm/nixl/.unpacked")
 

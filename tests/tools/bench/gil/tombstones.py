@@ -22,16 +22,24 @@ LIMIT_S = 60
 
 class Side:
     def __init__(self, report, is_prefill, address):
-        self._report, self._where = report, () if is_prefill else (address,)
-        settings = Settings(LAYOUT, bootstrap=address * is_prefill)
-        self._endpoint = (PrefillEndpoint if is_prefill else DecodeEndpoint)(settings)
+        self._report = report
+        self._is_prefill = is_prefill
+        if is_prefill:
+            self._where = ()
+            self._endpoint = PrefillEndpoint(Settings(LAYOUT, bootstrap=address))
+        else:
+            self._where = (address,)
+            self._endpoint = DecodeEndpoint(Settings(LAYOUT, bootstrap=""))
 
     def serve(self, rooms):
         """Report the tracked objects of this process after these requests."""
         for room in rooms:
             with self._endpoint.admit(room, *self._where) as transfer:
                 transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
-                transfer.publish([0]) if self._where else transfer.send([0], last=True)
+                if self._is_prefill:
+                    transfer.send([0], last=True)
+                else:
+                    transfer.publish([0])
                 assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Success, transfer.failure
         self._endpoint.status()
         for _ in range(3):  # each pass untracks one level of nested tuples
