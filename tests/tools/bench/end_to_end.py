@@ -42,7 +42,7 @@ def serving(rounds: Rounds) -> Iterator[Row]:
         if note := engines.not_installed(engine) or (
             "" if has_routers else f"not installed: make {ROUTERS}"
         ):
-            yield Row(title, None, "x", note=note)
+            yield Row(title, None, "x the time", note=note)
             continue
         rounds.show_progress(f"{title}: four servers and two routers, some minutes")
         download_model(engine)
@@ -57,11 +57,20 @@ def rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
     ratios.
     """
     for key, what in FIGURES.items():
-        one, two = ([run[key] for run in runs] for runs in (ours, theirs))
-        ratios = [each / other for each, other in zip(one, two, strict=True)]
-        unit, target = ("ms", {"most": 1}) if key.endswith("_ms") else ("tokens/s", {"least": 1})
-        note = f"{min(ratios):.2f}x to {max(ratios):.2f}x; kvpoll {spread(one, unit)}, built-in {spread(two, unit)}"
-        yield Row(f"{title}: {what}", round(median(ratios), 2), "x", note=note, **target)
+        our_values = [run[key] for run in ours]
+        their_values = [run[key] for run in theirs]
+        ratios = [our / their for our, their in zip(our_values, their_values, strict=True)]
+        is_time = key.endswith("_ms")
+        unit = "ms" if is_time else "tokens/s"
+        note = (
+            f"{min(ratios):.2f}x to {max(ratios):.2f}x; "
+            f"kvpoll {spread(our_values, unit)}, built-in {spread(their_values, unit)}"
+        )
+        ratio = round(median(ratios), 2)
+        if is_time:
+            yield Row(f"{title}: {what}", ratio, "x the time", note=note, most=1)
+        else:
+            yield Row(f"{title}: {what}", ratio, "x the speed", note=note, least=1)
     yield from tail_rows(title, ours, theirs)
     yield Row(f"{title}: requests in each run", ours[0]["completed"], "")
 
@@ -79,7 +88,7 @@ def tail_rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
             yield Row(
                 f"{title}: p90 {what}",
                 None,
-                "x",
+                "x the time",
                 note=f"only {count} samples; raise --requests or --rounds",
             )
             continue
@@ -87,7 +96,11 @@ def tail_rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
         their_ms = percentile(their_samples, percent)
         note = f"of {count:,} samples; kvpoll {number(our_ms)} ms, built-in {number(their_ms)} ms"
         yield Row(
-            f"{title}: p{percent} {what}", round(our_ms / their_ms, 2), "x", note=note, most=1
+            f"{title}: p{percent} {what}",
+            round(our_ms / their_ms, 2),
+            "x the time",
+            note=note,
+            most=1,
         )
 
 

@@ -62,7 +62,7 @@ def engines(rounds: Rounds) -> Iterator[Row]:
     """Every figure beside that of the built-in connector; the same servers, prompts and machine."""
     for engine, (name, other) in ENGINES.items():
         if note := not_installed(engine):
-            yield Row(f"{name} with kvpoll beside {other}", None, "x", note=note)
+            yield Row(f"{name} with kvpoll beside {other}", None, "x the time", note=note)
             continue
         rounds.show_progress(f"two {name} servers, and two others, some minutes")
         ours, theirs = run_script(engine, "speed", engine, str(rounds.count))
@@ -89,7 +89,7 @@ def busy_prefill(rounds: Rounds) -> Iterator[Row]:
     """
     what = "vLLM: hand-over from a busy prefill, beside NixlConnector"
     if note := not_installed("vllm"):
-        yield Row(what, None, "x", note=note)
+        yield Row(what, None, "x the time", note=note)
         return
     rounds.show_progress("two vLLM servers, and then two others, two minutes")
     ours, theirs = run_script("vllm", "busy_prefill", str(rounds.count))

@@ -29,7 +29,7 @@ def not_installed() -> str:
 def first_token(rounds: Rounds) -> Iterator[Row]:
     """A busy decode beside NixlConnector: ``tests/tools/bench/servers/first_token_steps.py``."""
     if note := not_installed():
-        yield Row("vLLM: steps to the first token", None, "x", note=note)
+        yield Row("vLLM: steps to the first token", None, "x the steps", note=note)
         return
     rounds.show_progress("two vLLM servers, and then two others, three minutes")
     script = "first_token_steps"

@@ -39,7 +39,10 @@ def fleet(rounds: Rounds) -> Iterator[Row]:
             )
     else:
         yield Row(
-            "SGLang's scheduler, beside Mooncake", None, "x", note="`make engines` installs SGLang"
+            "SGLang's scheduler, beside Mooncake",
+            None,
+            "x the time",
+            note="`make engines` installs SGLang",
         )
     found = measured(rounds, "fleet_ranks")
     for what, key in (("16,000 requests fail", "failed"), ("500 are quarantined", "quarantined")):
@@ -68,7 +71,11 @@ def fleet(rounds: Rounds) -> Iterator[Row]:
 def ratio(what: str, ours: float, theirs: float, unit: str, most: float) -> Row:
     """One figure as a multiple of another."""
     return Row(
-        what, ours / theirs, "x", note=f"{number(ours)} and {number(theirs)} {unit}", most=most
+        what,
+        ours / theirs,
+        "x the time",
+        note=f"{number(ours)} and {number(theirs)} {unit}",
+        most=most,
     )
 
 

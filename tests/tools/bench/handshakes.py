@@ -273,7 +273,10 @@ def handshakes(rounds: Rounds) -> Iterator[Row]:
             ours, *theirs = speeds.values()
             why = "" if theirs else "`make engines` installs SGLang"
             yield Row(
-                f"kvpoll beside SGLang, {how}", ours / theirs[0] if theirs else None, "x", note=why
+                f"kvpoll beside SGLang, {how}",
+                ours / theirs[0] if theirs else None,
+                "x the speed",
+                note=why,
             )
 
 

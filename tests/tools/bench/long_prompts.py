@@ -369,7 +369,7 @@ def long_prompts(rounds: Rounds) -> Iterator[Row]:
                 f"{note}; {short.layers} compared: {ours_s:.2f} s against {theirs_s:.2f} s",
                 theirs_s / ours_s,
             )
-        yield Row(f"{case}: beside SGLang's Mooncake classes", ratio, "x", 2, note)
+        yield Row(f"{case}: beside SGLang's Mooncake classes", ratio, "x the speed", 2, note)
     million = Case(1 << 20, 1, 2, head_dim=8)
     rounds.show_progress(str(million))
     found = measured("kvpoll", million)

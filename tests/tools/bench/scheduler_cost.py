@@ -131,7 +131,7 @@ def scheduler_cost(rounds: Rounds) -> Iterator[Row]:
     """A row for each figure of each case."""
     for engine, cases in CASES.items():
         if note := not_installed(engine):
-            yield Row(TITLES[engine], None, "x", note=note)
+            yield Row(TITLES[engine], None, "x the time", note=note)
             continue
         rounds.show_progress(f"{TITLES[engine]}, two or three minutes")
         results = in_engine(engine, ROOT / f".venv-{engine}", rounds.count)
@@ -177,7 +177,7 @@ def row(case, figure, most, taken):
     value = sum(ours.values())
     if figure not in ABSOLUTE:
         value /= sum(theirs.values())
-        unit = "x"
+        unit = "x as many" if figure == "takes" else "x the time"
     return Row(f"{case}: {what}", round(value, 2), unit, note=note, most=most)
 
 

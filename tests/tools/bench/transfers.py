@@ -294,19 +294,28 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
         yield from (
             Row(f"{kind}, pages of {workload}", speed, " GB/s") for kind, speed in speeds.items()
         )
-        yield Row(f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x", 0.9)
+        yield Row(
+            f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x the speed", 0.9
+        )
         for kind in ("shm", "tcp"):
             ratio = speeds[f"{kind} from a busy engine"] / speeds[kind]
-            yield Row(f"{kind} from a busy engine beside an idle one, {workload}", ratio, "x", 0.7)
+            yield Row(
+                f"{kind} from a busy engine beside an idle one, {workload}",
+                ratio,
+                "x the speed",
+                0.7,
+            )
         for kind in ("mooncake", "nixl"):
             ratio = speeds["tcp"] / speeds[kind] if kind in speeds else None
             bar = 2.0 if (kind, workload) == ("nixl", "1 MiB") else 1.5
-            yield Row(f"tcp beside {kind}, {workload}", ratio, "x", bar, missing.get(kind, ""))
+            yield Row(
+                f"tcp beside {kind}, {workload}", ratio, "x the speed", bar, missing.get(kind, "")
+            )
             ratio = speeds[f"kvpoll-{kind}"] / speeds[kind] if kind in speeds else None
             yield Row(
                 f"kvpoll-{kind} beside the bare library, {workload}",
                 ratio,
-                "x",
+                "x the speed",
                 0.95,
                 missing.get(kind, ""),
             )

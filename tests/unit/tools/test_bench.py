@@ -191,7 +191,7 @@ def test_serving_compares_the_runs_of_each_round_and_wants_less_time_and_more_th
     first, _, throughput, *_ = (row.cells[1:] for row in end_to_end.rows("", ours, theirs))
     note = "0.50x to 1.20x; kvpoll 20 ms (11 to 60), built-in 40 ms (10 to 50)"
     assert (
-        first == ["1.1x", "at most 1x: NOT reached", note]
+        first == ["1.1x the time", "at most 1x: NOT reached", note]
         and throughput[1] == "at least 1x: reached"
     )
 
@@ -220,7 +220,7 @@ def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:
     figures = ("gil_ms", "steps", "bytes")
     taken = [[[dict.fromkeys(figures, value) for value in sides] for sides in ((1, 2), (6, 3))]]
     rows = [scheduler_cost.row("", figure, None, taken) for figure in figures]
-    assert [row.cells[1] for row in rows] == ["3x", "3", "9 bytes"]
+    assert [row.cells[1] for row in rows] == ["3x the time", "3", "9 bytes"]
     assert rows[0].note == "prefill 6, decode 3 ms; built-in 1 and 2 ms"
 
 
