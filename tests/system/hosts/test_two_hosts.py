@@ -9,9 +9,9 @@ import time
 
 import pytest
 from support import libfabric
-from support.host_engine import GUIDE
 from support.host_network import Network
 from support.host_soak import QUICK, settled, soak, until
+from support.snippets import ROOT
 
 pytestmark = pytest.mark.engines
 TRANSPORTS = pytest.mark.parametrize("transport", ["tcp", "nixl", "mooncake"])
@@ -54,7 +54,8 @@ class Pair:
         assert until(lambda: self.decode.call("arrived", room), "the first bytes") < LONG
 
     def doctor(self, *more):
-        [line] = re.findall(r"^kvpoll (doctor --peer .*)$", GUIDE, re.MULTILINE)
+        page = (ROOT / "docs/qualify.md").read_text(encoding="utf-8")
+        [line] = re.findall(r"^kvpoll (doctor --peer .*)$", page, re.MULTILINE)
         done = self.decode.run(*shlex.split(line), "--json", *more)
         found = json.loads(done.stdout)
         assert done.returncode == (found["failed"] is not None), done.stderr
