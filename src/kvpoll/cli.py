@@ -7,6 +7,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+BAD_INPUT = 2
 INTERRUPTED = 130
 """As shells report it: 128 + SIGINT."""
 
@@ -16,13 +17,22 @@ def main(argv: Sequence[str] | None = None) -> int:
     --version.
     """
     try:
-        from kvpoll.commands.encoding import restart_in_utf8_mode
-
-        if argv is None:
-            restart_in_utf8_mode()
-        from kvpoll.commands.verbs import perform
-
-        return perform(list(sys.argv[1:] if argv is None else argv))
+        return _load_and_perform(argv)
     except KeyboardInterrupt:
         print("kvpoll: interrupted", file=sys.stderr)
         return INTERRUPTED
+
+
+def _load_and_perform(argv: Sequence[str] | None) -> int:
+    from kvpoll.commands.encoding import restart_in_utf8_mode
+    from kvpoll.spec.bad_input import BadInput
+
+    if argv is None:
+        restart_in_utf8_mode()
+    try:
+        from kvpoll.commands.verbs import perform
+    except BadInput as error:
+        # The import reads the protocol's files, within limits that the environment can set.
+        print(f"kvpoll: {error}", file=sys.stderr)
+        return BAD_INPUT
+    return perform(list(sys.argv[1:] if argv is None else argv))

@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.cli import main
 from kvpoll.engines import options
@@ -124,6 +125,13 @@ def test_a_wrong_setting_is_named(value, monkeypatch):
     monkeypatch.setenv("KVPOLL_LIMIT_SCALE", value)
     with pytest.raises(BadInput, match="KVPOLL_LIMIT_SCALE must be a whole number"):
         Source("small.toml", "x = 1")
+
+
+def test_the_command_line_names_a_wrong_setting_in_one_line():
+    command = processes.kvpoll("run", "happy")
+    done = processes.run(command, variables={"KVPOLL_LIMIT_SCALE": "x"}, status=2)
+    [line] = done.stderr.splitlines()
+    assert line.startswith("kvpoll: KVPOLL_LIMIT_SCALE must be a whole number")
 
 
 @pytest.mark.slow
