@@ -12,6 +12,7 @@ from collections.abc import Callable
 from importlib import import_module, util
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final
 
@@ -26,6 +27,23 @@ TREES: Final = {
 
 The first match counts, so a package comes before its parent. The other tables use the new name.
 """
+
+DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
+BUILDERS: Final = {
+    "kvpoll.commands.picture": "builders.up_picture",
+    "kvpoll.commands.reference": "builders.command_reference",
+    "kvpoll.reports.viewer.screenshot": "builders.screenshot",
+    **{
+        f"{package}.{name}": f"builders.{name}"
+        for package in ("kvpoll.reports", "kvpoll.reports.pages")
+        for name in ("defect_pages", "engines", "race_list")
+    },
+    **{
+        f"kvpoll.reports.pages.{name}": f"builders.{name}"
+        for name in ("day", "exemptions", "invariant_names")
+    },
+}
+"""Old module -> the builder of the manual that it has become. Only a checkout has these."""
 
 PACKAGES: Final = {
     "kvpoll.runtime.cluster": ("kvpoll.harness.cluster", "child config launcher pattern process"),
@@ -241,6 +259,10 @@ def find_spec(name: str) -> ModuleSpec | None:
         # An old package has an empty search path; with the new one, its modules would be loaded a
         # second time.
         return ModuleSpec(name, _AliasLoader(), is_package=name in PACKAGES)
+    if name in BUILDERS and (DOCS / "builders").is_dir():
+        if str(DOCS) not in sys.path:
+            sys.path.append(str(DOCS))
+        return ModuleSpec(name, _AliasLoader())
     new = _in_moved_tree(name)
     found = util.find_spec(new) if new else None
     if found is None:
@@ -263,6 +285,8 @@ class _AliasLoader(Loader):
         old = module.__name__
         if old in MODULES:
             sys.modules[old] = import_module(MODULES[old])
+        elif old in BUILDERS:
+            sys.modules[old] = import_module(BUILDERS[old])
         elif old in SPLIT:
             vars(module)["__getattr__"] = forward(old)
         elif (new := _in_moved_tree(old)) and not hasattr(module, "__path__"):
@@ -270,7 +294,7 @@ class _AliasLoader(Loader):
 
     def get_code(self, old: str) -> CodeType:
         """What ``python -m`` runs for an old module."""
-        new = MODULES.get(old) or _in_moved_tree(old) or SPLIT[old][0]
+        new = MODULES.get(old) or BUILDERS.get(old) or _in_moved_tree(old) or SPLIT[old][0]
         return compile(
             f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)",
             old,

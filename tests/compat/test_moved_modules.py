@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support import processes
 
-from kvpoll.moved import MODULES
+from kvpoll.moved import BUILDERS, MODULES
 
 LINES = (
     (Path(__file__).with_name("released") / "module-names.txt")
@@ -18,8 +18,7 @@ LINES = (
     .splitlines()
 )
 RELEASED_PATHS = {line.split()[0] for line in LINES} | {"kvpoll.compat.runtime", *MODULES}
-# It only draws a picture for the manual, so it is in docs/builders and is not installed.
-RELEASED_PATHS.remove("kvpoll.commands.picture")
+RELEASED_PATHS |= BUILDERS.keys()
 
 PUBLIC_NAMES = {
     "kvpoll.engines.sglang_plugin": ("register",),
