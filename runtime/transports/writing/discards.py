@@ -19,9 +19,21 @@ REASONS: Final = (
     "copy_failed",
     "not_admitted",
 )
-"""Why a write is discarded; docs/transports.md explains each.
+"""Why a write is discarded. Only "revoked" is normal: its request had already ended on decode.
 
-Only "revoked" is normal: a write that arrives after its request has ended.
+These close the connection, which fails all writes on it:
+
+* unpublished_pages: the bytes are for pages that the request has not published.
+* wrong_writer: the pages were published to another prefill rank.
+* bad_range: a range lies outside decode's memory.
+* malformed: an admitted writer has sent something that is not a frame.
+* interrupted: the connection ended or stalled within a frame, or the copy to the GPU failed.
+
+These fail only the write, or those of one writer:
+
+* copy_failed: cuda_ipc could not copy from prefill's memory.
+* not_admitted: the writer has a wrong secret, was fenced, or has the name and epoch of another.
+  shm counts this too, once for each connection.
 """
 
 

@@ -3,6 +3,10 @@
 SGLang's hook registry only logs a hook that it cannot apply. A server without these hooks would
 start and then reuse pages too early, so every target is checked before it is hooked (``releases``),
 and again afterwards.
+
+The plugin hooks the loader, the pools and the API as soon as its process has the settings, which is
+before those are created. The scheduler's hooks are installed with the backend, which follows the
+model's setup on every device and precedes the first step.
 """
 
 from __future__ import annotations

@@ -1,7 +1,25 @@
 """Adds the waits for the GPU that SGLang 1.0 has and earlier releases lack.
 
 A transfer is not ordered by any CUDA stream, so it must wait for an event before it touches pages
-that a queued kernel may still write.
+that a queued kernel may still write. Without these waits:
+
+* Before 1.0.1, with overlap scheduling, a finished request's last pass overwrites the KV that has
+  arrived for the next request. It also overwrites the reset of DeepSeek-V4's state.
+* Before 1.0.1, a prefill pipeline sends a chunk that its pass is still writing.
+* Before 0.5.23, a last pass overwrites a retracted request that is being restored, and prefill
+  sends a cached prefix that HiCache is still loading.
+
+The fuzzer shows the overwritten KV with ``device_lag``, and so does
+``kvpoll run vllm-45357 --adapter sglang --set step_publish=at_once``. The rest is from SGLang's
+source, and none of it has run on a GPU.
+
+The other writers of a freed page need no wait:
+
+* Without overlap scheduling, a pass runs on the scheduler's stream, as does the zeroing of a
+  unified pool. SGLang waits for that stream when it reads the page numbers back.
+* A pipeline frees pages only after their pass.
+* A new Mamba slot is cleared or copied by a prefill pass, which a transferred request never takes.
+* HiCache's loads and decode's offloading keep their pages locked until the copy has ended.
 """
 
 from __future__ import annotations

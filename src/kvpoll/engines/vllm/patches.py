@@ -1,4 +1,16 @@
-"""Everything that the adapter patches in vLLM. It imports nothing of vLLM."""
+"""Everything that the adapter patches in vLLM. It imports nothing of vLLM.
+
+With its extensible KV cache, the default on CUDA, vLLM 0.36 creates the connector after the
+warm-up; on a CPU it does so before. No patch depends on that, because each is applied before its
+first use in either order:
+
+* the loader's, by the plugin, when the worker has its device;
+* those of the worker, model runner, sampler and LoRA manager, when the caches are registered;
+* those of the scheduler and the engine core, when the scheduler is created;
+* the API server's, when it imports the connector, which is before it builds its app.
+
+``make test-first-token`` runs both orders on a CPU.
+"""
 
 from __future__ import annotations
 

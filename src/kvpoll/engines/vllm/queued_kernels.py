@@ -2,13 +2,25 @@
 
 A transfer follows no CUDA stream. vLLM frees a block when it has the output of the last forward
 pass that used it, but that output does not wait for every kernel. One that runs later would
-overwrite the KV that has arrived for the block's next request. ``docs/patches.md`` lists these
-kernels for each release.
+overwrite the KV that has arrived for the block's next request. According to the source of vLLM
+0.31 to 0.36, these can:
 
-All of them run on the model's stream, so one event covers them. The worker records it before the
-forward pass of the step that starts the load, and prefill gets the blocks when it has passed. With
-asynchronous scheduling that can take a whole step, so a load that no kernel can reach does not
-wait.
+* Before 0.36, a drafter with a cache, and the copy of a recurrent state after drafts are accepted.
+  Both are queued behind the output, so every load waits.
+* Before 0.36, a forward pass in flight, if vLLM does not defer the freeing of its blocks. It does
+  not under a MultiConnector whose own role is ``kv_producer``. Every load waits.
+* ReplaySSM without speculation, which stores states behind the output from 0.34 on. Every load
+  waits.
+* The zeroing of new blocks in a step without a pass, and the copies for a partial hit in the prefix
+  cache. A load waits if it gets such a block before a later pass has ended.
+
+Offloading needs no wait. vLLM keeps the blocks of such a load until its connector reports the end,
+also after an abort, and the worker completes a store before it starts a load into the same blocks.
+
+All these kernels run on the model's stream, so one event covers them. The worker records it before
+the forward pass of the step that starts the load, and prefill gets the blocks when it has passed.
+With asynchronous scheduling that can take a whole step, so a load that no kernel can reach does not
+wait. None of this has run on a GPU.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ No rule may look at the token's value. If decode sampled again after an EOS, for
 square the probability of EOS.
 
 An *obstacle* is a reason for decode to sample the token itself, or "" if there is none. The reasons
-are labels of a metric, and ``docs/vllm-first-token.md`` lists them.
+are labels of a metric, and ``docs/vllm-reference.md`` lists them.
 """
 
 from __future__ import annotations
