@@ -1,4 +1,4 @@
-"""A transport from another package works by its name, as CONTRIBUTING.md describes."""
+"""A transport from another package works by its name, as docs/transports.md describes."""
 
 import json
 

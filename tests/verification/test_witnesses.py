@@ -20,7 +20,7 @@ def test_each_decision_has_a_witness_or_a_reason(part):
     names = set(decisions("--list", "--part", part).stdout.splitlines())
     explained = {name for name, record in records.read(part).items() if record.is_explained}
     assert names
-    assert names == explained, "see 'A witness for each decision' in tests/README.md"
+    assert names == explained, "see 'A witness for each decision' in tests/tools/README.md"
 
 
 @pytest.mark.slow

@@ -150,7 +150,7 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
         )
         keys = set(endpoint.health())
     alerts = set(re.findall(r"alert: (\w+)", read("examples/prometheus-alerts.yml")))
-    documented = first_column(read("docs/monitoring.md") + read("docs/metrics.md"))
+    documented = first_column(read("docs/monitoring.md"))
     assert {name.partition("{")[0] for name in documented} == metrics | keys | alerts
 
 
