@@ -9,7 +9,8 @@ A log passes through the files in this order:
 * ``history``: the errors of one server, and which it has survived. ``figures`` compares a failed
   allocation with the free memory that the log reports.
 * ``scan``: feeds each line to all of these.
-* ``diagnosis``: tells causes from consequences, and ranks the races.
+* ``diagnosis``: selects and orders what the user sees. It asks ``consequences`` which messages only
+  follow from an error, ``guesses`` what an unknown error means, and ``candidates`` which races fit.
 
 Each race names its messages in its scenario file, under ``logs``.
 """

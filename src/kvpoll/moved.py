@@ -195,6 +195,7 @@ SPLIT: Final = {
         "kvpoll.sim.inputs.workload_units",
         "kvpoll.sim.inputs.workload_values",
     ),
+    "kvpoll.sim.logs.diagnosis": ("kvpoll.sim.logs.candidates", "kvpoll.sim.logs.consequences"),
     "kvpoll.sim.ordered": (
         "kvpoll.sim.simulator.ordered",
         "kvpoll.sim.simulator.ordered_world",

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.commands.screen import Screen, plural
-from kvpoll.sim.logs.diagnosis import Candidate, Diagnosis, Group
+from kvpoll.sim.logs.candidates import Candidate
+from kvpoll.sim.logs.diagnosis import Diagnosis
+from kvpoll.sim.logs.groups import Group
 from kvpoll.sim.logs.history import DEADLY, REAL, Sighting
 from kvpoll.sim.logs.reading import is_binary
 from kvpoll.sim.outcomes.catalogue import Race, link
