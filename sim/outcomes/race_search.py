@@ -1,16 +1,20 @@
-"""Ranks the known races by a description in plain words."""
+"""Ranks the known races by a description in plain words.
+
+Two searches are combined. The literal one finds identifiers and parts of words. The ranked one
+(``text_index``) also finds other forms of a word, and the synonyms in ``race_search.toml``.
+"""
 
 from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvpoll.sim.outcomes.catalogue import Race
 from kvpoll.sim.outcomes.symptoms import in_words
-from kvpoll.sim.outcomes.text_index import Hit, TextIndex, Vocabulary
+from kvpoll.sim.outcomes.text_index import Hit, TextIndex, Vocabulary, Word
 from kvpoll.spec.invariants import INVARIANTS
 
 ANSWERS_MIN: Final = 5
@@ -34,9 +38,9 @@ _REPORT: Final = re.compile(r"\S*\d{4,}\S*")
 class Ranking(NamedTuple):
     """The answer to a search, best first.
 
-    matches: the races that have every word, in some form or as a synonym.
-    nearest: races that have only some of the words.
-    likely: those of both kinds that have enough of the description's rarer words.
+    * matches: the races that have every word, in some form or as a synonym.
+    * nearest: races that have only some of the words.
+    * likely: those of both kinds that have enough of the description's rarer words.
     """
 
     matches: list[Race]
@@ -46,54 +50,75 @@ class Ranking(NamedTuple):
 
 def literal_matches(races: Sequence[Race], words: Sequence[str]) -> list[Race]:
     """Return the races that contain every word as it is, or that log the message of this name."""
-    return [race for race in races if race.matches(words) or " ".join(words) in race.logs]
+    message_name = " ".join(words)
+    return [race for race in races if race.matches(words) or message_name in race.logs]
 
 
 def search(races: Sequence[Race], words: Sequence[str]) -> Ranking:
     """Rank the races by these words. Quoting and punctuation have no special meaning."""
     description = " ".join(words)
-    literal = literal_matches(races, description.split())
-    if all(_is_identifier(word, races) for word in description.split()):
+    single_words = description.split()  # A quoted argument has several.
+    literal = literal_matches(races, single_words)
+    if all(_is_identifier(word, races) for word in single_words):
+        # A race with a similar name or number is of no use to someone who asks for this one.
         return Ranking(matches=literal, nearest=[])
 
     hits = _hits(races, description)
-    ranked = [races[hit.document] for hit in hits]
-    complete = [races[hit.document] for hit in hits if hit.is_complete]
-    matches = [race for race in ranked if race in complete or race in literal]
-    # A part of a word matches literally, but has no rank.
+    matches = []
+    partial_matches = []
+    for hit in hits:
+        race = races[hit.document]
+        if hit.is_complete or race in literal:
+            matches.append(race)
+        else:
+            partial_matches.append(race)
+    # A part of a word matches literally, but is not in the index. Such races come last.
     matches += [race for race in literal if race not in matches]
-    others = [race for race in ranked if race not in matches]
-    nearest = others[: max(0, ANSWERS_MIN - len(matches))]
-    strong = [races[hit.document] for hit in _strong(hits)]
-    likely = [race for race in (matches + nearest)[:ANSWERS_MIN] if race in strong]
+
+    free_places = max(0, ANSWERS_MIN - len(matches))
+    nearest = partial_matches[:free_places]
+
+    first_answers = (matches + nearest)[:ANSWERS_MIN]
+    strong_races = [races[hit.document] for hit in _strong_hits(hits)]
+    likely = [race for race in first_answers if race in strong_races]
     return Ranking(matches=matches, nearest=nearest, likely=likely)
 
 
-def _strong(hits: list[Hit]) -> list[Hit]:
+def _strong_hits(hits: list[Hit]) -> list[Hit]:
     """Return the hits that are strong enough for a likely race."""
     strengths = {hit: hit.score * hit.coverage for hit in hits}
-    needed = max(LIKELY_STRENGTH, LIKELY_SHARE * max(strengths.values(), default=0.0))
-    return [hit for hit in hits if strengths[hit] >= needed]
+    best_strength = max(strengths.values(), default=0.0)
+    threshold = max(LIKELY_STRENGTH, LIKELY_SHARE * best_strength)
+    return [hit for hit in hits if strengths[hit] >= threshold]
 
 
 def _is_identifier(word: str, races: Sequence[Race]) -> bool:
     """Return whether a word names an invariant, a report, a race or a log message exactly."""
     if word.upper() in INVARIANTS or _REPORT.fullmatch(word):
         return True
-    # The message `aborted` is also a plain word.
-    return "-" in word and any(word == race.name or word in race.logs for race in races)
+    if "-" not in word:
+        return False  # A name such as that of the message `aborted` is also a plain word.
+    return any(word == race.name or word in race.logs for race in races)
 
 
 def _hits(races: Sequence[Race], description: str) -> list[Hit]:
-    """Search the races' texts. The number of a hit's document is the index of its race."""
+    """Search the races' texts. A hit's ``document`` is the index of its race."""
     lexicon = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
     vocabulary = Vocabulary(lexicon["stop_words"], lexicon["synonyms"])
-    documents = []
-    for race in races:
-        keywords = [lexicon["keywords"].get(key, "") for key in (race.name, *race.invariants)]
-        symptoms = [*race.invariants, *map(in_words, race.invariants), *race.logs]
-        cause = [race.name, race.upstream, race.cause, race.analogue]
-        title = vocabulary.words(" ".join([race.symptom, *keywords]))
-        body = vocabulary.words(" ".join(symptoms + cause))
-        documents.append(title * TITLE_WEIGHT + body)
+    documents = [_document_of(race, vocabulary, lexicon["keywords"]) for race in races]
     return TextIndex(documents).search(vocabulary.words(description))
+
+
+def _document_of(race: Race, vocabulary: Vocabulary, keywords: Mapping[str, str]) -> list[Word]:
+    """Return the words by which a race is found.
+
+    keywords: further words, by the name of a race or the id of an invariant.
+    """
+    own_keywords = [keywords.get(key, "") for key in (race.name, *race.invariants)]
+    title = vocabulary.words(" ".join([race.symptom, *own_keywords]))
+
+    invariants_in_words = [in_words(invariant) for invariant in race.invariants]
+    effects = [*race.invariants, *invariants_in_words, *race.logs]
+    origins = [race.name, race.upstream, race.cause, race.analogue]
+    body = vocabulary.words(" ".join(effects + origins))
+    return title * TITLE_WEIGHT + body

@@ -2,13 +2,16 @@
 
 Refusing them would break files that several tools share. So they get a warning, which fails under
 ``require_checked``. A setting that has its default value is never named.
+
+The tables say who reads which key. ``unapplied`` compares them with one run, and each function
+after it checks one part of the run's input.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import Fault
@@ -20,6 +23,7 @@ from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.trace import covers
 
 Tool = Literal["run", "explore", "real", "engine"]
+"""What runs a scenario: the simulator, the explorer, real processes, or real engines."""
 
 GUARANTEES: Final = (
     "refuses_writes", "proves_exit", "settles_writes", "fences_writes", "drops_writes", "mapped",
@@ -30,7 +34,7 @@ GUARANTEES: Final = (
 _NETWORK: Final = ("latency_s", "http_latency_s", "jitter", "numbers_messages")
 _SKEWS: Final = ("prefill.skew", "decode.skew")
 _OF_OTHER_SIDE: Final = ("prefill.slots", "prefill.iteration_s", "decode.tokens_per_s")
-"""Both sides have the same keys, but these mean something only on the other one."""
+"""Prefill and decode accept the same keys, but each of these matters only on the other side."""
 
 
 class Ignored(NamedTuple):
@@ -61,12 +65,15 @@ IGNORED: Final = {
     "unfenced": Ignored("a transport without fences_writes", ("mapped",)),
     "unmapped": Ignored("a transport without `mapped`", ("ends_reads",)),
 }  # fmt: skip
-"""What each tool ignores, and each mode that ``_ignored_keys`` detects."""
+"""The ignored keys of [topology] and [timing], by tool or by mode (see ``_modes_of``)."""
 
 READ_BY_ENGINES: Final = (
     "prefill.sizes", "decode.sizes", "load_balance", "hostile_s", "probes", "real_speed", "tick_s",
 )  # fmt: skip
-"""Real servers have their own settings for all keys but these. The last two name other tools."""
+"""The keys that cause no warning with real engines, which have their own settings for the rest.
+
+``real_speed`` and ``tick_s`` are meant for other tools, so nobody expects an engine to apply them.
+"""
 
 SCALED_BY_FAULTS: Final = {
     "slow_link": ("link_bytes_per_s", "kv_bytes_per_token"),
@@ -87,7 +94,7 @@ FEATURE_OF: Final = {
     "step_release": "async_steps",
     "step_publish": "async_steps",
 }
-"""The key of ``[model]`` without which a decision never arises."""
+"""For a decision of a profile, the key of ``[model]`` without which it never arises."""
 
 READ_UNDER_PULL: Final = (
     *PULL_SETTINGS, "resend", "health", "router_retry", "listener", "peer_socket",
@@ -96,84 +103,122 @@ READ_UNDER_PULL: Final = (
 """The pull protocol's own settings, and those of the router and the transport that it shares."""
 
 AT_THE_ROUTER: Final = ("abort_requests", "reject_legs", "override_dp", "reuse_rooms")
-"""These effects choose among all requests, whatever their target is."""
+"""The effects of faults that choose among all requests, whatever their target is."""
 
 
 def unapplied(prepared: Prepared, tool: Tool) -> list[str]:
-    """Return one sentence for each group of settings that this tool leaves out."""
-    messages = [*_ignored_keys(prepared, tool), *_ignored_changes(prepared)]
+    """Return one warning for each group of settings that this tool leaves out."""
+    warnings: list[str] = []
+    warnings += _ignored_keys(prepared, tool)
+    warnings += _ignored_in_profile(prepared)
     if tool == "explore":
-        return [*messages, *_left_out_of_search(prepared.scenario)]
+        warnings += _left_out_of_search(prepared.scenario)
+        return warnings
+
     if prepared.plan.fault_mode == "scenario":
         for fault in prepared.scenario.faults:
-            messages += _ignored_in_fault(prepared, fault)
-    return [*messages, *_cut_workload(prepared)]
+            warnings += _ignored_in_fault(prepared, fault)
+    warnings += _cut_workload(prepared)
+    return warnings
 
 
-def _values(topology: Topology, timing: Timing) -> dict[str, Any]:
-    """Return all settings in one table, those of an engine under keys such as "prefill.rows"."""
-    values = dataclasses.asdict(topology) | dataclasses.asdict(timing)
-    for side in ("prefill", "decode"):
-        values |= {f"{side}.{key}": value for key, value in values.pop(side).items()}
-    return values
-
-
-def changed_keys(scenario: Scenario) -> list[str]:
-    """Return the keys of [topology] and [timing] that differ from its adapter's or the defaults."""
-    adapter = scenario.topology.adapter
-    defaults = _values(Topology().as_adapter(adapter) if adapter else Topology(), Timing())
-    values = _values(scenario.topology, scenario.timing)
-    if "numbers_messages" not in scenario.source.text:
-        # Only the migration of an older format can have changed it.
-        del values["numbers_messages"]
-    return [key for key, value in values.items() if value != defaults[key]]
-
-
-def _ignored_keys(prepared: Prepared, tool: Tool) -> Iterator[str]:
-    """Name the keys of [topology] and [timing] that nothing reads."""
-    topology = prepared.scenario.topology
-    changed = changed_keys(prepared.scenario)
-    for fault in prepared.scenario.faults:
-        scaled = SCALED_BY_FAULTS.get(fault.kind.name, ())
-        changed = [key for key in changed if key not in scaled]
-    if tool == "engine":
-        yield from _ignores("--engine", [key for key in changed if key not in READ_BY_ENGINES])
-        return
-    applies = {
-        tool: True,
-        "pull": prepared.pulls,
-        "direct": topology.scheduler == "direct",
-        "unfenced": not topology.fences_writes,
-        "unmapped": not topology.mapped,
-    }
-    for mode, ignored in IGNORED.items():
-        if applies.get(mode):
-            yield from _ignores(ignored.subject, [key for key in changed if key in ignored.keys])
-
-
-def _ignores(subject: str, names: list[str], remedy: str = "leave that out") -> Iterator[str]:
+def _warn_if_any(subject: str, names: list[str], remedy: str = "leave that out") -> Iterator[str]:
+    """Yield one warning that ``subject`` ignores these settings, unless there are none."""
     if names:
         yield f"{subject} ignores {', '.join(names)}; {remedy}"
 
 
-def _ignored_changes(prepared: Prepared) -> Iterator[str]:
-    """Name the rows, decisions and timeouts of the profile that nothing reads."""
+# -- [topology] and [timing]
+
+
+def changed_keys(scenario: Scenario) -> list[str]:
+    """Return the keys of [topology] and [timing] whose values are not the defaults.
+
+    If the scenario names an adapter, that adapter's values count as the defaults.
+    """
+    default_topology = Topology()
+    if scenario.topology.adapter:
+        default_topology = default_topology.as_adapter(scenario.topology.adapter)
+    defaults = _flattened(default_topology, Timing())
+    values = _flattened(scenario.topology, scenario.timing)
+    if "numbers_messages" not in scenario.source.text:
+        # The user has not set it. Only the migration of an older format can have changed it.
+        del values["numbers_messages"]
+    return [key for key, value in values.items() if value != defaults[key]]
+
+
+def _flattened(topology: Topology, timing: Timing) -> dict[str, object]:
+    """Return all settings in one table, those of an engine under keys such as "prefill.rows"."""
+    values = dataclasses.asdict(topology) | dataclasses.asdict(timing)
+    for side in ("prefill", "decode"):
+        engine_values = values.pop(side)
+        for key, value in engine_values.items():
+            values[f"{side}.{key}"] = value
+    return values
+
+
+def _ignored_keys(prepared: Prepared, tool: Tool) -> Iterator[str]:
+    """Warn of the keys of [topology] and [timing] that nothing reads."""
+    read_by_faults: set[str] = set()
+    for fault in prepared.scenario.faults:
+        read_by_faults.update(SCALED_BY_FAULTS.get(fault.kind.name, ()))
+    changed = [key for key in changed_keys(prepared.scenario) if key not in read_by_faults]
+
+    if tool == "engine":
+        unread = [key for key in changed if key not in READ_BY_ENGINES]
+        yield from _warn_if_any("--engine", unread)
+        return
+    for mode in (tool, *_modes_of(prepared)):
+        ignored = IGNORED[mode]
+        unread = [key for key in changed if key in ignored.keys]
+        yield from _warn_if_any(ignored.subject, unread)
+
+
+def _modes_of(prepared: Prepared) -> Iterator[str]:
+    """Yield the entries of ``IGNORED`` that apply to a run, whichever tool performs it."""
+    topology = prepared.scenario.topology
+    if prepared.pulls:
+        yield "pull"
+    if topology.scheduler == "direct":
+        yield "direct"
+    if not topology.fences_writes:
+        yield "unfenced"
+    if not topology.mapped:
+        yield "unmapped"
+
+
+# -- the profile
+
+
+def _ignored_in_profile(prepared: Prepared) -> Iterator[str]:
+    """Warn of the rows, decisions and timeouts of the profile that nothing reads."""
     profile = prepared.profile
     reference = prepared.scenario.tuned(prepared.protocol.profile(REFERENCE))
     changed = [name for name, value in profile.values.items() if value != reference[name]]
+
     if prepared.pulls:
         unread = [name for name in changed if name not in READ_UNDER_PULL]
-        for defect in profile.defects:
-            if any(lines for role, lines in defect.lines.items() if role != "router"):
-                unread.append(f"the rows of {defect.name}")
-        yield from _ignores("the pull protocol", unread, "use a profile with transfer=push")
+        unread += _push_only_rows(prepared)
+        yield from _warn_if_any("the pull protocol", unread, "use a profile with transfer=push")
     else:
         unread = [name for name in changed if name in PULL_SETTINGS]
-        yield from _ignores("the push protocol", unread, "add --set transfer=pull")
+        yield from _warn_if_any("the push protocol", unread, "add --set transfer=pull")
+
     for name in changed:
         feature = FEATURE_OF.get(name)
         if feature is not None and feature not in prepared.scenario.model.in_use:
             yield f"{name}={profile[name]} has no effect; set {feature} in [model]"
+
+
+def _push_only_rows(prepared: Prepared) -> Iterator[str]:
+    """Name the defects' rows that the pull protocol ignores: it uses only the router's table."""
+    for defect in prepared.profile.defects:
+        changed_roles = {role for role, lines in defect.lines.items() if lines}
+        if changed_roles - {"router"}:
+            yield f"the rows of {defect.name}"
+
+
+# -- faults and requests
 
 
 def _left_out_of_search(scenario: Scenario) -> Iterator[str]:
@@ -183,7 +228,8 @@ def _left_out_of_search(scenario: Scenario) -> Iterator[str]:
             "the explorer injects each [[fault]] once, anywhere, and ignores its target, times and "
             "parameters; give a budget under [faults] instead"
         )
-    has_leaving_client = any(request.leaves_at_s is not None for request in scenario.requests or ())
+    requests = scenario.requests or ()
+    has_leaving_client = any(request.leaves_at_s is not None for request in requests)
     if has_leaving_client and not scenario.budget.get("client_abort"):
         yield "the explorer ignores leaves_at_s; add client_abort = 1 to [faults]"
 
@@ -191,23 +237,31 @@ def _left_out_of_search(scenario: Scenario) -> Iterator[str]:
 def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
     """Warn of a fault that ignores a part of its target, or that cannot have an effect."""
     name = fault.kind.name
-    target = NodeName.parse(fault.target)
-    topology = prepared.scenario.topology
-    if fault.kind.effect in AT_THE_ROUTER and fault.target not in ("R", "*"):
-        if target.is_prefill:
-            ranks_of_side = rank_names("P", topology.prefill)
-        else:
-            ranks_of_side = rank_names("D", topology.decode)
-        if not all(covers(fault.target, rank) for rank in ranks_of_side):
-            yield f"{name} hits requests on all ranks, not only {fault.target}; leave out target"
-    if fault.kind.effect == "stage_abort" and fault.target != target.engine:
+    effect = fault.kind.effect
+    if effect in AT_THE_ROUTER and _spares_ranks(fault.target, prepared.scenario.topology):
+        yield f"{name} hits requests on all ranks, not only {fault.target}; leave out target"
+
+    names_whole_engine = fault.target == NodeName.parse(fault.target).engine
+    if effect == "stage_abort" and not names_whole_engine:
         yield f"{name} ignores the rank in {fault.target}; name the engine, and set `stage`"
+
     compares_clocks = prepared.profile["lease_check"] == "holder_clock"
-    if fault.kind.effect == "jump_clock" and prepared.pulls and not compares_clocks:
+    if effect == "jump_clock" and prepared.pulls and not compares_clocks:
         yield (
             f"{name} changes nothing here; "
             "the pull protocol reads a wall clock only with lease_check=holder_clock"
         )
+
+
+def _spares_ranks(target: str, topology: Topology) -> bool:
+    """Return whether a fault's target covers only some of the ranks of its side."""
+    if target in ("R", "*"):  # The router, or every node.
+        return False
+    if NodeName.parse(target).is_prefill:
+        ranks = rank_names("P", topology.prefill)
+    else:
+        ranks = rank_names("D", topology.decode)
+    return not all(covers(target, rank) for rank in ranks)
 
 
 def _cut_workload(prepared: Prepared) -> Iterator[str]:
@@ -217,12 +271,15 @@ def _cut_workload(prepared: Prepared) -> Iterator[str]:
         if scenario.order:
             yield "an `order` sets the duration, so --minutes has no effect; leave it out"
         return  # The user has chosen where the traffic ends.
+
     ending = f"traffic ends at hostile_s = {scenario.timing.hostile_s:g}"
-    until_s = scenario.source.data.get("workload", {}).get("until_s", 0)
     played = prepared.played
-    if played is not None:
-        skipped = played.without_prompt + played.without_request
-        if len(played.arrivals) + skipped < played.rows:
+    if played is not None:  # The requests come from a file.
+        rows_read = len(played.arrivals) + played.without_prompt + played.without_request
+        if rows_read < played.rows:
             yield f"{ending}, before the end of {played.path}; choose the duration with --minutes"
-    elif until_s > scenario.timing.hostile_s:
+        return
+
+    until_s = scenario.source.data.get("workload", {}).get("until_s", 0)
+    if until_s > scenario.timing.hostile_s:
         yield f"{ending}, before until_s = {until_s:g}; raise hostile_s in [timing]"
