@@ -94,18 +94,29 @@ most of [an ordinary day](day.md). These two differences are from one run each, 
 """This summary is not computed, so compare it with the cells after each new measurement."""
 
 
+# -- reading engines.json
+#
+# The file has sentences, and measuring again takes real engines. So each record interprets its own
+# in ``__post_init__``, which runs while the file is decoded. No code after this section does.
+
+
 class Answer(msgspec.Struct):
-    """What one client has got, and after how long."""
+    """What one client has got, and after how long.
+
+    word: the kind of the answer, as a cell names it. It is derived from ``text``.
+    """
 
     text: str = msgspec.field(name="told")
     took_s: float
+    word: str = ""
 
-    @property
-    def word(self) -> str:
-        """The kind of the answer, as a cell names it."""
+    def __post_init__(self) -> None:
         if self.text in SHORT:
-            return SHORT[self.text]
-        return NO_ANSWER if NO_ANSWER in self.text else REFUSED
+            self.word = SHORT[self.text]
+        elif NO_ANSWER in self.text:
+            self.word = NO_ANSWER
+        else:
+            self.word = REFUSED
 
 
 class Measurement(msgspec.Struct):
@@ -116,6 +127,8 @@ class Measurement(msgspec.Struct):
     * problems: all that went wrong. broken: those of them that are violated invariants.
     * ended: the servers that have ended by themselves.
     * kvpoll: the release that was measured, if the file records that for each cell.
+    * lasting: the problems that outlast the incident: a failed probe, or a server that has ended.
+      It is derived from ``problems``.
     """
 
     scenario: str = ""
@@ -128,6 +141,16 @@ class Measurement(msgspec.Struct):
     broken: list[str] = []
     ended: list[str] = []
     kvpoll: str = ""
+    lasting: list[str] = []
+
+    def __post_init__(self) -> None:
+        # Without the fault's name and the advice, the rows with one reason share a note.
+        self.why_not = re.sub(r"^cannot inject fault '\w+': |; remove it.*", "", self.why_not)
+        self.lasting = [
+            problem
+            for problem in self.problems
+            if problem.startswith("probe") or "by itself" in problem
+        ]
 
     @property
     def held_tokens(self) -> list[int]:
@@ -161,6 +184,9 @@ class Recording(msgspec.Struct):
         """Name the releases of kvpoll that were measured in an engine."""
         of_engine = [cell for cell in self.cells if cell.engine == engine]
         return " or ".join(sorted({cell.kvpoll or self.machine.kvpoll for cell in of_engine}))
+
+
+# -- the cells
 
 
 class Summary(NamedTuple):
@@ -279,22 +305,16 @@ def _cell_text(cell: Measurement | None, notes: Footnotes) -> str:
     if cell is None:
         return f"- {notes.mark('not measured')}"
     if cell.why_not:
-        return f"- {notes.mark(_without_advice(cell.why_not))}"
+        return f"- {notes.mark(cell.why_not)}"
     text = summarize_cell(cell).answers
     for error in sorted({answer.text for answer in cell.answers if answer.word == REFUSED}):
         text += f" `{error}`"
     text += "; held " + " / ".join(f"{tokens:,}" for tokens in cell.held_tokens)
     for problem in cell.problems:
         # The answers already show the problems of the incident's own requests.
-        is_lasting = problem.startswith("probe") or "by itself" in problem
-        if is_lasting or problem in cell.broken:
+        if problem in cell.lasting or problem in cell.broken:
             text += f" {notes.mark(problem)}"
     return text
-
-
-def _without_advice(error: str) -> str:
-    """Keep only why a fault cannot be injected, so that the rows with one reason share a note."""
-    return re.sub(r"^cannot inject fault '\w+': |; remove it.*", "", error)
 
 
 # -- the picture
