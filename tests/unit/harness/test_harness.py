@@ -84,3 +84,20 @@ def test_an_engine_reports_a_write_to_a_free_page_and_follows_its_script():
         ]
         assert (prefill.wrong_pages, decode.wrong_pages) == (0, 1)
         assert len(decode.pages.free) == 64 and not decode.pages.written(range(64))
+
+
+def refuses_to_start(report: object) -> None:
+    raise ValueError("no such device:\nmlx5_9")
+
+
+def test_a_worker_can_report_the_exception_that_ends_it(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    worker = Worker("rank", Place(log=log))
+    worker.start(refuses_to_start, reports_crash=True)
+    try:
+        with pytest.raises(WorkerEnded, match="has ended with status 1") as ended:
+            worker.receive()
+    finally:
+        worker.kill()
+    assert ended.value.reason == "no such device: mlx5_9"
+    assert "Traceback" in log.read_text()

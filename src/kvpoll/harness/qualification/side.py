@@ -24,6 +24,7 @@ VARIABLES: Final = re.compile(
 
 PACKAGES: Final = re.compile(r"torch|numpy|pyzmq|nixl.*|mooncake.*")
 LOG_LINES: Final = 200
+LINE_CHARACTERS_MAX: Final = 1000
 START_LIMIT_S: Final = 120.0
 
 OWN_CALLS: Final = ("describe", "start", "pause", "resume", "kill", "traffic", "log")
@@ -53,11 +54,7 @@ class Side:
                 return getattr(self, method)(*arguments)
             return self._worker.call(method, *arguments)
         except WorkerEnded as error:
-            # A child that ends with an exception prints "kvpoll: TYPE: MESSAGE" last.
-            last_line = "".join(self._lines()[-1:])
-            has_raised = last_line.startswith("kvpoll: ")
-            reason = last_line.split(": ", 2)[-1] if has_raised else str(error)
-            raise Failed(f"{role}: {reason}") from None
+            raise Failed(f"{role}: {error.reason or error}") from None
         except (RuntimeError, TimeoutError) as error:
             raise Failed(f"{role}: {error}") from None
 
@@ -66,7 +63,7 @@ class Side:
         setup = self._setup
         gpus = []
         if set(setup.devices) != {"cpu"} and find_spec("torch"):
-            self._worker.start(_report_gpus)
+            self._worker.start(_report_gpus, reports_crash=True)
             gpus = self._worker.receive()
         all_gpus = [f"cuda:{index}" for index in range(len(gpus))]
         active = nics.active(nics.present())
@@ -97,7 +94,7 @@ class Side:
     def start(self, device: str, mib: int) -> str:
         """Replace the test process. Returns prefill's bootstrap address."""
         self.kill()
-        self._worker.start(Rank, self._setup, device, mib)
+        self._worker.start(Rank, self._setup, device, mib, reports_crash=True)
         return str(self._worker.receive())
 
     def pause(self) -> None:
@@ -110,18 +107,14 @@ class Side:
         self._worker.kill()
 
     def traffic(self) -> dict[str, int]:
-        """The bytes that package NIC has moved in the direction of the KV."""
+        """The bytes that each NIC has moved in the direction of the KV."""
         return nics.traffic(is_sent=self._setup.role == "prefill")
 
     def log(self) -> list[str]:
         """The end of what the test processes have printed since the last call."""
-        lines = self._lines()
-        self._log.write_bytes(b"")
-        return lines
-
-    def _lines(self) -> list[str]:
         lines = self._log.read_text("utf-8", "replace").splitlines()
-        return [line[:1000] for line in lines[-LOG_LINES:]]
+        self._log.write_bytes(b"")
+        return [line[:LINE_CHARACTERS_MAX] for line in lines[-LOG_LINES:]]
 
 
 def _report_gpus(report: Callable[[list[str]], None]) -> None:

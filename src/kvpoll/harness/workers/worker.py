@@ -19,7 +19,12 @@ Report = Callable[[Any], None]
 
 
 class WorkerEnded(RuntimeError):
-    """A worker's process ended while its parent was waiting for it."""
+    """A worker's process ended while its parent was waiting for it.
+
+    reason: the message of the exception that ended it, if it was started with ``reports_crash``.
+    """
+
+    reason = ""
 
 
 class CallFailed(RuntimeError):
@@ -53,6 +58,12 @@ class _Call(NamedTuple):
     wants_result: bool
 
 
+class _Crash(NamedTuple):
+    """The last message of a worker that an exception is ending."""
+
+    reason: str
+
+
 class Worker(Child):
     """A ``Child`` with a pipe to its parent.
 
@@ -79,16 +90,30 @@ class Worker(Child):
         self.step_s = step_s
         self.pipe: Connection | None = None
 
-    def start(self, build: Callable[..., Any], *arguments: Any, explains: bool = False) -> None:
+    def start(
+        self,
+        build: Callable[..., Any],
+        *arguments: Any,
+        explains: bool = False,
+        reports_crash: bool = False,
+    ) -> None:
         """Start a process that calls ``build(report, *arguments)``, and do not wait for it.
 
         If ``build`` returns None, the process ends. Otherwise it serves calls on the returned
         object until the pipe is closed. If the object has them, its ``step`` runs between calls and
         its ``close`` at the end. Arguments and results are pickled.
 
-        explains: an exception in ``build`` or ``step`` becomes the failure of the next call.
+        An exception in ``build`` or ``step`` is printed, and ends the process. Two options change
+        that:
+
+        * explains: it becomes the failure of the next call instead.
+        * reports_crash: its message also becomes the ``reason`` of ``WorkerEnded``.
         """
-        main = _serve_or_explain if explains else _serve
+        main: Callable[..., None] = _serve
+        if explains:
+            main = _serve_or_explain
+        elif reports_crash:
+            main = _serve_or_report_crash
         self.connect(main, self.step_s, build, arguments)
 
     def connect(self, main: Callable[..., None], *arguments: Any) -> None:
@@ -159,12 +184,19 @@ class Worker(Child):
                 f"the {self.name} sent nothing for {self.limit_s:g} s during {during}"
             )
         try:
-            return self.pipe.recv()
+            report = self.pipe.recv()
         except (EOFError, OSError):
-            self.wait(END_LIMIT_S)
-            raise WorkerEnded(
-                f"the {self.name} has ended with status {self.status} during {during}"
-            ) from None
+            raise self._ended(during) from None
+        if isinstance(report, _Crash):
+            raise self._ended(during, report.reason)
+        return report
+
+    def _ended(self, during: str, reason: str = "") -> WorkerEnded:
+        """Wait for the exit of a process that is ending, and describe it."""
+        self.wait(END_LIMIT_S)
+        ended = WorkerEnded(f"the {self.name} has ended with status {self.status} during {during}")
+        ended.reason = reason
+        return ended
 
     def disconnect(self) -> None:
         """Close the pipe. A process that serves calls then closes its object and ends."""
@@ -250,6 +282,16 @@ def _execute(call: _Call, served: object, pipe: Connection) -> None:
         result = failure(call.method, error)
     if call.wants_result:
         pipe.send(result)
+
+
+def _serve_or_report_crash(pipe: Connection, *arguments: Any) -> None:
+    """Like ``_serve``, but send the parent the message of an exception that ends the process."""
+    try:
+        _serve(pipe, *arguments)
+    except Exception as error:
+        with contextlib.suppress(OSError):  # The parent may have closed the pipe.
+            pipe.send(_Crash(reason=" ".join(str(error).splitlines())))
+        raise
 
 
 def _serve_or_explain(pipe: Connection, *arguments: Any) -> None:
