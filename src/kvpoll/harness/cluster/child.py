@@ -28,7 +28,9 @@ from typing import Any, Final, NoReturn
 PRELOAD: Final = [
     "kvpoll.harness.cluster.preload",
     "kvpoll.harness.cluster.process",
-    *(f"kvpoll.runtime.{name}" for name in ("endpoint", "transports.shm", "transports.tcp")),
+    "kvpoll.runtime.api.endpoint",
+    "kvpoll.runtime.transports.shm",
+    "kvpoll.runtime.transports.tcp",
 ]
 """What the usual processes need; a child imports anything else itself."""
 

@@ -39,7 +39,10 @@ def watch_lag(loop: Loop, report: Callable[..., None]) -> None:
 
 
 class Lags:
-    """Keeps the lags that exceed ``tolerance_s``, except for the time that a fault has paused."""
+    """Collects the lags of all nodes that exceed ``tolerance_s``.
+
+    A node that a fault has paused is late on purpose, so only the time since it resumed counts.
+    """
 
     def __init__(self, tolerance_s: float) -> None:
         self.tolerance_s = tolerance_s
@@ -52,8 +55,9 @@ class Lags:
 
     def add(self, node: str, due_t: float, late_s: float) -> None:
         """Note that a node was late."""
-        able_t = max(due_t, self._resumed_t.get(node, -math.inf))
-        lag = Lag(node, able_t, late_s=due_t + late_s - able_t)
+        happened_t = due_t + late_s
+        runnable_t = max(due_t, self._resumed_t.get(node, -math.inf))
+        lag = Lag(node, due_t=runnable_t, late_s=happened_t - runnable_t)
         if lag.late_s > self.tolerance_s:
             self.excessive.append(lag)
 
@@ -66,9 +70,11 @@ class Lags:
         if not self.excessive:
             return []
         worst = max(self.excessive, key=lambda lag: lag.late_s)
-        slower = speed * tolerance_s / worst.late_s / 2
+        # A lag grows in proportion to the speed. Half of the speed that just fits leaves a margin.
+        fitting_speed = speed * tolerance_s / worst.late_s
+        advised_speed = float(f"{fitting_speed / 2:.1g}")  # One significant digit.
         return [
             f"this machine could not keep up with --speed {speed:g}: {worst.node} fell "
             f"{worst.late_s:.1f} s behind, so requests may have failed or waited for that alone; "
-            f"repeat with --speed {float(f'{slower:.1g}'):g}, or on an idle machine"
+            f"repeat with --speed {advised_speed:g}, or on an idle machine"
         ]

@@ -1,4 +1,7 @@
-"""The fork server imports this module, and so parses the protocol once for all of its children."""
+"""Parses the protocol in the fork server, so that each child inherits it and starts at once.
+
+A fork server can be told only what to import (``child.PRELOAD``), so the import does the work.
+"""
 
 from kvpoll.spec.protocol import load
 
