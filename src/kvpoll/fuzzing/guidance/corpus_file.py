@@ -1,5 +1,6 @@
-"""The file in which a corpus is kept between searches. It holds only cases, so it survives edits of
-the tested code.
+"""The file in which a corpus is kept between searches.
+
+It holds only cases, and no line numbers, so it survives edits of the tested code.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
 FORMAT: Final = 2
-"""The second adds the faults of any library call. A corpus without one keeps the first."""
+"""Format 2 adds the faults of any library call. A corpus without one is written in format 1."""
 
 
 class Stored(Data, frozen=True):
@@ -29,8 +30,9 @@ class Stored(Data, frozen=True):
     cases: tuple[Case, ...] = ()
 
     def cases_for(self, title: str, path: Path) -> tuple[Case, ...]:
-        """Raises BadInput for another connector's corpus, from which this search would
-        drop cases.
+        """Return the cases, for a search of the connector with this title.
+
+        Raises BadInput for another connector's corpus, from which this search would drop cases.
         """
         if self.cases and self.tested != _name(title):
             raise BadInput(
@@ -41,20 +43,26 @@ class Stored(Data, frozen=True):
 
 
 def _name(title: str) -> str:
-    return title.partition(", ")[2] or title
+    """Return the connector's part of a title such as "ENGINE RELEASE, CONNECTOR"."""
+    _, _, connector = title.partition(", ")
+    return connector or title
 
 
 def load_corpus(path: Path) -> Stored:
-    """Read a corpus. A missing file is an empty one. Raises BadInput, also if it could not be
-    written afterwards.
+    """Read a corpus. A missing file is an empty one.
+
+    Raises BadInput. It does so for a file that cannot be written too, which would otherwise show
+    only after the search.
     """
     try:
         path.resolve().parent.mkdir(parents=True, exist_ok=True)
         path.open("a+b").close()
         data = file_limits.CORPUS.read(path)
-        found = json.loads(data) if data.strip() else {"kvpoll_corpus": FORMAT}
-        if not isinstance(found, dict) or found.get("kvpoll_corpus", FORMAT) in (1, FORMAT):
-            return msgspec.convert(found, Stored)
+        if not data.strip():
+            return Stored(kvpoll_corpus=FORMAT)
+        document = json.loads(data)
+        _check_format(document, path)
+        return msgspec.convert(document, Stored)
     except OSError as error:
         raise BadInput(
             f"{path}: cannot hold a corpus: {error.strerror}; name a writable file"
@@ -63,27 +71,39 @@ def load_corpus(path: Path) -> Stored:
         raise
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise BadInput(f"{path}: not a corpus ({error}); fix that, or name a new file") from None
-    raise BadInput(
-        f"{path}: has format {found['kvpoll_corpus']!r}, but only 1 and {FORMAT} can be read; "
-        "upgrade kvpoll"
-    )
+
+
+def _check_format(document: object, path: Path) -> None:
+    """Raise BadInput for an unknown format. Other mistakes show when the document is converted."""
+    if not isinstance(document, dict):
+        return
+    number = document.get("kvpoll_corpus", FORMAT)
+    if number not in (1, FORMAT):
+        raise BadInput(
+            f"{path}: has format {number!r}, but only 1 and {FORMAT} can be read; upgrade kvpoll"
+        )
 
 
 def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
-    """Replace the file. The user's flags are left out, because each search brings its own. Raises
-    BadInput.
+    """Replace the file atomically. Raises BadInput.
+
+    The user's flags are left out, because each search brings its own.
     """
-    plain = dict.fromkeys(msgspec.structs.replace(each, given=Given()) for each in cases)
-    lines = ",".join(f"\n{msgspec.json.encode(each).decode()}" for each in plain)
+    without_flags = [msgspec.structs.replace(case, given=Given()) for case in cases]
+    distinct = list(dict.fromkeys(without_flags))
+    number = FORMAT if any(_has_call_fault(case) for case in distinct) else 1
     tested = json.dumps(_name(title))
-    faults = (step for case in plain for step in case.steps if isinstance(step, Fault))
-    number = FORMAT if any(fault.aims_at_call for fault in faults) else 1
+    lines = ",".join(f"\n{msgspec.json.encode(case).decode()}" for case in distinct)
     text = f'{{"kvpoll_corpus": {number}, "tested": {tested}, "cases": [{lines}\n]}}\n'
     try:
-        new = path.resolve().with_name(f"{path.name}.{os.getpid()}")
-        new.write_text(text, "utf-8")
-        new.replace(path.resolve())
+        temporary = path.resolve().with_name(f"{path.name}.{os.getpid()}")
+        temporary.write_text(text, "utf-8")
+        temporary.replace(path.resolve())
     except OSError as error:
         raise BadInput(
             f"{path}: cannot be written: {error.strerror}; choose another path"
         ) from None
+
+
+def _has_call_fault(case: Case) -> bool:
+    return any(isinstance(step, Fault) and step.aims_at_call for step in case.steps)

@@ -1,11 +1,8 @@
-"""Finds the source files whose branches guide a search: the connector's, and those of the scheduler
-around it.
-"""
+"""Finds the source files whose branches guide a search: the connector's and the scheduler's."""
 
 from __future__ import annotations
 
 import ast
-import contextlib
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -16,14 +13,15 @@ from typing import Final, NamedTuple
 
 from kvpoll.fuzzing.checks.sources import is_tested
 
-_PARTS: Final = re.compile(
+_BUNDLED_CONNECTOR: Final = re.compile(
     r"(vllm\..*\.kv_connector\.v1|sglang\.srt\.disaggregation|kvpoll\.engines)\.(?!base\b)\w+"
 )
-"""In these packages, a connector is one module or subpackage. Anywhere else it is the whole
-top-level package.
+"""Matches the module or subpackage that is one connector, in the packages that hold several.
+
+Anywhere else, a connector is the whole top-level package.
 """
 
-_ALSO: Final = {
+_FURTHER_PACKAGES: Final = {
     "v1.offloading_connector": (
         "vllm.distributed.kv_transfer.kv_connector.v1.offloading",
         "vllm.v1.kv_offload",
@@ -32,10 +30,11 @@ _ALSO: Final = {
     "engines.vllm": ("kvpoll.statemachine",),
     "engines.sglang": ("kvpoll.statemachine",),
 }
+"""Where else a bundled connector has code, by the end of its module's name."""
 
 
 class Scope(NamedTuple):
-    """The beginnings of the paths of the traced files."""
+    """The prefixes of the paths of the traced files."""
 
     connector: tuple[str, ...] = ()
     scheduler: tuple[str, ...] = ()
@@ -44,33 +43,68 @@ class Scope(NamedTuple):
 def scope_of(
     classes: Iterable[type], modules: Iterable[str] = (), scheduler: Iterable[str] = ()
 ) -> Scope:
-    """The scope for a connector's classes. modules: its further modules or packages. scheduler: the
-    engine's.
+    """Return the scope for a connector's classes, including their base classes.
+
+    * modules: the connector's further modules or packages.
+    * scheduler: the modules or packages of the engine's scheduler.
     """
-    names, files = set(modules), set[Path]()
-    for kind in {base for each in classes for base in each.__mro__}:
-        package, module = kind.__module__.partition(".")[0], sys.modules.get(kind.__module__)
-        methods = (getattr(each, "__func__", each) for each in vars(kind).values())
-        own = [each.__code__.co_filename for each in methods if isinstance(each, FunctionType)]
-        file = getattr(module, "__file__", None) or next(filter(is_tested, own), "<none>")
-        if part := _PARTS.match(kind.__module__):
-            names.update([part[0]], *(more for end, more in _ALSO.items() if part[0].endswith(end)))
-        elif package in ("vllm", "sglang", "kvpoll") or not is_tested(file):
+    module_names = set(modules)
+    loose_files: set[Path] = set()
+    with_bases = {base for connector_class in classes for base in connector_class.__mro__}
+    for connector_class in with_bases:
+        bundled = _BUNDLED_CONNECTOR.match(connector_class.__module__)
+        if bundled:
+            module_names.update(_modules_of_bundled(bundled[0]))
             continue
-        elif hasattr(sys.modules.get(package), "__path__"):
-            names.add(package)
+        package, _, _ = connector_class.__module__.partition(".")
+        file = _file_of(connector_class)
+        if package in ("vllm", "sglang", "kvpoll") or not is_tested(file):
+            continue  # A base class of the engine, of kvpoll or of a general library.
+        is_in_package = hasattr(sys.modules.get(package), "__path__")
+        if is_in_package:
+            module_names.add(package)
         else:
-            _add_with_neighbours(Path(file), files)
-    return Scope(tuple(sorted({*map(str, files), *_paths(names)})), tuple(_paths(scheduler)))
+            _add_with_neighbours(Path(file), loose_files)
+
+    connector_paths = {str(file) for file in loose_files} | set(_paths(module_names))
+    return Scope(connector=tuple(sorted(connector_paths)), scheduler=tuple(_paths(scheduler)))
 
 
-def _paths(names: Iterable[str]) -> Iterator[str]:
-    for name in names:
-        with contextlib.suppress(ImportError, ValueError):  # not every release of an engine has it
-            if spec := find_spec(name):
-                yield from [f"{each}/" for each in spec.submodule_search_locations or ()] or [
-                    str(spec.origin)
-                ]
+def _modules_of_bundled(connector: str) -> Iterator[str]:
+    yield connector
+    for ending, packages in _FURTHER_PACKAGES.items():
+        if connector.endswith(ending):
+            yield from packages
+
+
+def _file_of(connector_class: type) -> str:
+    """Return the file that defines a class, or "<none>"."""
+    module = sys.modules.get(connector_class.__module__)
+    file: str | None = getattr(module, "__file__", None)
+    if file:
+        return file
+    # A module that was loaded by its path need not be in ``sys.modules``. Its methods know it.
+    for attribute in vars(connector_class).values():
+        function = getattr(attribute, "__func__", attribute)  # Unwraps a class or static method.
+        if isinstance(function, FunctionType) and is_tested(function.__code__.co_filename):
+            return function.__code__.co_filename
+    return "<none>"
+
+
+def _paths(module_names: Iterable[str]) -> Iterator[str]:
+    """Yield the file of each module, and the folders of each package."""
+    for name in module_names:
+        try:
+            spec = find_spec(name)
+        except (ImportError, ValueError):
+            spec = None
+        if spec is None:
+            continue  # Not every release of an engine has it.
+        folders = [f"{folder}/" for folder in spec.submodule_search_locations or ()]
+        if folders:
+            yield from folders
+        else:
+            yield str(spec.origin)
 
 
 def _add_with_neighbours(file: Path, found: set[Path]) -> None:
@@ -78,13 +112,15 @@ def _add_with_neighbours(file: Path, found: set[Path]) -> None:
     if file in found or file.suffix != ".py" or not file.is_file():
         return
     found.add(file)
-    for node in (
-        () if file.parent.name.endswith("-packages") else ast.walk(ast.parse(file.read_bytes()))
-    ):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            for name in (
-                [each.name for each in node.names]
-                if isinstance(node, ast.Import)
-                else [str(node.module)]
-            ):
-                _add_with_neighbours(file.with_name(f"{name}.py"), found)
+    if file.parent.name.endswith("-packages"):
+        return  # The neighbours of an installed module are other projects.
+    for name in _imported_modules(file):
+        _add_with_neighbours(file.with_name(f"{name}.py"), found)
+
+
+def _imported_modules(file: Path) -> Iterator[str]:
+    for node in ast.walk(ast.parse(file.read_bytes())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield str(node.module)
