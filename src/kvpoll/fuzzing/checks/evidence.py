@@ -89,3 +89,7 @@ class Evidence:
     accesses: list[tuple[str, str]] = field(default_factory=list)
     logged_errors: list[Raised] = field(default_factory=list)
     delivery: Delivery | None = None
+
+    def exception_behind(self, cause: str) -> Raised | None:
+        """Return the exception that has stopped a loop, by the ``cause`` that its event has."""
+        return next((error for error in self.raised if cause.endswith(error)), None)

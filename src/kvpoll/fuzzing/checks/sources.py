@@ -35,12 +35,14 @@ Frames = Iterable[tuple[FrameType, int]]
 class Raised(str):
     """An exception in one line.
 
+    * place: its innermost place in tested code, or else where it was raised.
     * code: its innermost place in a connector, if any.
     * caller: the place that has called the function which raised it.
     * kind: the name of its class.
     * traceback: as Python prints it.
     """
 
+    place = ""
     code = ""
     caller = ""
     kind = ""
@@ -64,9 +66,7 @@ def without_line(text: str) -> str:
 
 
 def innermost(frames: Frames) -> str:
-    """The place of the first frame in tested code, or else of the first frame. Empty if there is
-    none.
-    """
+    """Return the place of the first frame in tested code, or else of the first frame, if any."""
     first = ""
     for frame, line in frames:
         code = frame.f_code
@@ -116,9 +116,11 @@ def describe_error(error: BaseException | None) -> Raised:
         frame, line = frames[0]
         message = linecache.getline(frame.f_code.co_filename, line)
     message = first_line(_PYDANTIC_NOISE.sub("", message).strip())
-    where = f" in {innermost(frames)}" if frames else ""
+    origin = innermost(frames)
+    where = f" in {origin}" if origin else ""
     raised = Raised(f"{type(error).__name__}{where}: {message}")
     if error is not None:
+        raised.place = origin
         raised.code = in_connector(frames)
         tested = [(frame, line) for frame, line in frames if is_tested(frame.f_code.co_filename)]
         raised.caller = innermost(tested[1:])
@@ -140,9 +142,7 @@ def _traceback_of(error: BaseException) -> str:
 
 
 def without_folders(text: str) -> str:
-    """Make the file names of a traceback relative to the import path, so that it can
-    be published.
-    """
+    """Make a traceback's file names relative to the import path, so that it can be published."""
     for folder in sorted(filter(None, sys.path), key=len, reverse=True):
         text = text.replace(f'File "{folder}/', 'File "')
     return text

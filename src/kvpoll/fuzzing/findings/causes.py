@@ -399,8 +399,8 @@ def code_of(violated: Violated, run: Run) -> str:
     if rule := broken_rule(violated):
         return run.evidence.blamed.get((violated.node, rule), "")
     if isinstance(evidence, safety.LoopEnded):
-        raised = [error for error in run.evidence.raised if evidence.cause.endswith(error)]
-        return raised[0].code if raised else ""
+        raised = run.evidence.exception_behind(evidence.cause)
+        return raised.code if raised else ""
     if violated.invariant in ("S3", "S4", "L2") and violated.pair:
         return _storing_code(violated, run)
     return ""

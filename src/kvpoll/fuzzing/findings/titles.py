@@ -38,23 +38,23 @@ TITLES: Final = {
 
 DELAY: Final = "a delay"
 TRIGGERS: Final = {
-    "abort;": "an abort",
-    "rejects;": "a rejection",
-    "init_fail;": "a failed initialisation",
-    "register_fail;": "a failed memory registration",
-    "crash;": "a restart",
-    "call_fail;": "a failed library call",
-    f"(?={any_of('in_library')};){any_of('errs')};": "a transfer error",
-    "(lost|drop);": "a lost message",
-    "retry;|room reuse": "a retry",
-    "retract;": "a preemption",
-    "(flush|reset);": "a cache reset",
-    any_of("delays", "very late", "late_start") + ";": DELAY,
+    "abort$": "an abort",
+    "rejects$": "a rejection",
+    "init_fail$": "a failed initialisation",
+    "register_fail$": "a failed memory registration",
+    "crash$": "a restart",
+    "call_fail$": "a failed library call",
+    f"(?={any_of('in_library')}$){any_of('errs')}$": "a transfer error",  # It has both traits.
+    "(lost|drop)$": "a lost message",
+    "retry$|room reuse": "a retry",
+    "retract$": "a preemption",
+    "(flush|reset)$": "a cache reset",
+    any_of("delays", "very late", "late_start") + "$": DELAY,
 }
-"""The disturbances that a title names, by patterns of ingredients. ";" ends an ingredient."""
+"""The disturbances that a title names, by patterns for one ingredient of a case.
 
-_EXCEPTION: Final = re.compile(r"(?P<kind>\w+) in (?P<place>\S+ \(\S+\)):")
-"""The start of ``LoopEnded.cause``. A trace stores an exception only in this form."""
+Ingredients are identifiers, such as "decode abort", which the files of known findings store too.
+"""
 
 
 def title_of(violated: trace.Violated) -> str:
@@ -79,13 +79,15 @@ def headline(finding: Finding) -> str:
 
 
 def _what_and_code(finding: Finding) -> tuple[str, str | None]:
+    """Return what the first violation is, and the place or the tables to blame, if known."""
     first = finding.violations[0]
     what = broken_rule(first) or title_of(first)
     code = next((cause.code for cause in finding.causes if cause.key in symptoms(first)), None)
     match first.evidence:
         case safety.LoopEnded(cause=cause):
-            if exception := _EXCEPTION.search(without_line(cause)):
-                return exception["kind"], code or exception["place"]
+            raised = finding.evidence.exception_behind(cause)
+            if raised is not None and raised.place:
+                return raised.kind, code or without_line(raised.place)
         case upkeep.Leftovers(tables=tables):
             return what, " and ".join(entries.table for entries in tables[:2])
         case safety.PageOverwritten(posted_by=place) | liveness.StepBlocked(on=place):
@@ -103,11 +105,16 @@ def _side(finding: Finding) -> str:
 def _trigger(finding: Finding) -> str:
     if finding.follows_preemption:
         return " after a preemption"
-    listed = " ".join(f"{ingredient};" for ingredient in ingredients(finding.case))
-    triggers = [name for pattern, name in TRIGGERS.items() if re.search(pattern, listed)]
+    present = ingredients(finding.case)
+    triggers = []
+    for pattern, trigger in TRIGGERS.items():
+        if any(re.search(pattern, ingredient) for ingredient in present):
+            triggers.append(trigger)
     if len(triggers) > 1 and DELAY in triggers:
         triggers.remove(DELAY)  # Beside another trigger, it only widens the race.
-    return " after " + " and ".join(triggers[:2]) if triggers else ""
+    if not triggers:
+        return ""
+    return " after " + " and ".join(triggers[:2])
 
 
 def _options(finding: Finding) -> str:
