@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvpoll.fuzzing.findings.causes import FAILED, Cause
+from kvpoll.fuzzing.findings.causes import FAILED, PAST_TIMEOUT, Cause
 
 
 class Intended(NamedTuple):
     """One deliberate behaviour. The same symptom in other circumstances is a bug.
 
     * place: the table or function in the cause's key, or the function that logs the decision.
+    * why: the engine's reason, for the report.
     * needs: the circumstance in which the engine means to act like this, if there is only one.
     """
 
@@ -24,10 +25,11 @@ class Intended(NamedTuple):
 
     def fits(self, cause: Cause) -> bool:
         """Return whether a cause is this behaviour."""
-        has_place = any(self.place in name for name in (cause.symptom, *cause.logs))
-        return (
-            cause.invariant == self.invariant and has_place and self.needs in (None, *cause.needs)
-        )
+        if cause.invariant != self.invariant:
+            return False
+        if self.needs is not None and self.needs not in cause.needs:
+            return False
+        return any(self.place in key for key in (cause.symptom, *cause.logs))
 
 
 INTENDED: Final = (
@@ -35,7 +37,7 @@ INTENDED: Final = (
         invariant="S1",
         place="resolve_deferred_releases (disaggregation/decode.py)",
         why="SGLang's decode frees a failed request's pages after a timeout, even without an ack",
-        needs="fault past the timeout",
+        needs=PAST_TIMEOUT,
     ),
     Intended(
         invariant="R1",
@@ -53,4 +55,7 @@ INTENDED: Final = (
 
 def intent_of(cause: Cause) -> str:
     """Return why the engine behaves like this on purpose, or "" if it is not known to."""
-    return next((row.why for row in INTENDED if row.fits(cause)), "")
+    for behaviour in INTENDED:
+        if behaviour.fits(cause):
+            return behaviour.why
+    return ""

@@ -31,7 +31,8 @@ class Outcome:
     excuse: str | None = None
 
     def __str__(self) -> str:
-        text = f"{'probe' if self.is_probe else 'request'} in room {self.room}"
+        kind = "probe" if self.is_probe else "request"
+        text = f"{kind} in room {self.room}"
         if self.attempt:
             text += f", attempt {self.attempt}"
         text += f": {self.result}"
@@ -52,19 +53,23 @@ def is_probe(room: int) -> bool:
 def outcomes_in(events: Iterable[object]) -> list[Outcome]:
     """Return the outcome of each request, in the order in which they were sent."""
     outcomes: list[Outcome] = []
-    unanswered: dict[trace.Pair, tuple[Outcome, float]] = {}
+    unanswered: dict[trace.Pair, Outcome] = {}
+    sent_t: dict[trace.Pair, float] = {}
     for event in events:
-        if isinstance(event, trace.Admitted):
-            room, attempt = event.pair
-            outcome = Outcome(room=room, attempt=attempt, is_probe=is_probe(room))
-            outcomes.append(outcome)
-            unanswered[event.pair] = outcome, event.t
-        elif isinstance(event, trace.GivenUp) and event.pair in unanswered:
-            outcome, _ = unanswered[event.pair]
-            outcome.excuse = outcome.excuse or event.cause
-        elif isinstance(event, trace.Resulted) and event.pair in unanswered:
-            outcome, sent_t = unanswered.pop(event.pair)
-            outcome.result = "served" if event.ok else "failed"
-            outcome.after_s = round(event.t - sent_t, 2)
-            outcome.cause = event.cause
+        match event:
+            case trace.Admitted():
+                room, attempt = event.pair
+                outcome = Outcome(room=room, attempt=attempt, is_probe=is_probe(room))
+                outcomes.append(outcome)
+                unanswered[event.pair] = outcome
+                sent_t[event.pair] = event.t
+            case trace.GivenUp() if event.pair in unanswered:
+                outcome = unanswered[event.pair]
+                if not outcome.excuse:  # Only the first one is reported.
+                    outcome.excuse = event.cause
+            case trace.Resulted() if event.pair in unanswered:
+                outcome = unanswered.pop(event.pair)
+                outcome.result = "served" if event.ok else "failed"
+                outcome.after_s = round(event.t - sent_t[event.pair], 2)
+                outcome.cause = event.cause
     return outcomes

@@ -25,10 +25,15 @@ KEY_LENGTH_MAX: Final = 120
 _SIDE_LABELS: Final = {"prefill": "P", "decode": "D", "bootstrap": "B", "router": "R", None: ""}
 
 _BY_SIDE_ALONE: Final = ("L1", "L4", "L8", "L10", "S7")
-"""Their evidence depends on which rank comes first."""
+"""The invariants whose key is only the side: their evidence depends on which rank comes first."""
 
-_EXCEPTION_HEAD: Final = re.compile(r"(\): [^\d\[{]{0,60}).*")
-"""An exception's message up to its first number or collection, which varies between runs."""
+_NUMBER: Final = re.compile(r"\d+(\.\d+)?")
+
+_EXCEPTION_HEAD: Final = re.compile(r"(?P<head>\): [^\d\[{]{0,60}).*")
+"""Splits "KIND in FUNCTION (FILE): MESSAGE" where the message starts to vary between runs.
+
+That is at its first number or collection. A trace stores an exception only in this form.
+"""
 
 
 def symptoms(violated: Violated) -> list[Symptom]:
@@ -36,16 +41,17 @@ def symptoms(violated: Violated) -> list[Symptom]:
     invariant = violated.invariant
     side = _side_of(violated.node)
     if invariant in _BY_SIDE_ALONE:
-        return [(invariant, "" if side == "R" else side)]
+        is_at_router = side == _SIDE_LABELS["router"]
+        return [(invariant, "" if is_at_router else side)]
     match violated.evidence:
         case upkeep.Leftovers(tables=tables):
             keys = [f"{side}: {without_line(entries.table)}" for entries in tables]
         case safety.IllegalFact(fact=rule):
             keys = [f"{side}: {rule}"]
         case safety.LoopEnded(cause=cause):
-            keys = [_EXCEPTION_HEAD.sub(r"\1", without_line(cause)).strip()]
+            keys = [_exception_key(cause)]
         case evidence:
-            without_numbers = re.sub(r"\d+(\.\d+)?", "N", without_line(_key_of(evidence)))
+            without_numbers = _NUMBER.sub("N", without_line(_key_of(evidence)))
             keys = [f"{side}: {without_numbers[:KEY_LENGTH_MAX]}"]
     return [(invariant, key) for key in keys]
 
@@ -66,7 +72,13 @@ def _side_of(node: str) -> str:
     return _SIDE_LABELS[NodeName.parse(node).role]
 
 
+def _exception_key(cause: str) -> str:
+    """Identify an exception by its class, its place and the start of its message."""
+    return _EXCEPTION_HEAD.sub(r"\g<head>", without_line(cause)).strip()
+
+
 def _key_of(evidence: Evidence) -> str:
+    """Describe evidence without what varies between runs. "N" stands for any number."""
     match evidence:
         case safety.PageOverwritten():
             return f"a write from {evidence.posted_by} landed on {evidence.pool}"
@@ -94,9 +106,10 @@ def _key_of(evidence: Evidence) -> str:
         case safety.RoomShared():
             return "room N (attempt N) was opened while attempt N of the room was live"
         case liveness.NotNotified():
-            sides = ", ".join(dict.fromkeys(map(_side_of, evidence.failed)))
-            has_met = isinstance(evidence, liveness.NotNotifiedAfterHandshake)
-            stage = " after the handshake" if has_met else ""
+            distinct_sides = dict.fromkeys(_side_of(node) for node in evidence.failed)
+            sides = ", ".join(distinct_sides)
+            is_after_handshake = isinstance(evidence, liveness.NotNotifiedAfterHandshake)
+            stage = " after the handshake" if is_after_handshake else ""
             return f"still live N s after it could know that {sides} failed{stage}"
         case liveness.StepBlocked():
             return f"one step waited N s for {evidence.on} (at most N s)"
@@ -106,6 +119,7 @@ def _key_of(evidence: Evidence) -> str:
 
 
 def _contents_key(found: safety.NoData | safety.OtherData) -> str:
+    """Describe what a wrong page has held."""
     if isinstance(found, safety.NoData):
         return "nothing"
     if isinstance(found.request, safety.OtherRequest):

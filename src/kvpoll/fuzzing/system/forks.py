@@ -6,16 +6,36 @@ import os
 import traceback
 from collections.abc import Callable, Iterable
 from multiprocessing.connection import Connection
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from kvpoll.harness.workers.worker import Worker, WorkerEnded
 from kvpoll.spec.source import BadInput
 
 Serve = Callable[[Iterable[Any]], Iterable[Any]]
+"""Iterates over the requests, and yields the answers. Both are pickled."""
+
+
+class _Answer(NamedTuple):
+    """One value that ``serve`` has yielded."""
+
+    value: object
+
+
+class _End(NamedTuple):
+    """The last message of a child: the exception that its parent is to raise.
+
+    The original exception is not sent, because it may not be picklable.
+    """
+
+    error_class: type[Exception]
+    message: str | None = None
 
 
 class Child(Worker):
-    """Runs ``serve``, which iterates over the requests of ``send`` and yields the answers."""
+    """A forked process that runs ``serve`` on the requests of ``send``, until one is None.
+
+    answers: the pipe, which is readable when ``receive`` would not block.
+    """
 
     def __init__(self, serve: Serve, fork: Callable[[], int] = os.fork) -> None:
         super().__init__("fuzzer's process", limit_s=None, fork=fork)
@@ -28,10 +48,10 @@ class Child(Worker):
         Raises the child's BadInput, RuntimeError for its other exceptions, StopIteration if it has
         no more answers, and WorkerEnded if it or a child of its own has died.
         """
-        error_class, value = super().receive(during)
-        if error_class is not None:
-            raise error_class(value)
-        return value
+        reply: _Answer | _End = super().receive(during)
+        if isinstance(reply, _End):
+            raise reply.error_class(reply.message)
+        return reply.value
 
     def close(self) -> int:
         """Kill it. Return its exit status if it had ended by itself, or else 0."""
@@ -41,14 +61,15 @@ class Child(Worker):
 
 
 def _stream(pipe: Connection, serve: Serve) -> None:
-    """Send (None, answer) for each answer, and at the end (class of exception, its argument)."""
+    """The main function of the child: send each answer, and then why there are no more."""
+    requests = iter(pipe.recv, None)
     try:
-        for answer in serve(iter(pipe.recv, None)):
-            pipe.send((None, answer))
-        pipe.send((StopIteration, None))
+        for answer in serve(requests):
+            pipe.send(_Answer(answer))
+        pipe.send(_End(StopIteration))
     except WorkerEnded as error:
-        pipe.send((WorkerEnded, str(error)))
+        pipe.send(_End(WorkerEnded, str(error)))
     except BadInput as error:
-        pipe.send((BadInput, str(error)))
+        pipe.send(_End(BadInput, str(error)))
     except BaseException:
-        pipe.send((RuntimeError, traceback.format_exc()))
+        pipe.send(_End(RuntimeError, traceback.format_exc()))

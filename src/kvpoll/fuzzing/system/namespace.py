@@ -1,6 +1,7 @@
 """Runs a function in a forked process whose network namespace has only loopback.
 
-Mooncake and NIXL listen on all interfaces, and a case uses fixed ports.
+Mooncake and NIXL listen on all interfaces, and a case uses fixed ports. In a namespace of their
+own, no other host can reach them, and two searches on one machine do not collide.
 """
 
 from __future__ import annotations
@@ -42,9 +43,10 @@ def isolated(
     folder = tempfile.mkdtemp(prefix="kvpoll-fuzz-")
 
     def serve(requests: object) -> Iterable[Item]:
+        """Set up the child, which takes no requests."""
         tempfile.tempdir = folder
-        os.setpgid(0, 0)  # Ctrl-C is for the parent.
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        os.setpgid(0, 0)  # In a group of its own, it leaves Ctrl-C to the parent.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # Not the parent's handler.
         _redirect_output(log)
         enter()
         return produce()
@@ -55,7 +57,7 @@ def isolated(
             while not child.answers.poll(1):
                 tick()
             yield child.receive()
-    except StopIteration:
+    except StopIteration:  # ``produce`` has no more items.
         return
     except WorkerEnded as error:
         advice = (
