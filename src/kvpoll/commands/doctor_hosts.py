@@ -15,6 +15,7 @@ from kvpoll.commands.options import unwritable
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.harness.qualification.allocators import KINDS
 from kvpoll.harness.qualification.rank import PORTS, Setup
+from kvpoll.harness.qualification.report import Report
 from kvpoll.harness.qualification.server import Server, read_server
 from kvpoll.harness.qualification.session import GPU_MIB, HOST_MIB, Session
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_host, resolve
@@ -209,7 +210,7 @@ def _setup(arguments: argparse.Namespace, role: str, host: str, is_alone: bool) 
     return Setup(role, host, port, secret, server, devices, arguments.limit_s, arguments.memory)
 
 
-def _write(path: Path, report: dict[str, Any]) -> None:
+def _write(path: Path, report: Report) -> None:
     try:
         path.write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
     except OSError as error:

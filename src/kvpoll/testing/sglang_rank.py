@@ -16,7 +16,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import kvpoll.harness.servers.cpu_stubs  # noqa: F401
 
@@ -26,6 +26,12 @@ import torch
 from sglang.srt.disaggregation.base.conn import KVArgs, KVPoll
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers
 from sglang.srt.server_args import ServerArgs
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+    from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender
+
+    from kvpoll.testing.backend import BackendConformance
 
 CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module(
     "sglang.srt.runtime_context"
@@ -90,7 +96,7 @@ class Place(NamedTuple):
 ALONE: Final = Place()
 
 
-def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
+def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> ServerArgs:
     """Set up this process as one rank of a server on loopback. Returns the server arguments.
 
     Its process groups have the sizes of the engine, but a collective involves only this rank.
@@ -107,7 +113,7 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
 
 
 @functools.cache
-def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
+def server_arguments(side: str, port: int, folder: Path, place: Place) -> ServerArgs:
     """The arguments of an engine.
 
     They are slow to make, so a caller that forks many ranks makes them first.
@@ -137,7 +143,8 @@ def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
     return arguments
 
 
-def _group(rank: int = 0, size: int = 1) -> Any:
+def _group(rank: int = 0, size: int = 1) -> SimpleNamespace:
+    """Return a stand-in for SGLang's ``GroupCoordinator``, whose collectives involve one rank."""
     return SimpleNamespace(
         world_size=size,
         rank_in_group=rank,
@@ -146,7 +153,7 @@ def _group(rank: int = 0, size: int = 1) -> Any:
     )
 
 
-def _set_context(arguments: Any, place: Place) -> None:
+def _set_context(arguments: ServerArgs, place: Place) -> None:
     """Give this rank its place in a release that keeps it in ``CONTEXT``."""
     rank = place.dp * place.tp_size + place.tp
     CONTEXT.get_context().set_server_args(arguments)
@@ -166,7 +173,7 @@ def _set_context(arguments: Any, place: Place) -> None:
     CONTEXT.get_device()._set("gpu_id", 0)
 
 
-def _set_globals(arguments: Any, place: Place) -> None:
+def _set_globals(arguments: ServerArgs, place: Place) -> None:
     """Give this rank its place in a release that keeps it in module globals."""
     if hasattr(CONTEXT, "publish"):
         CONTEXT.get_context().set_server_args(arguments)
@@ -188,7 +195,7 @@ class Request:
     * lookups: how many have failed.
     """
 
-    transfer: Any
+    transfer: BaseKVSender | BaseKVReceiver
     room: int
     row: int
     polls: list[int] = field(default_factory=list)
@@ -204,7 +211,7 @@ class Rank:
     """
 
     def __init__(
-        self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE
+        self, suite: BackendConformance, side: str, port: int, folder: Path, place: Place = ALONE
     ) -> None:
         server_args = configure(side, port, folder, place)
         self.side = side
@@ -218,7 +225,7 @@ class Rank:
         self.classes = suite.classes()
         self.manager = suite.make_manager(self._kv_args(), DisaggregationMode(side), server_args)
 
-    def _kv_args(self) -> Any:
+    def _kv_args(self) -> KVArgs:
         args = KVArgs()
         vars(args).update(
             {name: [] for name in EMPTY_LIST_ARGS},
@@ -349,7 +356,7 @@ class Rank:
                 return str(error)
         return ""
 
-    def _content(self, number: int, first: int, count: int) -> Any:
+    def _content(self, number: int, first: int, count: int) -> NDArray[np.uint8]:
         """This rank's heads of these pages of a request."""
         shape = (2 * LAYERS, HEADS * HEAD_BYTES)
         width = self.kv.shape[2]
@@ -364,7 +371,7 @@ class Server:
     """The process of the bootstrap server."""
 
     def __init__(
-        self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE
+        self, suite: BackendConformance, side: str, port: int, folder: Path, place: Place = ALONE
     ) -> None:
         configure("prefill", port, folder, place)
         self.server = suite.classes().bootstrap_server("127.0.0.1", port)

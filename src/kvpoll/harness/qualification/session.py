@@ -16,6 +16,7 @@ from kvpoll.harness.peer_check import Failed, Skipped
 from kvpoll.harness.qualification import link
 from kvpoll.harness.qualification.checks import Checks
 from kvpoll.harness.qualification.rank import Setup
+from kvpoll.harness.qualification.report import HostReport, PairReport, Report, StepResult
 from kvpoll.harness.qualification.side import Call, Side
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.causes import cause_in
@@ -43,7 +44,7 @@ class Session:
         self._print_line = print_line
         self._status = status
         self._other: Call | None = None
-        self.report: dict[str, Any] = {
+        self.report: Report = {
             "format": FORMAT,
             "time": datetime.now(UTC).isoformat(timespec="seconds"),
             "healthy": False,
@@ -82,10 +83,8 @@ class Session:
                     self._other = stack.enter_context(closing(link.connect(address, setup.secret)))
                     self._lead(self._other, own, mib)
             except link.Lost:
-                self.report |= {
-                    "healthy": False,
-                    "problem": "the other host's command has ended, or is unreachable",
-                }
+                self.report["healthy"] = False
+                self.report["problem"] = "the other host's command has ended, or is unreachable"
 
     def _follow(self, leader: link.Link, own: Side) -> None:
         """Serve the calls of decode's host until the report is complete."""
@@ -98,7 +97,7 @@ class Session:
         while not self.report["complete"]:
             leader.answer(dispatch)
 
-    def _show(self, line: str = "", status: str = "", report: dict[str, Any] | None = None) -> None:
+    def _show(self, line: str = "", status: str = "", report: Report | None = None) -> None:
         """Show progress on both hosts, and give the other one the report."""
         self.report = report or self.report
         if line:
@@ -121,16 +120,14 @@ class Session:
                 self._check(sides, devices, mib or default_mib)
         except Failed as error:
             self.report["problem"] = str(error)
-        self.report |= {
-            "complete": True,
-            "healthy": not (self.report["problem"] or self.steps("failed")),
-        }
+        self.report["complete"] = True
+        self.report["healthy"] = not (self.report["problem"] or self.steps("failed"))
         self._show()
 
     def _check(self, sides: dict[str, Call], devices: tuple[str, str], mib: int) -> None:
         """Run the checks of one pair of devices, until a rank or the path fails."""
         checks = Checks(sides["prefill"], sides["decode"], devices, mib, self._setup.limit_s)
-        pair: dict[str, Any] = {
+        pair: PairReport = {
             "prefill": devices[0],
             "decode": devices[1],
             "figures": checks.figures,
@@ -139,6 +136,7 @@ class Session:
         self.report["pairs"].append(pair)
         for name, check in checks.steps.items():
             self._show(status=name)
+            result: StepResult
             try:
                 result = "ok"
                 note = check()
@@ -166,7 +164,7 @@ class Session:
                 advice = f"Check: {cause.check}. Remedy: {cause.remedy}."
                 self._show(f"  From {role}'s log: {cause.means} {advice}")
 
-    def steps(self, result: str) -> list[str]:
+    def steps(self, result: StepResult) -> list[str]:
         """The steps that had this result, each with decode's device."""
         return [
             f"{step['step']} ({pair['decode']})"
@@ -176,9 +174,7 @@ class Session:
         ]
 
 
-def _pairs(
-    prefill: dict[str, Any], decode: dict[str, Any], is_alone: bool
-) -> list[tuple[str, str]]:
+def _pairs(prefill: HostReport, decode: HostReport, is_alone: bool) -> list[tuple[str, str]]:
     """Pairs that use every device of both hosts.
 
     On one host, each sends to the next. Raises Failed.

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvpoll.harness.peer_check import Failed
 from kvpoll.harness.qualification.rank import Rank, Setup
+from kvpoll.harness.qualification.report import HostReport
 from kvpoll.harness.workers.worker import Place, Worker, WorkerEnded
 from kvpoll.runtime.transports.agents import nics, setup_checks
 from kvpoll.spec import RELEASE
@@ -58,7 +59,7 @@ class Side:
         except (RuntimeError, TimeoutError) as error:
             raise Failed(f"{role}: {error}") from None
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> HostReport:
         """What a report states about this host."""
         setup = self._setup
         gpus = []
