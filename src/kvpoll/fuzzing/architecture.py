@@ -1,8 +1,7 @@
-"""The layers of the stub model, as a ``config.json`` lists them. The engine derives its cache
-groups from these.
+"""The layers of the stub model, as a ``config.json`` lists them.
 
-They come from a case's options, or from the flag with which the user overrides a model's
-configuration.
+The engine derives its cache groups from these. They come from a case's options, or from the flag
+with which the user overrides a model's configuration.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from kvpoll.fuzzing.case import PROMPT_MAX, SIDES, WINDOW_TOKENS, Case, Data
+from kvpoll.fuzzing.case import PROMPT_MAX, WINDOW_TOKENS, Case, Data
 from kvpoll.fuzzing.given import Given
 from kvpoll.spec.source import BadInput
 
@@ -38,8 +37,9 @@ WINDOWED: Final[dict[str, tuple[Kind, ...]]] = {
 
 
 class Architecture(Data, frozen=True):
-    """The keys of a model's configuration that the stub follows. layer_types: those of one pipeline
-    stage.
+    """The keys of a model's configuration that the stub follows.
+
+    layer_types: those of one pipeline stage.
     """
 
     layer_types: Annotated[tuple[Kind, ...], Meta(max_length=16)] = ()
@@ -48,41 +48,54 @@ class Architecture(Data, frozen=True):
 
 
 def overridden(given: Given) -> Architecture:
-    """What the user's flags set. Raises BadInput."""
-    found = set()
-    for side in SIDES:
-        flags = {
-            name: values for name, values in given.flags(side).items() if name.startswith(FLAGS)
-        }
-        name, values = next(iter(flags.items()), ("", ["{}"]))
+    """Return what the user's flags set. Raises BadInput."""
+    prefill = _overridden_on("prefill", given)
+    decode = _overridden_on("decode", given)
+    if prefill != decode:
+        raise BadInput(
+            "prefill and decode would have different models; override the configuration in --flags"
+        )
+    return prefill
+
+
+def _overridden_on(side: str, given: Given) -> Architecture:
+    """Read the first of a side's flags that overrides the configuration. Raises BadInput."""
+    for name, values in given.flags(side).items():
+        if not name.startswith(FLAGS):
+            continue
         try:
-            found.add(msgspec.json.decode(" ".join(values), type=Architecture))
+            return msgspec.json.decode(" ".join(values), type=Architecture)
         except msgspec.DecodeError as error:
             keys = ", ".join(Architecture.__struct_fields__)
             raise BadInput(
                 f"the fuzzer's model cannot follow {name}: {error}; give a JSON object with {keys}"
             ) from None
-    if len(found) > 1:
-        raise BadInput(
-            "prefill and decode would have different models; override the configuration in --flags"
-        )
-    return found.pop()
+    return Architecture()
 
 
 def chosen(case: Case) -> Architecture:
     """The architecture of a case. Without ``layer_types``, the driver's usual layers apply."""
-    found, options = overridden(case.given), case.setup.options
-    varied = next(
-        (kinds for name, kinds in WINDOWED.items() if name in options and "window" in options), ()
-    )
-    return msgspec.structs.replace(found, layer_types=found.layer_types or varied)
+    architecture = overridden(case.given)
+    options = case.setup.options
+    if architecture.layer_types or "window" not in options:
+        return architecture
+    for option, layer_types in WINDOWED.items():
+        if option in options:
+            return msgspec.structs.replace(architecture, layer_types=layer_types)
+    return architecture
 
 
 def agrees(given: Given, options: Collection[str], offered: Collection[Collection[str]]) -> bool:
-    """Whether generated options describe the layers that the user has listed. offered:
-    ``Cluster.options``.
+    """Return whether generated options describe the layers that the user has listed, if any.
+
+    offered: ``Cluster.options``.
     """
-    kinds = overridden(given).layer_types
-    needed = {OPTIONS.get(kind) for kind in kinds} & {each for group in offered for each in group}
-    varied = {*OPTIONS.values(), *WINDOWED, *["mla"] * ({*kinds} != {FULL})}
-    return not kinds or varied.intersection(options) == needed
+    kinds = set(overridden(given).layer_types)
+    if not kinds:
+        return True
+    all_offered = {option for group in offered for option in group}
+    needed = {OPTIONS.get(kind) for kind in kinds} & all_offered
+    about_layers = {*OPTIONS.values(), *WINDOWED}
+    if kinds != {FULL}:
+        about_layers.add("mla")  # It goes only with full attention.
+    return about_layers.intersection(options) == needed

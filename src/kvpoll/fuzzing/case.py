@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import itertools
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
@@ -35,8 +35,11 @@ REQUESTS_MAX: Final = 32
 ROOM_BASE: Final = 7000
 """Is added to the room of a step, so that a room cannot be mistaken for a rank or a count."""
 
-PAGE_TOKENS, WINDOW_TOKENS, CHUNK_TOKENS = 16, 32, 32
-PROMPT_MAX, ANSWER_MAX = 100, 36
+PAGE_TOKENS: Final = 16
+WINDOW_TOKENS: Final = 32
+CHUNK_TOKENS: Final = 32
+PROMPT_MAX: Final = 100
+ANSWER_MAX: Final = 36
 """In tokens. The longest request fits into a pool of ten pages."""
 
 LATE_S: Final = 8.0
@@ -66,9 +69,7 @@ LIBRARY_FAULTS: Final = faults_with("in_library")
 """The faults that wait for a call of the transfer library, at either end of which their rank is."""
 
 START_FAULTS: Final = faults_with("in_setup")
-"""The faults that restart an engine, and then wait for a call with which their rank sets up its
-library.
-"""
+"""The faults that restart an engine, and then wait for a call that sets up their rank's library."""
 
 CALL_FAULTS: Final = faults_with("in_call")
 """The faults that wait for any call that their rank makes into a library."""
@@ -87,6 +88,21 @@ ROUTES: Final = {
     "decode_rejects": ", which decode rejects",
     "local": ", which decode serves alone",
 }
+"""What becomes of a request's two legs, with the words that ``describe`` appends."""
+
+_WAITS: Final = {
+    "decode": "until decode has it",
+    "transfer": "until a transfer is posted",
+    "answer": "for its answer",
+    "hold": "until the thread is held",
+}
+
+_LENGTHS: Final = {
+    PAGE_TOKENS - 1: "prompt just short of a page",
+    0: "whole pages",
+    1: "prompt just past a page",
+}
+"""The special lengths of a prompt, by the number of its tokens beyond the last full page."""
 
 
 class Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -94,8 +110,10 @@ class Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
 
 class Node(NamedTuple):
-    """One process: a rank, or the bootstrap server. name: as in traces, such as ``P0/dp1/tp0``.
-    engine: 0 or 1.
+    """One process: a rank, or the bootstrap server.
+
+    * name: as in traces, such as ``P0/dp1/tp0``.
+    * engine: 0, or 1 for the second engine of its side.
     """
 
     name: str
@@ -117,11 +135,11 @@ class Engine(Data, frozen=True):
 class Topology(Data, frozen=True):
     """One prefill engine with its bootstrap server, one decode engine, and a router.
 
-    balance: prefill's ``--load-balance-method``. router_cancels: the router aborts the other leg of
-        a failed request.
-    second: the side that has another engine of the same sizes, which no fault hits.
-    alone: there is no prefill, and decode serves whole requests. That is how a cache runs without a
-        transfer connector.
+    * balance: prefill's ``--load-balance-method``.
+    * router_cancels: the router aborts the other leg of a failed request.
+    * second: the side that has another engine of the same sizes, which no fault hits.
+    * alone: there is no prefill, and decode serves whole requests. That is how a cache runs without
+      a transfer connector.
     """
 
     prefill: Engine = Engine()
@@ -142,37 +160,37 @@ class Topology(Data, frozen=True):
 
     def ranks(self, side: str, dp: int | None = None, engine: int = 0) -> list[Node]:
         """The ranks of one engine, or of one of its DP ranks."""
-        sizes, found = {axis: getattr(self.engine(side), axis) for axis in ("dp", "pp", "tp")}, []
-        for place in itertools.product(*map(range, sizes.values())):
-            parts = [
-                f"/{axis}{index}"
-                for axis, index in zip(sizes, place, strict=True)
-                if sizes[axis] > 1
-            ]
-            found.append(
-                Node(f"{side[0].upper()}{engine}{''.join(parts)}", side, *place)._replace(
-                    engine=engine
-                )
-            )
-        return [
-            node
-            for node in found
-            if dp in (None, node.dp) and not (self.alone and side == "prefill")
-        ]
+        if self.alone and side == "prefill":
+            return []
+        sizes = self.engine(side)
+        ranks = []
+        for place in itertools.product(range(sizes.dp), range(sizes.pp), range(sizes.tp)):
+            dp_rank, pp_rank, tp_rank = place
+            if dp is not None and dp_rank != dp:
+                continue
+            name = f"{side[0].upper()}{engine}"
+            for axis, index in zip(("dp", "pp", "tp"), place, strict=True):
+                if getattr(sizes, axis) > 1:  # A name leaves out the axes of size 1.
+                    name += f"/{axis}{index}"
+            ranks.append(Node(name, side, dp=dp_rank, pp=pp_rank, tp=tp_rank, engine=engine))
+        return ranks
 
     def nodes(self) -> list[Node]:
         """All processes, in the order in which they start."""
-        first = [Node(SERVER, "bootstrap"), *self.ranks("prefill"), *self.ranks("decode")]
-        server = [Node("B1", "bootstrap", engine=1)] * (self.second == "prefill")
-        return first + server + (self.ranks(self.second, engine=1) if self.second else [])
+        nodes = [Node(SERVER, "bootstrap"), *self.ranks("prefill"), *self.ranks("decode")]
+        if self.second == "prefill":
+            nodes.append(Node("B1", "bootstrap", engine=1))
+        if self.second:
+            nodes += self.ranks(self.second, engine=1)
+        return nodes
 
 
 class Setup(Data, frozen=True):
     """How the engines are configured.
 
-    prefill_pages, decode_pages: each pool holds so many times ``PAGE_TOKENS`` tokens. slots: the
-        most running requests.
-    options: the features that are on, from those that the driver lists.
+    * prefill_pages, decode_pages: each pool holds so many times ``PAGE_TOKENS`` tokens.
+    * slots: the most running requests.
+    * options: the features that are on, from those that the driver lists.
     """
 
     prefill_pages: Pages = 64
@@ -188,14 +206,15 @@ class Setup(Data, frozen=True):
 class Request(Data, frozen=True, tag="request", tag_field="step"):
     """The router sends a request to both sides, unless ``route`` is another of ``ROUTES``.
 
-    dp_shift: it goes to the prefill DP rank so many after the one that the balancing chooses, and
-    decode is not told.
-    late: the side that gets it ``late_s`` after the other. tokens, answer: the lengths of its
-    prompt and its output.
-    shared: so many of its first tokens are from the shared text number ``text``. answered: so many
-    of the next ones are the model's answer to those, as in the next turn of a conversation. second:
-    it uses the second engine.
-    fields: further request fields, by the names that the driver lists.
+    * dp_shift: it goes to the prefill DP rank so many after the one that the balancing chooses, and
+      decode is not notified.
+    * late: the side that gets it ``late_s`` after the other.
+    * tokens, answer: the lengths of its prompt and its output.
+    * shared: so many of its first tokens are from the shared text number ``text``.
+    * answered: so many of the next ones are the model's answer to those, as in the next turn of a
+      conversation.
+    * second: it uses the second engine.
+    * fields: further request fields, by the names that the driver lists.
     """
 
     room: Annotated[int, Meta(ge=1, le=999)] = 1
@@ -213,8 +232,9 @@ class Request(Data, frozen=True, tag="request", tag_field="step"):
 
 
 class Retry(Data, frozen=True, tag="retry", tag_field="step"):
-    """The router sends one leg again, with the same parameters: of the latest request, or of one
-    ``back`` before it.
+    """The router sends one leg of a request again, with the same parameters.
+
+    back: 0 for the latest request, 1 for the one before it, and so on.
     """
 
     side: Side
@@ -222,8 +242,9 @@ class Retry(Data, frozen=True, tag="retry", tag_field="step"):
 
 
 class Abort(Data, frozen=True, tag="abort", tag_field="step"):
-    """One side is told to abort a request: the latest one, or the one ``back`` requests
-    before it.
+    """One side is asked to abort a request.
+
+    back: 0 for the latest request, 1 for the one before it, and so on.
     """
 
     side: Side
@@ -231,8 +252,9 @@ class Abort(Data, frozen=True, tag="abort", tag_field="step"):
 
 
 class Reset(Data, frozen=True, tag="reset", tag_field="step"):
-    """An operator resets a side's prefix cache and its connector's cache. preempts: also its
-    running requests.
+    """An operator resets a side's prefix cache and its connector's cache.
+
+    preempts: its running requests are preempted too.
     """
 
     side: Side
@@ -240,8 +262,9 @@ class Reset(Data, frozen=True, tag="reset", tag_field="step"):
 
 
 class Wait(Data, frozen=True, tag="wait", tag_field="step"):
-    """The schedulers take ``turns`` steps, and then run for ``for_s``. Nothing runs between two
-    other steps.
+    """The schedulers take ``turns`` steps, and then run for ``for_s``.
+
+    They run only during a wait, so nothing happens between two other steps.
 
     until: before that, they run for up to a second, until the latest request has reached decode, a
     transfer has been posted, the latest request has its answer, or a thread is held.
@@ -253,25 +276,28 @@ class Wait(Data, frozen=True, tag="wait", tag_field="step"):
 
 
 class Fault(Data, frozen=True, tag="fault", tag_field="step"):
-    """A fault of the bootstrap server or of one rank, for ``for_s``. rank: its index on its side,
-    modulo their number.
+    """A fault of the bootstrap server or of one rank, for ``for_s``.
 
-    late_start: the server, or the whole engine, starts late; the position of this step does not
-    matter.
-    crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart
-    empty.
-    pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
-    message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault
-    ends, or lost. The bootstrap server's HTTP responses can be lost too. ``kvpoll list faults`` has
-    all kinds, with both names.
-    ``START_FAULTS``: the engine restarts at this step. If the fault makes it exit, it is started
-    once more.
-    part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of a
-    cache.
-    call: the library call that one of ``CALL_FAULTS`` or ``START_FAULTS`` waits for. It is a name,
-    or the position among the different calls that the rank makes from now on. A position lets the
-    generator aim at every call of a connector without knowing them. For ``THREAD_HOLD``, it is the
-    name of an access to a table, as a finding shows it.
+    * rank: its index on its side, modulo their number.
+    * part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of
+      a cache.
+    * call: the library call that one of ``CALL_FAULTS`` or ``START_FAULTS`` waits for. It is a
+      name, or the position among the different calls that the rank makes from now on. A position
+      lets the generator aim at every call of a connector without knowing them. For ``THREAD_HOLD``,
+      it is the name of an access to a table, as a finding shows it.
+
+    ``kvpoll list faults`` has all kinds, with both names. These need an explanation:
+
+    * late_start: the server, or the whole engine, starts late. The position of this step does not
+      matter.
+    * crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart
+      empty.
+    * pause: SIGSTOP.
+    * slow: the process runs only for a moment every two seconds.
+    * message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the
+      fault ends, or lost. The bootstrap server's HTTP responses can be lost too.
+    * ``START_FAULTS``: the engine restarts at this step. If the fault makes it exit, it is started
+      once more.
     """
 
     kind: FaultKind
@@ -305,9 +331,12 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     def name(self) -> str:
         """Its kind as traces and the other tools name it."""
         names = [name for name, alias in ALIASES.items() if alias == self.kind]
-        return max(
-            names, key=lambda name: name.startswith("bootstrap") == (self.target == "bootstrap")
-        )
+        # One kind can have two names: one for the bootstrap server, and one for a rank.
+        hits_server = self.target == "bootstrap"
+        for name in names:
+            if name.startswith("bootstrap") == hits_server:
+                return name
+        return names[0]
 
 
 Step = Request | Abort | Wait | Fault | Retry | Reset
@@ -321,11 +350,11 @@ def count_requests(steps: Iterable[Step]) -> int:
 class Case(Data, frozen=True):
     """What the fuzzer runs once.
 
-    timeout_s: the timeouts of a transfer, such as SGLang's bootstrap and waiting timeouts, whose
-        default is 300.
-    interleaving: seeds the order in which ranks and threads run. With 0, a thread runs until it
-        waits.
-    given: the user's engine flags and request fields, which shrinking keeps.
+    * timeout_s: the timeouts of a transfer, such as SGLang's bootstrap and waiting timeouts, whose
+      default is 300.
+    * interleaving: seeds the order in which ranks and threads run. With 0, a thread runs until it
+      waits.
+    * given: the user's engine flags and request fields, which shrinking keeps.
     """
 
     topology: Topology = Topology()
@@ -362,125 +391,195 @@ def deployment(case: Case) -> Case:
     return Case(topology, late_starts(case), case.timeout_s, case.setup, given=case.given)
 
 
-def ingredients(case: Case) -> frozenset[str]:
-    """What a case has besides plain requests on one pair of ranks. Findings are grouped by this."""
-    topology = case.topology
-    rooms = [step.room for step in case.steps if isinstance(step, Request)]
-    found = {
-        "room reuse": len(set(rooms)) < len(rooms),
-        "no cancelling router": not topology.router_cancels,
-        topology.balance: topology.balance != Topology().balance,
-        f"second {topology.second}": topology.second is not None,
-    }
-    for side in SIDES:
-        found |= {
-            f"{side} {axis}": size > 1
-            for axis, size in msgspec.structs.asdict(topology.engine(side)).items()
-        }
-    names = {name for name, is_there in found.items() if is_there} | set(case.setup.options)
-    for step in case.steps:
-        if isinstance(step, Fault) and step.kind in START_FAULTS:
-            names |= {step.kind, f"{step.target} crash"}
-        elif isinstance(step, Fault):
-            names.add(step.kind if step.kind in ARMED_FAULTS else f"{step.target} {step.kind}")
-        elif isinstance(step, Abort | Retry | Reset):
-            names.add(f"{step.side} {type(step).__name__.lower()}")
-        elif isinstance(step, Request):
-            names |= {step.route, *step.fields} - {"both"}
-            names |= {"dp override"} if step.dp_shift % topology.prefill.dp else set()
-            names |= {f"{step.late} very late"} if step.late and step.late_s > LATE_S else set()
-    return frozenset(names)
-
-
-def circumstances(case: Case) -> frozenset[str]:
-    """The sizes and times of a case that are special. The shrinker removes those that a violation
-    does not need.
-    """
-    requests = [step for step in case.steps if isinstance(step, Request)]
-    faults = [step for step in case.steps if isinstance(step, Fault)]
-    prefill, decode = case.topology.prefill.tp, case.topology.decode.tp
-    found = {
-        "shared prefix": any(each.shared for each in requests),
-        "small pools": case.setup != Setup(options=case.setup.options),
-        "tiny pool": min(map(case.setup.pages, SIDES)) * PAGE_TOKENS < PROMPT_MAX,
-        "fault past the timeout": any(each.for_s >= case.timeout_s for each in faults),
-        "tp 4": max(prefill, decode) == 4,
-    }
-    found |= {f"{each.part} transfer": True for each in faults if each.part}
-    found |= {f"{fault.call} call": True for fault in faults if isinstance(fault.call, str)}
-    for name, rest in (
-        ("prompt just short of a page", PAGE_TOKENS - 1),
-        ("whole pages", 0),
-        ("prompt just past a page", 1),
-    ):
-        found[name] = any(each.tokens % PAGE_TOKENS == rest for each in requests)
-    return frozenset(name for name, is_there in found.items() if is_there)
-
-
-def describe(case: Case) -> list[str]:
-    """A case in words: the deployment, and then one line for each step."""
-    topology, setup, parts = case.topology, case.setup, []
-    for side in SIDES[topology.alone :]:
-        sizes = [
-            f"{axis}={size}"
-            for axis, size in msgspec.structs.asdict(topology.engine(side)).items()
-            if size > 1
-        ]
-        pages = f" and {setup.pages(side)} pages" * (setup.pages(side) != Setup().pages(side))
-        flags = f" ({shlex.join(words)})" if (words := case.given.words(side)) else ""
-        parts.append(
-            f"{side}{' alone' * topology.alone} {' '.join(sizes) or 'with one rank'}{pages}{flags}"
-        )
-    parts += [f"request fields {case.given.fields}"] * bool(case.given.fields)
-    parts += [f"a second {topology.second}"] * bool(topology.second)
-    parts += [topology.balance] * (topology.prefill.dp > 1)
-    parts += [f"at most {setup.slots} running"] * (setup.slots != Setup().slots) + list(
-        setup.options
-    )
-    parts += ["the router does not cancel"] * (not topology.router_cancels)
-    parts += [f"interleaving {case.interleaving}"] * bool(case.interleaving)
-    return [", ".join(parts), *(_describe_step(step, topology) for step in case.steps)]
-
-
 def node_of(fault: Fault, topology: Topology) -> Node:
     """The process that a fault hits."""
     nodes = [node for node in topology.nodes() if node.side == fault.target and not node.engine]
     return nodes[fault.rank % len(nodes)]
 
 
-def _describe_step(step: Step, topology: Topology) -> str:
+# -- what tells cases apart. The files of known findings store these names.
+
+
+def ingredients(case: Case) -> frozenset[str]:
+    """What a case has besides plain requests on one pair of ranks. Findings are grouped by this."""
+    names = set(case.setup.options)
+    names.update(_ingredients_of_topology(case.topology))
+    for step in case.steps:
+        names.update(_ingredients_of_step(step, case.topology))
+    rooms = [step.room for step in case.steps if isinstance(step, Request)]
+    if len(set(rooms)) < len(rooms):
+        names.add("room reuse")
+    return frozenset(names)
+
+
+def _ingredients_of_topology(topology: Topology) -> Iterator[str]:
+    if not topology.router_cancels:
+        yield "no cancelling router"
+    if topology.balance != Topology().balance:
+        yield topology.balance
+    if topology.second is not None:
+        yield f"second {topology.second}"
+    for side in SIDES:
+        for axis in _parallel_sizes(topology.engine(side)):
+            yield f"{side} {axis}"
+
+
+def _parallel_sizes(engine: Engine) -> dict[str, int]:
+    """Return the sizes above 1, by "tp", "dp" or "pp"."""
+    return {axis: size for axis, size in msgspec.structs.asdict(engine).items() if size > 1}
+
+
+def _ingredients_of_step(step: Step, topology: Topology) -> Iterator[str]:
+    match step:
+        case Fault() if step.kind in START_FAULTS:
+            yield step.kind
+            yield f"{step.target} crash"
+        case Fault() if step.kind in ARMED_FAULTS:
+            yield step.kind
+        case Fault():
+            yield f"{step.target} {step.kind}"
+        case Abort():
+            yield f"{step.side} abort"
+        case Retry():
+            yield f"{step.side} retry"
+        case Reset():
+            yield f"{step.side} reset"
+        case Request():
+            yield from {step.route, *step.fields} - {"both"}
+            if step.dp_shift % topology.prefill.dp:
+                yield "dp override"
+            if step.late and step.late_s > LATE_S:
+                yield f"{step.late} very late"
+
+
+def circumstances(case: Case) -> frozenset[str]:
+    """The sizes and times of a case that are special.
+
+    The shrinker removes those that a violation does not need.
+    """
+    names = set()
+    if case.setup != Setup(options=case.setup.options):
+        names.add("small pools")
+    fewest_pages = min(case.setup.prefill_pages, case.setup.decode_pages)
+    if fewest_pages * PAGE_TOKENS < PROMPT_MAX:
+        names.add("tiny pool")
+    if max(case.topology.prefill.tp, case.topology.decode.tp) == 4:
+        names.add("tp 4")
+    for step in case.steps:
+        names.update(_circumstances_of_step(step, case.timeout_s))
+    return frozenset(names)
+
+
+def _circumstances_of_step(step: Step, timeout_s: int) -> Iterator[str]:
     if isinstance(step, Request):
-        parts = [
-            f", {step.tokens} token{'s' * (step.tokens > 1)}" * (step.tokens != Request().tokens),
-            f", the first {min(step.shared, step.tokens)} shared" * bool(step.shared),
-            f" (text {step.text})" * bool(step.shared and step.text),
-            f", then {step.answered} of their answer" * bool(step.shared and step.answered),
-            f", with {' and '.join(step.fields)}" * bool(step.fields),
-            f", {step.answer} to generate" * (step.answer != Request().answer),
-            ", sent to another prefill DP rank" * bool(step.dp_shift % topology.prefill.dp),
-            f", through the second {topology.second}" * bool(step.second and topology.second),
-            f", {step.late_s:g} s late on {step.late}" * bool(step.late),
-        ]
-        return f"request in room {ROOM_BASE + step.room}{''.join(parts)}{ROUTES[step.route]}"
-    if isinstance(step, Abort | Retry):
-        which = f" of the request {step.back} before the latest" * bool(step.back)
-        return f"{type(step).__name__.lower()} on {step.side}{which}"
-    if isinstance(step, Reset):
-        return (
-            f"{step.side} {'preempts its running requests and ' * step.preempts}resets all its "
-            "caches"
-        )
-    if isinstance(step, Wait):
-        until = {
-            "decode": "until decode has it",
-            "transfer": "until a transfer is posted",
-            "answer": "for its answer",
-            "hold": "until the thread is held",
-        }
-        parts = [until[step.until]] if step.until else []
-        parts += [f"{step.turns} scheduler step{'s' * (step.turns > 1)}"] * bool(step.turns)
-        return "wait " + " and ".join(parts + [f"{step.for_s:g} s"] * bool(step.for_s or not parts))
+        if step.shared:
+            yield "shared prefix"
+        tokens_beyond_page = step.tokens % PAGE_TOKENS
+        if tokens_beyond_page in _LENGTHS:
+            yield _LENGTHS[tokens_beyond_page]
+    elif isinstance(step, Fault):
+        if step.for_s >= timeout_s:
+            yield "fault past the timeout"
+        if step.part:
+            yield f"{step.part} transfer"
+        if isinstance(step.call, str):
+            yield f"{step.call} call"
+
+
+# -- a case in words. Whatever has its default value is left out.
+
+
+def describe(case: Case) -> list[str]:
+    """A case in words: the deployment, and then one line for each step."""
+    steps = [_describe_step(step, case.topology) for step in case.steps]
+    return [_describe_deployment(case), *steps]
+
+
+def _describe_deployment(case: Case) -> str:
+    topology = case.topology
+    parts = [_describe_engine(case, side) for side in topology.sides]
+    if case.given.fields:
+        parts.append(f"request fields {case.given.fields}")
+    if topology.second:
+        parts.append(f"a second {topology.second}")
+    if topology.prefill.dp > 1:
+        parts.append(topology.balance)
+    if case.setup.slots != Setup().slots:
+        parts.append(f"at most {case.setup.slots} running")
+    parts += case.setup.options
+    if not topology.router_cancels:
+        parts.append("the router does not cancel")
+    if case.interleaving:
+        parts.append(f"interleaving {case.interleaving}")
+    return ", ".join(parts)
+
+
+def _describe_engine(case: Case, side: Side) -> str:
+    words: list[str] = [side]
+    if case.topology.alone:
+        words.append("alone")
+    sizes = _parallel_sizes(case.topology.engine(side))
+    words += [f"{axis}={size}" for axis, size in sizes.items()]
+    if not sizes:
+        words.append("with one rank")
+    if case.setup.pages(side) != Setup().pages(side):
+        words.append(f"and {case.setup.pages(side)} pages")
+    flags = case.given.words(side)
+    if flags:
+        words.append(f"({shlex.join(flags)})")
+    return " ".join(words)
+
+
+def _describe_step(step: Step, topology: Topology) -> str:
+    match step:
+        case Request():
+            return _describe_request(step, topology)
+        case Abort() | Retry():
+            action = "abort" if isinstance(step, Abort) else "retry"
+            which = f" of the request {step.back} before the latest" if step.back else ""
+            return f"{action} on {step.side}{which}"
+        case Reset():
+            preemption = "preempts its running requests and " if step.preempts else ""
+            return f"{step.side} {preemption}resets all its caches"
+        case Wait():
+            return _describe_wait(step)
     return _describe_fault(step, topology)
+
+
+def _describe_request(request: Request, topology: Topology) -> str:
+    text = f"request in room {ROOM_BASE + request.room}"
+    if request.tokens != Request().tokens:
+        unit = "tokens" if request.tokens > 1 else "token"
+        text += f", {request.tokens} {unit}"
+    if request.shared:
+        text += f", the first {min(request.shared, request.tokens)} shared"
+        if request.text:
+            text += f" (text {request.text})"
+        if request.answered:
+            text += f", then {request.answered} of their answer"
+    if request.fields:
+        text += f", with {' and '.join(request.fields)}"
+    if request.answer != Request().answer:
+        text += f", {request.answer} to generate"
+    if request.dp_shift % topology.prefill.dp:
+        text += ", sent to another prefill DP rank"
+    if request.second and topology.second:
+        text += f", through the second {topology.second}"
+    if request.late:
+        text += f", {request.late_s:g} s late on {request.late}"
+    return text + ROUTES[request.route]
+
+
+def _describe_wait(wait: Wait) -> str:
+    parts = []
+    if wait.until:
+        parts.append(_WAITS[wait.until])
+    if wait.turns:
+        unit = "steps" if wait.turns > 1 else "step"
+        parts.append(f"{wait.turns} scheduler {unit}")
+    if wait.for_s or not parts:
+        parts.append(f"{wait.for_s:g} s")
+    return "wait " + " and ".join(parts)
 
 
 def _describe_fault(fault: Fault, topology: Topology) -> str:

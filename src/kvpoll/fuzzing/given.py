@@ -1,5 +1,6 @@
-"""The engine flags and request fields that a user gives. Every case of a search has them, and so
-every finding.
+"""The engine flags and request fields that a user gives.
+
+Every case of a search has them, and so does every finding.
 """
 
 from __future__ import annotations
@@ -31,15 +32,23 @@ CONTEXT: Final = ("--max-model-len", "--context-length")
 CONTEXT_MIN: Final = 64
 
 _FLAG: Final = re.compile(r"--?[A-Za-z]")
+
 _PLAIN: Final = re.compile(r"[\w-]*|[\d.e+-]+")
+"""A word or a number: it has no slash and no dotted name."""
+
 _LOADS: Final = re.compile(
     r"(?<!pro)file|path|dir(?!ect(?!or))|folder|cls|class|module|plugin|processor|"
     r"(?<!de)(?<!en)code|^--config"
 )
+"""The words in a flag or field that makes an engine load a file or code."""
 
 
 class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """prefill_flags, decode_flags: words of a command line. fields: a JSON object, as text."""
+    """What the user has given.
+
+    * prefill_flags, decode_flags: the words of a command line.
+    * fields: a JSON object, as text.
+    """
 
     prefill_flags: tuple[str, ...] = ()
     decode_flags: tuple[str, ...] = ()
@@ -65,29 +74,30 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     def words(self, side: str) -> tuple[str, ...]:
         """A side's flags without the parallel sizes, which the case's topology has."""
-        flags = [
-            each
-            for each in self.flags(side).items()
-            if not any(each[0] in names for names in (*SIZES.values(), DP_ATTENTION))
-        ]
-        return tuple(word for name, values in flags for word in (name, *values))
+        size_flags = DP_ATTENTION.union(*SIZES.values())
+        words: list[str] = []
+        for name, values in self.flags(side).items():
+            if name not in size_flags:
+                words += [name, *values]
+        return tuple(words)
 
     def number(self, side: str, names: Sequence[str]) -> int | None:
         """The value of whichever of these flags a side has. Raises BadInput."""
         for name, values in self.flags(side).items():
             if name in names:
-                if not re.fullmatch(r"[0-9]{1,9}", text := " ".join(values)):
+                text = " ".join(values)
+                if not re.fullmatch(r"[0-9]{1,9}", text):
                     raise BadInput(f"{name} is {text!r}; give a whole number")
                 return int(text)
         return None
 
     def sizes(self, side: str) -> dict[str, int]:
         """The parallel sizes that a side's flags fix."""
-        sizes = {
-            axis: size
-            for axis, names in SIZES.items()
-            if (size := self.number(side, names)) is not None
-        }
+        sizes = {}
+        for axis, names in SIZES.items():
+            size = self.number(side, names)
+            if size is not None:
+                sizes[axis] = size
         if DP_ATTENTION.intersection(self.flags(side)) and "tp" in sizes and sizes.get("dp"):
             if sizes["tp"] % sizes["dp"]:
                 raise BadInput(
@@ -118,15 +128,17 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
                     raise BadInput(
                         f"{SIZES[axis][0]} is {size}; the fuzzer's model runs with 1, 2 or 4"
                     )
-            if (context := self.number(side, CONTEXT)) is not None and context < CONTEXT_MIN:
+            context = self.number(side, CONTEXT)
+            if context is not None and context < CONTEXT_MIN:
                 raise BadInput(
                     f"a context of {context} tokens is too short for the cases; "
                     f"give at least {CONTEXT_MIN}"
                 )
 
     def unsafe(self) -> str | None:
-        """The first flag or field that could name code or a file. A replay does not take such from
-        a finding.
+        """Return the first flag or field that could name code or a file, if any.
+
+        A replay does not take such from a finding.
         """
         named = [
             *self.flags("prefill").items(),
@@ -134,18 +146,21 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
             *self.body().items(),
         ]
         for name, value in named:
-            if any(
-                _LOADS.search(text) or not _PLAIN.fullmatch(text) for text in (name, *_texts(value))
-            ):
-                return name
+            for text in (name, *_texts(value)):
+                if _LOADS.search(text) or not _PLAIN.fullmatch(text):
+                    return name
         return None
 
     def arguments(self) -> list[str]:
         """The same as arguments of ``kvpoll fuzz``."""
-        sides = {"--prefill-flags": self.prefill_flags, "--decode-flags": self.decode_flags}
-        flags = {"--flags": self.decode_flags} if self.prefill_flags == self.decode_flags else sides
-        found = [f"{name}={shlex.join(words)}" for name, words in flags.items() if words]
-        return found + [f"--fields={self.fields}"] * bool(self.fields)
+        if self.prefill_flags == self.decode_flags:
+            flags = {"--flags": self.decode_flags}
+        else:
+            flags = {"--prefill-flags": self.prefill_flags, "--decode-flags": self.decode_flags}
+        arguments = [f"{name}={shlex.join(words)}" for name, words in flags.items() if words]
+        if self.fields:
+            arguments.append(f"--fields={self.fields}")
+        return arguments
 
 
 def given_of(
@@ -153,10 +168,9 @@ def given_of(
 ) -> Given:
     """Read what ``configured`` was given. Raises BadInput."""
     try:
-        both, prefill, decode = (
-            tuple(shlex.split(each) if isinstance(each, str) else map(str, each))
-            for each in (flags, prefill_flags, decode_flags)
-        )
+        both = _words_of(flags)
+        prefill = _words_of(prefill_flags)
+        decode = _words_of(decode_flags)
         text = fields if isinstance(fields, str) else json.dumps(dict(fields))
     except (ValueError, TypeError) as error:
         raise BadInput(
@@ -165,6 +179,12 @@ def given_of(
     given = Given(both + prefill, both + decode, text)
     given.check()
     return given
+
+
+def _words_of(flags: Flags) -> tuple[str, ...]:
+    if isinstance(flags, str):
+        return tuple(shlex.split(flags))
+    return tuple(str(word) for word in flags)
 
 
 def parse_flags(
@@ -182,10 +202,9 @@ def parse_flags(
     def fail(message: str) -> NoReturn:
         raise BadInput(f"the engine rejects its flags: {message}")
 
-    actions, names = (
-        parser._option_string_actions,
-        [each.partition(".")[0] for each in words if _FLAG.match(each)],
-    )
+    actions = parser._option_string_actions
+    # vLLM accepts "--flag.key" for one key of a flag's JSON object.
+    names = [word.partition(".")[0] for word in words if _FLAG.match(word)]
     for name in names:
         if name not in actions:
             raise BadInput(f"the engine's scheduler has no flag {name}{nearest(name, actions)}")
@@ -201,9 +220,11 @@ def parse_flags(
 def merged(*bodies: Mapping[str, Any]) -> dict[str, Any]:
     """Join JSON objects. Later values win, and objects under one key are joined too."""
     found: dict[str, Any] = {}
-    for key, value in (each for body in bodies for each in body.items()):
-        is_object = isinstance(value, Mapping) and isinstance(found.get(key, {}), Mapping)
-        found[key] = merged(found.get(key, {}), value) if is_object else value
+    for body in bodies:
+        for key, value in body.items():
+            earlier = found.get(key, {})
+            are_objects = isinstance(value, Mapping) and isinstance(earlier, Mapping)
+            found[key] = merged(earlier, value) if are_objects else value
     return found
 
 
@@ -213,8 +234,11 @@ def paths_in(*values: Any) -> tuple[str, ...]:
 
 
 def _texts(value: Any) -> Iterator[str]:
-    if isinstance(value, dict | list | tuple):
-        for each in value.items() if isinstance(value, dict) else value:
-            yield from _texts(each)
+    """Yield each key and each scalar in a nested value, as text."""
+    if isinstance(value, dict):
+        yield from _texts(list(value.items()))
+    elif isinstance(value, list | tuple):
+        for element in value:
+            yield from _texts(element)
     else:
         yield str(value)

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.fuzzing.backend.backend_driver import BackendCluster
-from kvpoll.fuzzing.case import SIDES
 from kvpoll.fuzzing.given import Flags, given_of, paths_in
 from kvpoll.fuzzing.playing.cluster import Cluster, cannot_run
 from kvpoll.fuzzing.sglang.driver import sglang_over
@@ -41,11 +40,10 @@ def driver_of(backend: Any, schedulers: bool | None = None) -> type[Cluster]:
             )
         return vllm_connector(backend)
     suite = _suite(backend)
-    if (
-        (isinstance(suite, tuple(BUILT_IN.values())) or suite.libraries)
-        if schedulers is None
-        else schedulers
-    ):
+    if schedulers is None:
+        is_built_in = isinstance(suite, tuple(BUILT_IN.values()))
+        schedulers = is_built_in or bool(suite.libraries)
+    if schedulers:
         return sglang_over(suite)
     return type("Driver", (BackendCluster,), {"suite": suite})
 
@@ -57,6 +55,7 @@ def schedulers_over(backend: Any) -> type[Cluster]:
 
 def without_schedulers(backend: Any) -> type[Cluster]:
     """The driver that calls an SGLang backend itself, in real processes over its real library.
+
     Raises BadInput.
     """
     return driver_of(backend, schedulers=False)
@@ -69,22 +68,21 @@ def vllm_connector(
 ) -> type[Cluster]:
     """The driver for a vLLM connector. Raises BadInput.
 
-    config: its name, ``--kv-transfer-config`` as JSON text or a dictionary, or a subclass of
-        ``Connector``.
-    decode: decode's configuration, if it differs. declared: the declarations of a MultiConnector's
-        members.
+    * config: its name, ``--kv-transfer-config`` as JSON text or a dictionary, or a subclass of
+      ``Connector``.
+    * decode: decode's configuration, if it differs.
+    * declared: the declarations of a MultiConnector's members.
     """
-    own = [config, *declared] if isinstance(config, type) else declared
-    for each in own:
-        if not (
-            isinstance(each, type) and issubclass(each, Connector) and "kv_connector" in each.config
-        ):
+    declarations = [config, *declared] if isinstance(config, type) else declared
+    for declaration in declarations:
+        if not (_is_subclass(declaration, Connector) and "kv_connector" in declaration.config):
             raise BadInput(
-                f"{each!r} declares no connector; derive it from Connector, "
+                f"{declaration!r} declares no connector; derive it from Connector, "
                 "and name kv_connector in its config"
             )
     prefill = _config(config.config if isinstance(config, type) else config)
-    return vllm_over(prefill, None if decode is None else _config(decode), own)
+    decode_config = None if decode is None else _config(decode)
+    return vllm_over(prefill, decode_config, declarations)
 
 
 def configured(
@@ -96,29 +94,31 @@ def configured(
     fields: str | Mapping[str, Any] = "",
 ) -> type[Cluster]:
     """The driver that runs a backend with your configuration, which is saved in each finding.
+
     Raises BadInput.
 
-    * flags: for both engines, as one command line or a list of words. prefill_flags, decode_flags:
-      for one side.
+    * flags: for both engines, as one command line or a list of words.
+    * prefill_flags, decode_flags: for one side.
     * fields: added to each request, as in the engine's HTTP API; JSON text or a dictionary.
     """
-    driver, given = driver_of(backend), given_of(flags, prefill_flags, decode_flags, fields)
-    return type(
-        "Driver",
-        (driver,),
-        {"given": given, "paths": (*driver.paths, *paths_in(*map(given.words, SIDES)))},
-    )
+    driver = driver_of(backend)
+    given = given_of(flags, prefill_flags, decode_flags, fields)
+    given_paths = paths_in(given.words("prefill"), given.words("decode"))
+    return type("Driver", (driver,), {"given": given, "paths": (*driver.paths, *given_paths)})
 
 
 def is_connector(backend: Any) -> bool:
     """Whether this names a vLLM connector, and not an SGLang backend."""
     if isinstance(backend, str):
-        return backend.lstrip().startswith("{") or (
-            backend.isidentifier() and "Connector" in backend
-        )
-    return isinstance(backend, Mapping) or (
-        isinstance(backend, type) and issubclass(backend, Connector)
-    )
+        is_json = backend.lstrip().startswith("{")
+        is_class_name = backend.isidentifier() and "Connector" in backend
+        return is_json or is_class_name
+    return isinstance(backend, Mapping) or _is_subclass(backend, Connector)
+
+
+def _is_subclass(value: object, base: type) -> bool:
+    """Like ``issubclass``, but False for a value that is no class."""
+    return isinstance(value, type) and issubclass(value, base)
 
 
 def _config(given: Any) -> dict[str, Any]:
@@ -142,13 +142,10 @@ def _suite(backend: Any) -> BackendConformance:
         if backend not in BUILT_IN:
             raise BadInput(f"unknown backend {backend!r}{nearest(backend, [*BUILT_IN, *DECLARED])}")
         backend = BUILT_IN[backend]
-    if isinstance(classes := backend, BackendClasses):
+    if isinstance(backend, BackendClasses):
+        classes = backend
         backend = type("Given", (BackendConformance,), {"classes": lambda self: classes})
-    suite = (
-        backend()
-        if isinstance(backend, type) and issubclass(backend, BackendConformance)
-        else backend
-    )
+    suite = backend() if _is_subclass(backend, BackendConformance) else backend
     if not isinstance(suite, BackendConformance):
         raise BadInput(
             f"{backend!r} is no backend; give BackendClasses or a subclass of BackendConformance "

@@ -1,5 +1,7 @@
-"""What the fuzzer's stand-ins lack. A case that fails after it has needed such a thing is no
-finding.
+"""What the fuzzer's stand-ins lack.
+
+A case that fails after it has needed such a thing is no finding. The tested code may wrap our error
+in one of its own, or only log it. Just its text survives that, so ``LACKS`` marks the text.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ from kvpoll.spec.source import BadInput
 LACKS: Final = "the fuzzer has no stand-in for "
 
 called: Final[list[str]] = []
-"""The errors of the missing functions that this cluster has called. The tested code may have
-swallowed them.
+"""The errors of the missing functions that this cluster has called.
+
+The tested code may have swallowed them.
 """
 
 
@@ -29,8 +32,9 @@ def missing(name: str) -> Callable[..., NoReturn]:
 
 
 class StandIn:
-    """Stands for an instance of the engine's class ``real``. A name that this class lacks too is
-    the caller's bug.
+    """Stands for an instance of the engine's class ``real``.
+
+    A name that the real class lacks too is the caller's bug, and no gap.
     """
 
     real: ClassVar[type]
