@@ -16,7 +16,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import kvpoll.harness.servers.cpu_stubs  # noqa: F401
 
@@ -29,9 +29,7 @@ from sglang.srt.server_args import ServerArgs
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
-    from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender
-
-    from kvpoll.testing.backend import BackendConformance
+    from sglang.srt.disaggregation.base.conn import BaseKVManager, BaseKVReceiver, BaseKVSender
 
 CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module(
     "sglang.srt.runtime_context"
@@ -81,6 +79,24 @@ EMPTY_LIST_ARGS: Final = (
 ZERO_ARGS: Final = ("pp_rank", "gpu_id", "num_draft_entries")
 NONE_ARGS: Final = ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")
 """The fields of ``KVArgs``, in any release, for features that this rank does not use."""
+
+
+class Suite(Protocol):
+    """What a rank uses of ``backend.BackendConformance``, which imports this module."""
+
+    def classes(self) -> Any:
+        """Return the backend's ``BackendClasses``."""
+
+    def make_manager(
+        self, kv_args: KVArgs, mode: DisaggregationMode, server_args: ServerArgs
+    ) -> BaseKVManager:
+        """Create this rank's manager."""
+
+    def opened(self, transfer: BaseKVSender | BaseKVReceiver, prompt: bytes) -> None:
+        """Prepare a new sender or receiver."""
+
+    def begin_step(self, manager: BaseKVManager) -> None:
+        """Do what the backend needs at the start of a scheduler step."""
 
 
 class Place(NamedTuple):
@@ -211,7 +227,7 @@ class Rank:
     """
 
     def __init__(
-        self, suite: BackendConformance, side: str, port: int, folder: Path, place: Place = ALONE
+        self, suite: Suite, side: str, port: int, folder: Path, place: Place = ALONE
     ) -> None:
         server_args = configure(side, port, folder, place)
         self.side = side
@@ -371,7 +387,7 @@ class Server:
     """The process of the bootstrap server."""
 
     def __init__(
-        self, suite: BackendConformance, side: str, port: int, folder: Path, place: Place = ALONE
+        self, suite: Suite, side: str, port: int, folder: Path, place: Place = ALONE
     ) -> None:
         configure("prefill", port, folder, place)
         self.server = suite.classes().bootstrap_server("127.0.0.1", port)
