@@ -1,5 +1,4 @@
-"""The fuzzer: it runs generated cases on an engine's real code, and checks what happens against the
-invariants.
+"""The fuzzer: runs generated cases on an engine's real code, and checks the invariants.
 
 Read in this order:
 

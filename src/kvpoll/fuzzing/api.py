@@ -205,8 +205,9 @@ def replay_all(
 
 
 def _configure(case: Case, source: Case | Path | str, given: Given) -> Case:
-    """The caller's flags and fields replace the saved ones. A file alone must not make an engine
-    load code.
+    """Replace a case's saved flags and fields with the caller's.
+
+    A file alone must not make an engine load code.
     """
     if given != Given():
         return msgspec.structs.replace(case, given=given)
@@ -219,11 +220,21 @@ def _configure(case: Case, source: Case | Path | str, given: Given) -> Case:
 
 
 def _driver_for(backend: Any, cases: list[Case | Path | str]) -> type[Cluster]:
-    """The driver with which the files were saved, if they agree. Only SGLang's schedulers have
-    collectives (S7).
+    """Return the driver with which the files were saved, if they agree."""
+    modes = {_was_under_schedulers(case) for case in cases}
+    if len(modes) != 1 or is_connector(backend):
+        return driver_of(backend)
+    return driver_of(backend, schedulers=modes.pop())
+
+
+def _was_under_schedulers(case: Case | Path | str) -> bool | None:
+    """Return whether a case was saved under SGLang's schedulers, or None if that is unknown.
+
+    A file shows it by its invariants: only the schedulers have collectives (S7).
     """
-    checked = [[] if isinstance(each, Case) else checked_in(Path(each)) for each in cases]
-    modes = {"S7" in each if {"S3", "S7"} & {*each} else None for each in checked}
-    return driver_of(
-        backend, modes.pop() if len(modes) == 1 and not is_connector(backend) else None
-    )
+    if isinstance(case, Case):
+        return None
+    checked = checked_in(Path(case))
+    if "S7" in checked:
+        return True
+    return False if "S3" in checked else None

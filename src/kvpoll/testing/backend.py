@@ -248,9 +248,7 @@ class BackendConformance:
         Request(cluster, ROOM).serve()
 
     def test_room_is_reused_after_late_metadata(self, cluster: Cluster) -> None:
-        """A room serves another request after pages were published for one that prefill had cleared
-        (S4).
-        """
+        """A room serves a new request after late pages for one that prefill had cleared (S4)."""
         request = Request(cluster, ROOM).open()
         request.wait("decode", "WaitingForInput")
         request.call("prefill", "abort")

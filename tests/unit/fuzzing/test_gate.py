@@ -169,6 +169,12 @@ def test_an_exception_is_reported_only_if_nobody_reads_it():
     assert all("KeyError in fail (fuzzing/" in repr(unread) for unread in found[:3])
 
 
+def test_the_title_of_a_crash_names_the_exception_and_its_function(fuzzer):
+    text = report(fuzzer.replay(toy_engines.Raises, FAILED), "toy")
+    title, _, _ = text.partition("\n")
+    assert "AssertionError in free (fuzzing/toy_engines.py)" in title
+
+
 def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(
     fuzzer, tmp_path, monkeypatch
 ):

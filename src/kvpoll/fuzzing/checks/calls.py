@@ -1,5 +1,4 @@
-"""Records the calls between an engine and its connector, and the rules of their contract that are
-broken.
+"""Records the calls between an engine and its connector, and each breach of their contract.
 
 They are kept apart from a cluster's events until the case ends, because the player moves its clock
 by those.

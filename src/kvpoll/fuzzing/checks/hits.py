@@ -1,5 +1,6 @@
-"""What a cache has to load of a prompt that it has just been given. ``playing/hit_probe.py`` tests
-that.
+"""What a cache has to load of a prompt that it has just been given.
+
+``playing/hit_probe.py`` tests that.
 """
 
 from __future__ import annotations

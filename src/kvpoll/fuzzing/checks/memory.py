@@ -26,8 +26,9 @@ from kvpoll.spec import trace
 from kvpoll.spec.node_name import NodeName
 
 Holders = Callable[[int], Collection[Job] | None]
-"""Returns the requests that have a page. None if the allocator may hand it out; empty if it is
-otherwise held.
+"""Returns the requests that have a page.
+
+The result is None if the allocator may hand the page out, and empty if something else holds it.
 """
 
 Ranges = list[list[int]]

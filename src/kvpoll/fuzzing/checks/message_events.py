@@ -15,8 +15,9 @@ from kvpoll.runtime.control.messages import MalformedMessage, decode
 from kvpoll.spec import trace
 
 REPEATS_MAX: Final = 12
-"""Only so many messages with the same ends, name and request are kept, so that heartbeats do not
-fill the trace.
+"""How many messages with the same ends, name and request are kept.
+
+Without a limit, heartbeats would fill the trace.
 """
 
 _HTTP: Final = re.compile(rb"HTTP/1\.\d \d+|[A-Z]+ /[\w/]*")

@@ -1,5 +1,6 @@
-"""Adds to a violation where its request was in the scheduler, which the invariants' monitors do not
-know.
+"""Adds to a violation where its request was in the scheduler.
+
+The invariants' monitors do not know that.
 """
 
 from __future__ import annotations

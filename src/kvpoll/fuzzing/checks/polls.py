@@ -110,8 +110,9 @@ def _lags(result: str, previous: str | None, state: str | None) -> bool:
 
 
 def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:
-    """Report each write to the table of SGLang's ``CommonKVManager``, which may be overwritten
-    before a poll.
+    """Report each write to the status table of SGLang's ``CommonKVManager``.
+
+    Polls alone would miss a status that is overwritten before the next one.
     """
 
     class Table(dict[int, int]):

@@ -13,8 +13,9 @@ MARK: Final = "room"
 """In vLLM, every id of a request or a transfer has this word, followed by the room."""
 
 _ID: Final = re.compile(rf"{MARK}{ROOM_BASE // 1000}\d\d\d")
-"""Leaves out the probes: an idle vLLM takes no step, so a connector may still list its last
-request.
+"""Matches the id of a case's request, but not that of a probe.
+
+An idle vLLM takes no step, so a connector may still list its last request.
 """
 
 _ROOM: Final = re.compile(rf"(?:{MARK}|\b)(\d{{4}})(?!\d)")

@@ -1,5 +1,6 @@
-"""The model that both engines run under the fuzzer. It computes nothing: it writes tags, and checks
-those it reads.
+"""The model that both engines run under the fuzzer.
+
+It computes nothing: it writes tags, and checks those it reads.
 
 A token's id identifies the text up to it. Its KV is a 64-bit tag of that id, its position, the
 layer and the head, in every word. So two requests have equal KV exactly where a prefix cache may
@@ -93,8 +94,9 @@ def of_tokens(job: Job) -> Words:
 
 
 def lane(layer: int, head: Any) -> Any:
-    """The part of a tag that names a layer, and a head of the whole model. Both are below 256, or
-    arrays of such.
+    """Return the part of a tag that names a layer, and a head of the whole model.
+
+    Both are numbers below 256, or arrays of them.
     """
     return layer << 8 | head
 

@@ -1,5 +1,7 @@
-"""Draws cases from a seed. They add what the sweep lacks: other lengths, pools, times and orders of
-threads, a second disturbance, and a disturbance with several options.
+"""Draws cases from a seed.
+
+They add what the sweep lacks: other lengths, pools, times and orders of threads, a second
+disturbance, and a disturbance with several options.
 """
 
 from __future__ import annotations

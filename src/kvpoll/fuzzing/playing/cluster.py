@@ -216,15 +216,17 @@ class Cluster(ABC):
 
     @classmethod
     def evicting_pages(cls, case: Case) -> int:
-        """How many pages of other prompts push a prefix into the engine's own host cache. 0 if it
-        has none.
+        """Return how many pages of other prompts push a prefix into the engine's own host cache.
+
+        That is 0 if it has no such cache.
         """
         return 0
 
     @abstractmethod
     def make(self, node: Node) -> Any:
-        """Create the object that ``processes.call`` calls. This runs in the node's new process, and
-        may block.
+        """Create the object that ``processes.call`` calls.
+
+        This runs in the node's new process, and may block.
         """
 
     @abstractmethod

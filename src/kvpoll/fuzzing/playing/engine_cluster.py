@@ -37,13 +37,15 @@ from kvpoll.fuzzing.virtual.kernel import Kernel, Signal, current, rest
 from kvpoll.fuzzing.virtual.shared_tables import SharedTables
 
 RANK_GAP_S: Final = 0.0005
-"""The time between the steps of two ranks in one turn, so that their timeouts do not expire
-together.
+"""The time between the steps of two ranks in one turn.
+
+It keeps their timeouts from expiring together.
 """
 
 BUSY_STEP_S: Final = 1.2
-"""The time between the steps of a busy engine. A long answer then holds its pages while others wait
-for them.
+"""The time between the steps of a busy engine.
+
+A long answer then holds its pages while others wait for them.
 """
 
 MISSED_TURN_CHANCE: Final = 0.1
@@ -121,8 +123,9 @@ class EngineCluster(Cluster):
 
     @abstractmethod
     def start(self, node: Node) -> Callable[[], Any] | None:
-        """Start a node, in its process's main thread. Returns the loop that this thread then runs,
-        if it has one.
+        """Start a node, in its process's main thread.
+
+        Returns the loop that this thread then runs, if it has one.
         """
 
     @abstractmethod
@@ -130,8 +133,9 @@ class EngineCluster(Cluster):
         """Begin or end one of ``COMMANDS`` on the first engine of a side, which is up."""
 
     def reset(self, side: str, preempts: bool) -> None:
-        """Perform a ``Reset`` on the first engine of a side, which is up. Only a driver with a
-        cache gets one.
+        """Perform a ``Reset`` on the first engine of a side, which is up.
+
+        Only a driver with a cache gets one.
         """
 
     def promises(self) -> list[Promise]:
@@ -159,22 +163,25 @@ class EngineCluster(Cluster):
 
     @abstractmethod
     def held(self) -> dict[str, dict[str, int]]:
-        """By rank: the size of each pool, queue and table that must be empty when no request is
-        left.
+        """Return the size of each pool, queue and table, by rank.
+
+        List only those that must be empty when no request is left.
         """
 
     def survey_caches(self, run: RunUntil) -> None:
         """Report what the host caches cannot evict. This ends a case, so it may empty them."""
 
     def name_message(self, frames: tuple[bytes, ...]) -> str | None:
-        """The name of a ZeroMQ message in a trace, if the driver knows it. An empty one leaves the
-        message out.
+        """Return the name of a ZeroMQ message in a trace, if the driver knows it.
+
+        An empty name leaves the message out.
         """
         return None
 
     def await_turn(self, has_work: Callable[[], Any] = lambda: True) -> None:
-        """Block the calling scheduler until its next step. has_work: called outside its process, at
-        each turn.
+        """Block the calling scheduler until its next step.
+
+        has_work: called outside its process, at each turn.
 
         A step that has made progress without an event should set ``is_active``, so that time keeps
         moving slowly.

@@ -1,5 +1,6 @@
-"""The driver for a user's own engine, which serves requests as coroutines and has one rank on each
-side.
+"""The driver for a user's own engine.
+
+Such an engine serves requests as coroutines, and has one rank on each side.
 """
 
 from __future__ import annotations
@@ -25,13 +26,15 @@ class Server(Protocol):
         """The scheduler's loop."""
 
     async def generate(self, job: Job) -> str | None:
-        """Serve one leg of a request, and return why it has failed, or None. An abort
-        cancels this.
+        """Serve one leg of a request, and return why it has failed, or None.
+
+        An abort cancels this.
         """
 
     def held(self) -> dict[str, int]:
-        """The size of each pool and table that must be empty when no request is left. This must not
-        block.
+        """Return the size of each pool and table that must be empty when no request is left.
+
+        This must not block.
         """
 
 

@@ -48,8 +48,10 @@ HANDSHAKE_END_T: Final = 10.0
 """By this time, the first request of a case has met its peer."""
 
 _copy_process: Final = ctypes.PyDLL(None).fork
-"""Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and
-forget threads.
+"""The C library's ``fork``.
+
+Unlike ``os.fork``, it runs no fork handler of the tested code, which would close sockets and forget
+threads.
 """
 
 
@@ -142,8 +144,9 @@ class Runner:
         return cpu_s() + sum(template.cpu_s for template in self._templates.values())
 
     def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
-        """As ``Player.play``. Raises BadInput if the driver cannot run the case, or its cluster
-        does not start.
+        """Run a case, as ``Player.play`` does.
+
+        Raises BadInput if the driver cannot run the case, or its cluster does not start.
         """
         is_engine = issubclass(self._driver, EngineCluster)
         if problem := obstacle(self._driver, case):
