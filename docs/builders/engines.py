@@ -75,10 +75,11 @@ GRID_TOP: Final = 46.0
 ROW_HEIGHT: Final = 27.0
 
 DIFFERENCES: Final = """\
-## Two differences
+## Differences with earlier reports
 
 kvpoll and the built-in connector do equally well in most of the incidents that both can run, and in
-most of [an ordinary day](day.md). These two differences are from one run each, with SGLang 0.5.23:
+most of [an ordinary day](day.md). [The grid](#all-incidents) shows every difference. Two of them
+relate to earlier reports, and are from one run each, with SGLang 0.5.23:
 
 | Injected fault | SGLang's built-in backend, over Mooncake | kvpoll | Earlier reports |
 |---|---|---|---|
