@@ -84,6 +84,10 @@ class ClusterMetrics(Collector):
             snapshot.gauge("kvpoll_process_up", float(is_up), node=node)
             if member.pid is not None and "polls" in member.stats:
                 self._add_rank(snapshot, node, member.stats)
+            else:
+                self._rates.pop(
+                    node, None
+                )  # Its last speed would stay in the sum while it is down.
 
         router = launcher.router
         bytes_per_s = sum(rate.bytes_per_s for rate in self._rates.values())
