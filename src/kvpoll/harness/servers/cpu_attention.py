@@ -7,10 +7,16 @@ index pool, so a lost index shows.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
+from torch import Tensor
+
+if TYPE_CHECKING:
+    from sglang.srt.model_executor.forward_batch_info import ForwardBatch
+    from sglang.srt.model_executor.model_runner import ModelRunner
 
 SELECTED: Final = 32
 """How many earlier tokens the toy indexer lets a query see."""
@@ -32,12 +38,12 @@ class _Layer(NamedTuple):
     * sinks: [heads] or None.
     """
 
-    keys: Any
-    values: Any
+    keys: Tensor
+    values: Tensor
     scale: float
     cap: float
     window: int
-    sinks: Any
+    sinks: Tensor | None
 
 
 def install(is_sparse: bool) -> None:
@@ -61,13 +67,13 @@ def install(is_sparse: bool) -> None:
         import_module("sglang.srt.layers.attention.dsa.dsa_indexer").Indexer.forward = _index
 
 
-def _on_any_stage(start: Any) -> Any:
+def _on_any_stage(start: Callable[..., None]) -> Callable[..., None]:
     """Wrap the backend's constructor, so that it works on a later pipeline stage.
 
     Before SGLang 1.0, it reads the head size from layer 0, which such a stage's window pool lacks.
     """
 
-    def started(backend: Any, runner: Any, *rest: Any, **more: Any) -> None:
+    def started(backend: object, runner: ModelRunner, *rest: object, **more: object) -> None:
         pool = runner.token_to_kv_pool
         has_layer_zero = 0 in getattr(pool, "layers_mapping", (0,))
         needs_hint = not has_layer_zero and not hasattr(pool, FIRST_LAYER_FROM)
@@ -80,17 +86,21 @@ def _on_any_stage(start: Any) -> Any:
     return started
 
 
-def _with_operator(forward: Any, name: str, operator: Any) -> Any:
+def _with_operator(
+    forward: Callable[..., Tensor], name: str, operator: Callable[..., None]
+) -> Callable[..., Tensor]:
     """The backend's method, which hands the indexer's choice on to the operator."""
 
-    def replaced(backend: Any, *arguments: Any, topk_indices: Any = None, **more: Any) -> Any:
+    def replaced(
+        backend: object, *arguments: object, topk_indices: Tensor | None = None, **more: object
+    ) -> Tensor:
         setattr(backend, f"{name}_attention_fwd", lambda *given: operator(topk_indices, *given))
         return forward(backend, *arguments, **more)
 
     return replaced
 
 
-def _over_cp_ranks(forward: Any) -> Any:
+def _over_cp_ranks(forward: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """With context parallelism a rank has some of the tokens.
 
     Attend to all of them, and keep this rank's outputs.
@@ -99,15 +109,15 @@ def _over_cp_ranks(forward: Any) -> Any:
     from sglang.srt.layers.cp.utils import is_cp_active
 
     def gathered(
-        backend: Any,
-        q: Any,
-        k: Any,
-        v: Any,
-        layer: Any,
-        forward_batch: Any,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
+        backend: object,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        layer: object,
+        forward_batch: ForwardBatch,
+        *rest: object,
+        **more: object,
+    ) -> Tensor:
         if not is_cp_active(forward_batch):
             return forward(backend, q, k, v, layer, forward_batch, *rest, **more)
         whole = [
@@ -115,13 +125,21 @@ def _over_cp_ranks(forward: Any) -> Any:
             for tensor in (q, k, v)
         ]
         out = forward(backend, *whole, layer, forward_batch, *rest, **more)
-        return get_cp_strategy().shard_hidden_states(out, forward_batch)
+        own: Tensor = get_cp_strategy().shard_hidden_states(out, forward_batch)
+        return own
 
     return gathered
 
 
 def _extend(
-    selected: Any, q: Any, k: Any, v: Any, out: Any, keys: Any, values: Any, *rest: Any
+    selected: Tensor | None,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    out: Tensor,
+    keys: Tensor,
+    values: Tensor,
+    *rest: Any,
 ) -> None:
     """The operator for prompts. After ``selected``, it has the arguments of SGLang's own."""
     _, _, table, rows, lengths, counts, _, _, scale, cap, _, window, _, sinks, *_ = rest
@@ -130,7 +148,13 @@ def _extend(
 
 
 def _attend_batch(
-    layer: _Layer, selected: Any, q: Any, out: Any, slots: Any, lengths: Any, counts: Any
+    layer: _Layer,
+    selected: Tensor | None,
+    q: Tensor,
+    out: Tensor,
+    slots: Tensor,
+    lengths: Tensor,
+    counts: Tensor,
 ) -> None:
     """Fill ``out``. Each request has a row of ``slots``, a length and a count of queries."""
     first = 0
@@ -141,7 +165,7 @@ def _attend_batch(
         first += count
 
 
-def _decode(selected: Any, q: Any, keys: Any, values: Any, *rest: Any) -> None:
+def _decode(selected: Tensor | None, q: Tensor, keys: Tensor, values: Tensor, *rest: Any) -> None:
     """The operator for one query per request. It also stores the new key and value."""
     _, _, out, k, v, new_slots, _, table, rows, lengths, scale, cap, _, window, _, sinks, *_ = rest
     for cache, new in ((keys, k), (values, v)):
@@ -150,7 +174,7 @@ def _decode(selected: Any, q: Any, keys: Any, values: Any, *rest: Any) -> None:
     _attend_batch(layer, selected, q, out, table[rows.long()], lengths, torch.ones_like(lengths))
 
 
-def _attend(layer: _Layer, q: Any, slots: Any, selected: Any) -> Any:
+def _attend(layer: _Layer, q: Tensor, slots: Tensor, selected: Tensor | None) -> Tensor:
     """The output for the last tokens of one request.
 
     * q: [tokens, heads, dim].
@@ -166,7 +190,7 @@ def _attend(layer: _Layer, q: Any, slots: Any, selected: Any) -> Any:
         is_visible &= positions > queries - layer.window
     if selected is not None:
         is_visible &= torch.stack([torch.isin(positions, chosen) for chosen in selected])
-    grouped = q.unflatten(1, (layer.keys.shape[1], -1))
+    grouped = torch.unflatten(q, 1, (layer.keys.shape[1], -1))
     k = layer.keys[slots[oldest:].long()].to(q.dtype)
     v = layer.values[slots[oldest:].long()].to(q.dtype)
     logits = torch.einsum("tghd,pgd->ghtp", grouped, k) * layer.scale
@@ -180,8 +204,13 @@ def _attend(layer: _Layer, q: Any, slots: Any, selected: Any) -> Any:
 
 
 def _index(
-    indexer: Any, *, positions: Any, forward_batch: Any, layer_id: int, **unused: Any
-) -> Any:
+    indexer: object,
+    *,
+    positions: Tensor,
+    forward_batch: ForwardBatch,
+    layer_id: int,
+    **unused: object,
+) -> Tensor:
     """Store a key for each token, and select those with the highest keys.
 
     Integers, so no rounding can change that.

@@ -8,12 +8,13 @@ from __future__ import annotations
 import json
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor
 
 
 def install(model: Path, arguments: Sequence[str] = ()) -> None:
@@ -80,7 +81,7 @@ def ignore_pinning() -> None:
     SGLang's LoRA layers make them, and so does DP attention in older releases.
     """
 
-    def unpinned(make: Any) -> Any:
+    def unpinned(make: Callable[..., Tensor]) -> Callable[..., Tensor]:
         return lambda *arguments, pin_memory=False, **more: make(*arguments, **more)
 
     vars(torch).update(tensor=unpinned(torch.tensor), zeros=unpinned(torch.zeros))
@@ -99,11 +100,17 @@ def _replace_allocation_kernels() -> None:
         return
 
     def extend(
-        prefix_lens: Any, seq_lens: Any, last: Any, free: Any, out: Any, _: int, page_size: int
+        prefix_lens: Tensor,
+        seq_lens: Tensor,
+        last: Tensor,
+        free: Tensor,
+        out: Tensor,
+        _: int,
+        page_size: int,
     ) -> None:
         paged.alloc_extend_naive(prefix_lens, seq_lens, last, free, out, page_size, "cpu")
 
-    def decode(seq_lens: Any, *rest: Any) -> None:
+    def decode(seq_lens: Tensor, *rest: Any) -> None:
         extend(seq_lens - 1, seq_lens, *rest)
 
     paged.alloc_extend_kernel = defaultdict(lambda: extend)
@@ -130,7 +137,7 @@ def declare_missing_operators() -> None:
         setattr(torch.ops.sgl_kernel, f"{name}_cpu", None)
 
 
-def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
+def _convolve(x: Tensor, states: Tensor, slot: int, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``.
 
     x: [dim, tokens].
@@ -140,7 +147,7 @@ def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
     return torch.conv1d(whole[None], weight[:, None], bias, groups=len(x))[0]
 
 
-def _convolve_prompts(x: Any, weight: Any, bias: Any, **batch: Any) -> Any:
+def _convolve_prompts(x: Tensor, weight: Tensor, bias: Tensor | None, **batch: Tensor) -> Tensor:
     states = batch["conv_states"]
     outputs = []
     spans = pairwise(batch["query_start_loc"].tolist())
@@ -152,7 +159,9 @@ def _convolve_prompts(x: Any, weight: Any, bias: Any, **batch: Any) -> Any:
     return torch.cat(outputs, dim=1)
 
 
-def _convolve_tokens(x: Any, states: Any, weight: Any, bias: Any, **batch: Any) -> Any:
+def _convolve_tokens(
+    x: Tensor, states: Tensor, weight: Tensor, bias: Tensor | None, **batch: Tensor
+) -> Tensor:
     rows = zip(x, batch["conv_state_indices"].tolist(), strict=True)
     return torch.stack(
         [_convolve(row[:, None], states, slot, weight, bias)[:, 0] for row, slot in rows]

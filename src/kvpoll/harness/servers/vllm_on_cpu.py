@@ -14,13 +14,25 @@ from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from unittest import mock
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from vllm.config import VllmConfig
+
+T = TypeVar("T")
 
 NIXL_CONNECTORS: Final = ("NixlConnector", "NixlPullConnector", "NixlPushConnector")
 
 NIXL_IDLE_WAIT_US: Final = 100_000
 """How long NIXL's progress thread waits for an event. An event wakes it at once."""
+
+
+class _NixlAgentConfig(Protocol):
+    """What is used of NIXL's ``nixlAgentConfig``."""
+
+    pthrDelay: int  # noqa: N815
 
 
 def install(arguments: Sequence[str]) -> None:
@@ -108,7 +120,7 @@ def _let_nixl_sleep() -> None:
     bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
     make_agent = bindings.nixlAgent
 
-    def make_sleeping_agent(name: str, config: Any) -> Any:
+    def make_sleeping_agent(name: str, config: _NixlAgentConfig) -> object:
         config.pthrDelay = NIXL_IDLE_WAIT_US
         return make_agent(name, config)
 
@@ -120,7 +132,7 @@ def _keep_async_scheduling() -> None:
 
     check = CpuPlatform.check_and_update_config
 
-    def check_and_keep(config: Any) -> None:
+    def check_and_keep(config: VllmConfig) -> None:
         check(config)
         config.scheduler_config.async_scheduling = True
 
@@ -132,23 +144,31 @@ def _add_uneven_collectives() -> None:
     import torch
     from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
 
-    def of_all_ranks(communicator: Any, own: Any) -> list[Any]:
+    def of_all_ranks(communicator: CpuCommunicator, own: T) -> list[T]:
         found: list[Any] = [None] * communicator.world_size
         torch.distributed.all_gather_object(found, own, communicator.cpu_group)
         return found
 
-    def all_gatherv(communicator: Any, own: Any, dim: int = 0, sizes: Any = None) -> Any:
+    def all_gatherv(
+        communicator: CpuCommunicator,
+        own: Tensor | list[Tensor],
+        dim: int = 0,
+        sizes: list[int] | None = None,
+    ) -> Tensor | list[Tensor]:
         tensors = own if isinstance(own, list) else [own]
         by_rank = of_all_ranks(communicator, [tensor.clone() for tensor in tensors])
         joined = [torch.cat(parts, dim) for parts in zip(*by_rank, strict=True)]
         return joined if isinstance(own, list) else joined[0]
 
-    def reduce_scatterv(communicator: Any, own: Any, dim: int = -1, sizes: Any = None) -> Any:
+    def reduce_scatterv(
+        communicator: CpuCommunicator, own: Tensor, dim: int = -1, sizes: list[int] | None = None
+    ) -> Tensor:
         total: Any = torch.stack(of_all_ranks(communicator, own.clone())).sum(0)
         shares = (
             total.chunk(communicator.world_size, dim) if sizes is None else total.split(sizes, dim)
         )
-        return shares[communicator.rank_in_group]
+        own_share: Tensor = shares[communicator.rank_in_group]
+        return own_share
 
     CpuCommunicator.all_gatherv = all_gatherv
     CpuCommunicator.reduce_scatterv = reduce_scatterv
@@ -164,8 +184,13 @@ def _skip_foreign_experts() -> None:
     apply = CPUUnquantizedExperts.apply
 
     def apply_own(
-        experts: Any, *, topk_ids: Any, topk_weights: Any, expert_map: Any, **more: Any
-    ) -> Any:
+        experts: CPUUnquantizedExperts,
+        *,
+        topk_ids: Tensor,
+        topk_weights: Tensor,
+        expert_map: Tensor | None,
+        **more: object,
+    ) -> object:
         if expert_map is not None:
             topk_ids = expert_map.to(topk_ids.dtype)[topk_ids]
             is_foreign = topk_ids < 0
@@ -189,7 +214,7 @@ def _release_memory_in_sleep() -> None:
 
     libc = ctypes.CDLL(None)
 
-    def protect(worker: Any, access: int) -> None:
+    def protect(worker: CPUWorker, access: int) -> None:
         layers = worker.vllm_config.compilation_config.static_forward_context.values()
         attention = next(layer for layer in layers if hasattr(layer, "impl"))
         storage = attention.kv_cache.untyped_storage()
@@ -200,11 +225,11 @@ def _release_memory_in_sleep() -> None:
         if libc.madvise(*pages, mmap.MADV_DONTNEED) or libc.mprotect(*pages, access):
             raise OSError("the KV cache cannot be released")
 
-    def sleep(worker: Any, level: int = 1) -> None:
+    def sleep(worker: CPUWorker, level: int = 1) -> None:
         getattr(get_kv_transfer_group(), "unregister_kv_caches", lambda: None)()
         protect(worker, 0)
 
-    def wake_up(worker: Any, tags: Any = None) -> None:
+    def wake_up(worker: CPUWorker, tags: list[str] | None = None) -> None:
         protect(worker, mmap.PROT_READ | mmap.PROT_WRITE)
         getattr(get_kv_transfer_group(), "restore_kv_caches", lambda: None)()
 
