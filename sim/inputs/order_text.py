@@ -1,5 +1,7 @@
 """Writes the steps of an order (``order.py``) as lines of text, and parses them back.
 
+An order is a scenario's fixed interleaving, such as a counterexample of the explorer.
+
 Both directions follow the same two tables, so they cannot disagree: the ``SENTENCE`` of each class,
 and ``_SYNTAX`` for the fields in it. This is the only code that looks into a line.
 """
@@ -65,11 +67,13 @@ def parse_line(line: str) -> OrderStep | None:
     sentence, *following = line.split(THEN)
     if sentence.endswith(" restarts"):  # This form may leave out its second half.
         sentence += ": and is back"
-    if not all(following):
+    if not all(following):  # A " + " has no call after it.
         return None
     for kind in STEP_KINDS:
         if _regex(kind).fullmatch(sentence):
-            return replace(_parse(kind, sentence), then=tuple(map(_parse_call, following)))
+            step = _parse(kind, sentence)
+            calls = tuple(_parse_call(text) for text in following)
+            return replace(step, then=calls)
     return None
 
 

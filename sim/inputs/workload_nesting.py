@@ -22,6 +22,7 @@ def flattened(record: Fields, own_name: str = "", depth: int = 0) -> Fields:
     own_name: the normalized key under which the record itself is nested.
     """
     fields: Fields = {}
+    # The nested fields come first, so that an outer field of the same name replaces them.
     if depth < DEPTH_MAX:
         for key, value in record.items():
             if isinstance(value, dict):
@@ -68,7 +69,8 @@ def spellings(record: Fields) -> dict[str, str]:
     paths: dict[str, str] = {}
     for fields in with_surroundings(flattened(_with_paths(record, "", 0))):
         own_paths = {name: path for name, path in fields.items() if isinstance(path, str)}
-        paths = own_paths | paths
+        paths = own_paths | paths  # The first path that has a name keeps it.
+    # A list of objects is still a list in that copy, so it has no path yet.
     lists = {normalized(key): key for key, value in record.items() if isinstance(value, list)}
     return lists | paths
 

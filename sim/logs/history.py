@@ -1,6 +1,7 @@
 """The errors of one server's log, and which of them the server has survived.
 
 Healthy servers log errors too, so the first error of a log is often not the one that matters. An
+error's *form* (``errors.Form``) is how it appears, such as a crash, a traceback or a warning. An
 error is dismissed in two ways:
 
 * For good, while the log is read: it moves to the form "survived". That happens if the server
@@ -259,7 +260,8 @@ class Log:
     def note_failure(self, line: int, *, ends_process: bool, is_transfer: bool) -> list[Sighting]:
         """Dismiss the errors that ended long before a failure at this line, and return them.
 
-        If the process or a transfer has failed, the recent errors can no longer be dismissed so.
+        If the process or a transfer has failed, the recent errors may be why. A later failure then
+        does not dismiss them.
         """
 
         def is_unrelated(seen: Sighting) -> bool:
@@ -314,8 +316,10 @@ class Log:
         # Requests still succeed while a crash is being reported, and again after a restart.
         crash_line = crashes[0].line
         served_before = min(self.served_line, crash_line - TRACEBACK_LINES)
-        was_ready_before = self.ready_line is not None and self.ready_line < crash_line
-        return max(served_before, (self.ready_line or 0) if was_ready_before else 0)
+        ready_before = 0
+        if self.ready_line is not None and self.ready_line < crash_line:
+            ready_before = self.ready_line
+        return max(served_before, ready_before)
 
 
 def _without_numbers(text: str) -> str:

@@ -29,32 +29,36 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
     prepared.require_requests(wanted)
     screen.warn(*doubts(prepared))
-    if prepared.played is not None and not arguments.json:
+    if prepared.played is not None and not arguments.json:  # The requests come from a file.
         screen.prose(str(prepared.played))
+
     identity = prepared.identity
     store = open_released_store(arguments.store, prepared) or open_store(arguments.store, identity)
-    records, sections, add = store
-    earlier = [section_summary(section, identity) for section in sections if section.results]
+    records, other_sections, append_to_store = store
+    earlier = [section_summary(section, identity) for section in other_sections if section.results]
     missing = [seed for seed in wanted if seed not in records]
     if not arguments.json:
         _show_store(arguments.store, earlier, len(wanted) - len(missing), screen)
+
     results = _play(prepared, missing, arguments)
     interrupted = False
     try:
         with closing(results) as ended, screen.progress(plan.scenario, " seeds") as advance:
             for record in ended:
                 records[record["seed"]] = record
-                add(record)
+                append_to_store(record)
                 if not arguments.json and (record["verdict"] != "holds" or arguments.verbose):
                     _show_seed(record, prepared, screen, verbose=arguments.verbose)
                 advance(sum(seed in records for seed in wanted), len(wanted))
     except KeyboardInterrupt:
         interrupted = True
+
     done = [records[seed] for seed in wanted if seed in records]
     untested = untested_in_seeds(prepared, done)
     if done:
         uncalled = [set(record.get("uncalled_hooks", ())) for record in done]
-        untested += prepared.hook_warnings(set.intersection(*uncalled))
+        uncalled_in_every_seed = set.intersection(*uncalled)
+        untested += prepared.hook_warnings(uncalled_in_every_seed)
     status = _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
     is_error = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
     return max(status, report_untested(untested, screen, is_error=is_error))
@@ -101,21 +105,24 @@ def _conclude(
     """Print the summary, and return the exit status.
 
     The last line repeats or continues the campaign, or repeats its first failing seed.
+
+    * done: the records of the wanted seeds that have run.
+    * earlier: a summary of each other campaign in the store.
     """
     totals = summary(done)
     status = INTERRUPTED if interrupted else status_of(totals)
     store = [] if arguments.store is None else ["--store", arguments.store]
     backend = ["--backend", "ray"] if arguments.backend == "ray" else []
-    line = plan.line(arguments.seed, "--seeds", str(arguments.seeds), *store, *backend)
+    command = plan.line(arguments.seed, "--seeds", str(arguments.seeds), *store, *backend)
     if status in (VIOLATED, DEFECT):
-        line = next(record["repeat"] for record in done if record["verdict"] != "holds")
+        command = next(record["repeat"] for record in done if record["verdict"] != "holds")
     if arguments.json:
         totals |= {
             "wanted": arguments.seeds,
             "interrupted": interrupted,
             "unfired": unfired_in_seeds(done),
             "runs": done,
-            "repeat": line,
+            "repeat": command,
         }
         if earlier:
             totals["earlier"] = earlier
@@ -127,9 +134,11 @@ def _conclude(
         screen.say(
             f"interrupted after {len(done):,} of {plural(arguments.seeds, 'seed')}; {then}:", "bold"
         )
-        screen.say(line)
+        screen.say(command)
     else:
-        screen.command(line, "to repeat" if status == HOLDS else "to repeat the first failing seed")
+        screen.command(
+            command, "to repeat" if status == HOLDS else "to repeat the first failing seed"
+        )
     return status
 
 

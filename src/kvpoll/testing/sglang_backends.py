@@ -17,7 +17,10 @@ from kvpoll.testing.backend import BackendClasses, BackendConformance
 
 MOONCAKE_ENGINE: Final = "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
 LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
-"""Names the variable with the start time of a rank's engine, where the engine has several ranks."""
+"""The environment variable in which the fuzzer gives a rank its engine's start time."""
+
+NIXL_IDLE_WAIT_US: Final = 1_000_000
+"""How long NIXL's progress thread waits for an event. An event wakes it at once."""
 
 
 def use_launch_time() -> None:
@@ -45,7 +48,7 @@ class Mooncake(BackendConformance):
 
     def classes(self) -> BackendClasses:
         os.environ["MC_FORCE_TCP"] = "1"
-        import_module("mooncake.engine")
+        import_module("mooncake.engine")  # Raises ImportError now if the library is missing.
         import_module(MOONCAKE_ENGINE)
         return _built_in("mooncake", "Mooncake")
 
@@ -82,16 +85,17 @@ def _adapt_nixl(agent: type, bindings: Any) -> None:
     """
     create = bindings.nixlAgent
 
-    def sleeping(name: str, config: Any) -> Any:
-        config.pthrDelay = 1_000_000
+    def create_sleeping_agent(name: str, config: Any) -> Any:
+        config.pthrDelay = NIXL_IDLE_WAIT_US
         return create(name, config)
 
     def set_attribute(self: Any, name: str, value: Any) -> None:
+        # The constructor fills this table of memory types, so it is changed as it is assigned.
         if name == "nixl_mems":
             value = value | {"VRAM": value["DRAM"]}
         object.__setattr__(self, name, value)
 
-    bindings.nixlAgent = sleeping
+    bindings.nixlAgent = create_sleeping_agent
     setattr(agent, "__setattr__", set_attribute)  # noqa: B010
 
 
@@ -124,6 +128,7 @@ class Kvpoll(BackendConformance):
         use_launch_time()
         if hasattr(kv_args, "kvpoll_pool"):  # A real scheduler has made the arguments.
             return super().make_manager(kv_args, mode, server_args)
+        # The suite has no scheduler that the backend could hook.
         vars(import_module("kvpoll.engines.sglang.hooks"))["install"] = lambda hooks: None
         # The suite has plain buffers, and no pool that ``plugin.note_pool`` could attach.
         kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)

@@ -1,5 +1,7 @@
 """Samples each tensor that passes a model's ``load_weights``, from the first call on.
 
+Decode compares digests of these samples with prefill's, to detect KV from other weights.
+
 Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats
 leave no trace. A tensor counts only if the model has touched it, or its like in another layer or
 expert, which may be on another rank.
@@ -68,6 +70,7 @@ def _sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
     values = data[:value_bytes]
     stored = checkpoints.sample(size * width, [bytes(data[value_bytes:])])
 
+    # A float of one byte is quantized, and the engine does not convert it to ``dtype``.
     is_float = tensor.is_floating_point() and width > 1 and size > 0
     form = f"{tuple(tensor.shape)} {dtype if is_float else tensor.dtype}"
     if is_float:
@@ -182,6 +185,7 @@ class Loaded(Record):
     ) -> T:
         """Call the model's loader, and sample each tensor when the loader takes it."""
         previous: dict[str, Sample | None] = {}  # The samples that this call has replaced.
+        # Weak, so that each tensor is still freed as soon as the loader has finished with it.
         views: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
         used_before = set(self.used)
 
@@ -328,9 +332,9 @@ def _merged(ranks: list[dict[str, Sample]]) -> dict[str, Sample]:
 class _Untouched(torch.Tensor):
     """Reports when an operation or property first reads a tensor, and then becomes a plain one.
 
-    Neither engine reports which tensors of a checkpoint it uses, and a mode of torch would miss the
-    loaders that copy in other threads. The view cannot keep this class: ``nn.Parameter`` would
-    refuse it, or take it on for good.
+    Neither engine reports which tensors of a checkpoint it uses, and a ``TorchFunctionMode`` would
+    miss the loaders that copy in other threads. The view cannot keep this class: ``nn.Parameter``
+    would refuse it, or take it on for good.
     """
 
     @classmethod

@@ -1,4 +1,8 @@
-"""Finds the requests that the tables of a connector or backend still name."""
+"""Finds the requests that the tables of a connector or backend still name.
+
+After a case, such an entry is a leak. The tables' layout is unknown, so the fuzzer gives its
+requests rooms and ids that it can recognize in any key.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +23,17 @@ An idle vLLM takes no step, so a connector may still list its last request.
 """
 
 _ROOM: Final = re.compile(rf"(?:{MARK}|\b)(\d{{4}})(?!\d)")
+"""Finds the rooms in the text of some keys: in vLLM's ids, or as SGLang's bare numbers."""
 
 _TOMBSTONES: Final = re.compile("tombstone|terminal|retired|expired|recent|history|seen")
 """The names of tables whose purpose is to remember ended requests."""
 
 
 class Entries(int):
-    """A number of leaked entries. rooms: those of the requests that they name."""
+    """A number of leaked entries. It is an ``int``, so that it fits in a driver's table of sizes.
+
+    rooms: those of the requests that they name.
+    """
 
     rooms: frozenset[int] = frozenset()
 
@@ -62,7 +70,8 @@ def requests_in(
             continue
         if _is_bounded(table) or _TOMBSTONES.search(name):
             continue
-        if leaked := [key for key in _keys(table, is_deep) if is_request(key)]:
+        leaked = [key for key in _keys(table, is_deep) if is_request(key)]
+        if leaked:
             entries = Entries(len(leaked))
             entries.rooms = frozenset(map(int, _ROOM.findall(str(leaked))))
             found[name] = entries

@@ -23,6 +23,7 @@ REFUSED: Final = re.compile(
     "|mm_.*|lora_.*|session_.*|return_(hidden|routed|indexer).*|stop|stop_regex"
     "|json_schema|regex|ebnf|structural_tag|logit_bias|custom_logit_processor"
 )
+"""The fields that a user may not give in ``--fields``, also within ``sampling_params``."""
 
 DEFAULTS: Final = {
     "return_logprob": False,
@@ -58,6 +59,7 @@ def check(body: dict[str, Any]) -> None:
     _check_names(body)
     parameters = host.parameters_of(TokenizedGenerateReqInput)
     for key in body.keys() & (parameters.keys() - {"sampling_params"}):
+        # A rough check by name, such as "int" in "optional[int]". Annotations may be strings.
         annotation = str(parameters[key].annotation).lower()
         if type(body[key]).__name__ not in annotation:
             raise BadInput(
@@ -80,7 +82,9 @@ def _check_names(body: dict[str, Any]) -> None:
                 "leave it out"
             )
     parameters = host.parameters_of(TokenizedGenerateReqInput)
-    for key in body.keys() - {*parameters, "cache_salt"}:
+    unknown_keys = body.keys() - {*parameters, "cache_salt"}
+    if unknown_keys:
+        key = next(iter(unknown_keys))
         is_sampling = key in host.parameters_of(SamplingParams)
         hint = "; put it into sampling_params" if is_sampling else nearest(key, parameters)
         raise BadInput(f"the request field {key!r} does not reach SGLang's scheduler{hint}")

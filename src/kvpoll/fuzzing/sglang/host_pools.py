@@ -34,13 +34,16 @@ class HostPools:
         self._tree_pools = _named_pools("host", getattr(controller, "mem_pool_host", None))
         offload_pool = getattr(self._offloader, "decode_host_mem_pool", None)
         self._pools = self._tree_pools | _named_pools("offload", offload_pool)
-        self._sizes = {name: pool.available_size() for name, pool in self._pools.items()}
+        self._free_at_start = {name: pool.available_size() for name, pool in self._pools.items()}
 
     def used(self, with_cache: bool = False) -> dict[str, int]:
-        """Return the allocated slots of each pool. with_cache: also those of HiCache."""
+        """Return the allocated slots of each pool.
+
+        with_cache: also those of HiCache, which are a leak only if they remain after ``evict``.
+        """
         skipped = self._tree_pools if self.is_cache and not with_cache else {}
         return {
-            name: int(self._sizes[name] - pool.available_size())
+            name: int(self._free_at_start[name] - pool.available_size())
             for name, pool in self._pools.items()
             if name not in skipped
         }

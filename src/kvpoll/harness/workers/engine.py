@@ -128,7 +128,13 @@ class Pages:
 
 @dataclass
 class Request:
-    """One request on this side. ``pages`` are those that it owns now."""
+    """One request on this side.
+
+    * transfer: a sender on prefill, and a receiver on decode.
+    * pages: those that it owns now.
+    * has_begun: it has got its pages, or has been aborted instead.
+    * has_ended: it has reached Success or Failed, and has been released.
+    """
 
     transfer: Any
     script: Script
@@ -237,6 +243,7 @@ class Engine:
         transfer.release()
 
     def _clean_up(self, pair: Pair, request: Request) -> None:
+        """Free an ended request's pages once no write can touch them, and then forget it."""
         if not request.transfer.pages_free:
             return
         if request.pages:
