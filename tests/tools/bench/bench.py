@@ -1,46 +1,38 @@
-"""How fast kvpoll is, each figure beside a named peer that is measured in the same run on the same
-machine.
+"""The command ``kvpoll bench [PART ...]``: its options, its parts, and what it prints.
 
-    kvpoll bench [PART ...]
-
-A part is a function that takes ``Rounds`` and yields rows. To measure something new, write one and
-name it in PARTS. Speeds of one machine say little about another, ratios more: every round measures
-all subjects in turn, and a figure is the median of the rounds. Nothing fails because a machine is
-slow; a figure that misses its target is shown as such.
+``kvpoll.commands.bench`` finds this file by its path, and calls ``add`` and ``act``.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
-import platform
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from tools.bench.campaigns import campaigns
-from tools.bench.children import ROOT
-from tools.bench.end_to_end import serving
-from tools.bench.engines import busy_prefill, engines
-from tools.bench.exploring import exploring
-from tools.bench.first_token import first_token, tokenize_once
-from tools.bench.fleet import fleet
-from tools.bench.fuzzing import fuzzing
-from tools.bench.handshakes import costs, handshakes, watching
-from tools.bench.host_cost import host_cost
-from tools.bench.long_prompts import long_prompts
-from tools.bench.measured import Rounds, Row
-from tools.bench.peers import peers
-from tools.bench.plots import PLOTS
-from tools.bench.scheduler_cost import scheduler_cost
-from tools.bench.simulation import simulation
-from tools.bench.steps import steps
-from tools.bench.transfers import transfers
+from tools.bench import results
+from tools.bench.checking.campaigns import campaigns
+from tools.bench.checking.exploring import exploring
+from tools.bench.checking.fuzzing import fuzzing
+from tools.bench.checking.simulation import simulation
+from tools.bench.checking.steps import steps
+from tools.bench.end_to_end.first_token import first_token, tokenize_once
+from tools.bench.end_to_end.hand_overs import busy_prefill, engines
+from tools.bench.end_to_end.serving import serving
+from tools.bench.fleet.part import fleet
+from tools.bench.handshakes.part import costs, handshakes, watching
+from tools.bench.host_cost.part import host_cost
+from tools.bench.long_prompts.part import long_prompts
+from tools.bench.peers.part import peers
+from tools.bench.results import Result
+from tools.bench.rounds import Rounds
+from tools.bench.rows import COLUMNS, Row
+from tools.bench.scheduler.part import scheduler_cost
+from tools.bench.transfers.part import transfers
 
 from kvpoll.commands.options import counted, open_to_write
-from kvpoll.commands.screen import HOLDS, Screen, plural
-from kvpoll.spec import RELEASE
+from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.spec.source import BadInput, nearest
 
 PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
@@ -64,21 +56,14 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "tokenize-once": tokenize_once,
     "fuzz": fuzzing,
 }
+"""The parts by name, in the order in which they run and the manual shows them."""
 
 MEASURED_ONCE: Final = {"long-prompts"}
 """Parts that take too long for several rounds."""
 
-STORE: Final = ROOT / "reports" / "results" / "bench.json"
-PAGE: Final = ROOT / "docs" / "benchmarks.md"
-BEGIN, END = "<!-- written by kvpoll bench --save -->", "<!-- end of the figures -->"
-COLUMNS: Final = ("figure", "measured", "target", "note")
-
-Part = dict[str, Any]
-"""One part as it is kept: "on" which machine, in how many "rounds", and its "rows"."""
-
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """The options of ``kvpoll bench``."""
+    """Declare the options of ``kvpoll bench``."""
     parser.add_argument(
         "parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)} (default: all)"
     )
@@ -89,9 +74,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=3,
         help="report the median of N rounds (default: 3)",
     )
-    text = f"send N requests in each run of the part serving (default: {Rounds().requests})"
+    requests = Rounds().requests
     parser.add_argument(
-        "--requests", metavar="N", type=counted, default=Rounds().requests, help=text
+        "--requests",
+        metavar="N",
+        type=counted,
+        default=requests,
+        help=f"send N requests in each run of the part serving (default: {requests})",
     )
     parser.add_argument(
         "--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format"
@@ -107,82 +96,47 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Measure, show each part as soon as it is there, and keep what was asked for."""
-    for name in arguments.parts:
-        if name not in PARTS:
-            raise BadInput(f"there is no part {name!r}{nearest(name, PARTS)}")
-    found: dict[str, Part] = {}
-    for name in dict.fromkeys(arguments.parts) or PARTS:
-        rounds = 1 if name in MEASURED_ONCE else arguments.rounds
-        with screen.status(f"measuring {name}") as show_progress:
-            rows = list(
-                PARTS[name](Rounds(rounds, arguments.trace, show_progress, arguments.requests))
-            )
-        found[name] = {"on": machine(), "rounds": rounds, "rows": rows}
+    """Measure the chosen parts, print each one as it ends, and save the results if asked to."""
+    measured: dict[str, Result] = {}
+    for name in _chosen_parts(arguments.parts):
+        result = _measure(name, arguments, screen)
+        measured[name] = result
         if not arguments.json:
-            screen.say(title(name, found[name]), "bold")
-            screen.table(COLUMNS, [row.cells for row in rows], right=["measured"])
+            screen.say(result.title(name), "bold")
+            screen.table(COLUMNS, [row.cells for row in result.rows], right=["measured"])
             screen.say()
+
+    document = results.as_json(measured)
     if arguments.json:
-        screen.json(found)
+        screen.json(document)
     else:
-        command = ["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds)]
-        if "serving" in found:
-            command += ["--requests", str(arguments.requests)]
-        screen.say(" ".join(command))
+        screen.say(_command_to_repeat(arguments))
     if arguments.out:
         with open_to_write(Path(arguments.out)) as file:
-            json.dump(found, file)
+            json.dump(document, file)
     if arguments.save:
-        save(found)
+        results.save(measured, order=PARTS)
     return HOLDS
 
 
-def title(name: str, part: Part) -> str:
-    """What stands above a part's table."""
-    return f"{name}: medians of {plural(part['rounds'], 'round')}, {part['on']}"
+def _chosen_parts(names: list[str]) -> list[str]:
+    """Return each of these names once, or all parts if there is none. Raises BadInput."""
+    for name in names:
+        if name not in PARTS:
+            raise BadInput(f"there is no part {name!r}{nearest(name, PARTS)}")
+    return list(dict.fromkeys(names or PARTS))
 
 
-def machine() -> str:
-    """What the figures were measured on."""
-    lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    processor = next(
-        (line.partition(": ")[2] for line in lines if line.startswith("model name")),
-        platform.machine(),
-    )
-    cores = plural(len(os.sched_getaffinity(0)), "core")
-    return f"{processor} ({cores}), {platform.python_implementation()} {platform.python_version()}, kvpoll {RELEASE}"
+def _measure(name: str, arguments: argparse.Namespace, screen: Screen) -> Result:
+    count = 1 if name in MEASURED_ONCE else arguments.rounds
+    with screen.status(f"measuring {name}") as show_progress:
+        rounds = Rounds(count, arguments.trace, show_progress, arguments.requests)
+        rows = list(PARTS[name](rounds))
+    return Result(on=results.this_machine(), rounds=count, rows=rows)
 
 
-def save(found: dict[str, Part]) -> None:
-    """Put the parts that were measured in the place of the former ones, in the file and on the
-    page.
-    """
-    kept = json.loads(STORE.read_text(encoding="utf-8")) | found
-    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(part)}" for name, part in kept.items())
-    STORE.write_text(f"{{\n{lines}\n}}\n", encoding="utf-8")
-    PAGE.write_text(with_figures(PAGE.read_text(encoding="utf-8"), kept), encoding="utf-8")
-    for name in found.keys() & PLOTS.keys():
-        PLOTS[name].draw(
-            [Row(*row) for row in found[name]["rows"]], STORE.parent / "figures" / f"{name}.png"
-        )
-
-
-def with_figures(page: str, kept: dict[str, Part]) -> str:
-    """The page with its results written anew. It leaves out the project's targets, which only the
-    command shows.
-    """
-    before, _, rest = page.partition(BEGIN)
-    tables = []
-    for name in filter(kept.__contains__, PARTS):
-        plot, rows = PLOTS.get(name), [Row(*row) for row in kept[name]["rows"]]
-        tables.append(f"**{title(name, kept[name])}**")
-        if plot:
-            tables.append(f"![{plot.caption}](../reports/results/figures/{name}.png)")
-        if lines := [
-            f"| {row.what} | {row.cells[1]} | {row.note} |"
-            for row in rows
-            if not (plot and plot.shows(row))
-        ]:
-            tables.append("\n".join(["| figure | measured | note |", "|---|---:|---|", *lines]))
-    return f"{before}{BEGIN}\n\n" + "\n\n".join(tables) + f"\n\n{END}{rest.partition(END)[2]}"
+def _command_to_repeat(arguments: argparse.Namespace) -> str:
+    words = ["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds)]
+    if "serving" in _chosen_parts(arguments.parts):
+        words += ["--requests", str(arguments.requests)]
+    return " ".join(words)

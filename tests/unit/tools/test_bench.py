@@ -9,23 +9,24 @@ import os
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from support import processes
 from support.equal_cores import require_all_cores
-from tools.bench import (
-    bench,
-    end_to_end,
-    handshakes,
-    long_prompts,
-    peers,
-    scheduler_cost,
-    simulation,
-    steps,
-    transfers,
-)
-from tools.bench.measured import Rounds, Row
+from tools.bench import bench, environments, results
+from tools.bench.checking import simulation, steps
+from tools.bench.end_to_end import serving
+from tools.bench.handshakes import part as handshakes
+from tools.bench.long_prompts import part as long_prompts
+from tools.bench.long_prompts.case import Case
+from tools.bench.peers import part as peers
+from tools.bench.rounds import Rounds
+from tools.bench.rows import Row
+from tools.bench.scheduler import figures
+from tools.bench.scheduler.part import figure_row
+from tools.bench.servers.records import ServingRun
+from tools.bench.transfers import part as transfers
+from tools.bench.transfers.workload import Workload, allocate
 from transitions import MachineError
 
 from kvpoll.cli import main
@@ -36,27 +37,27 @@ from kvpoll.statemachine import IllegalFact
 
 def test_both_senders_live_the_same_life_and_refuse_an_event_out_of_turn() -> None:
     """An event out of turn raises and moves nothing, or it would be no peer of a checked step."""
-    ours, theirs = steps.Kvpoll(), steps.Transitions()
+    ours, theirs = steps.KvpollSenders(), steps.TransitionsSenders()
     lives = []
     for subject, count in ((ours, 9), (theirs, 8)):
-        rooms = [subject.live(subject.make(0), events) for events in range(count + 1)]
+        rooms = [subject.advance(subject.new_room(0), events) for events in range(count + 1)]
         lives.append([room.local.poll if subject is ours else room.state for room in rooms])
     del lives[0][4]  # PagesReserved, which only a sender with a lease hears
     assert lives[0] == lives[1]
     assert lives[1][0] == "Absent" and lives[1][-1] == "Retired" and len(set(lives[1])) == 6
-    room = ours.make(0)
+    room = ours.new_room(0)
     with pytest.raises(IllegalFact):
         ours.machine.step_room(room, Fact("WritePosted", room.incarnation, True))
     with pytest.raises(MachineError):
-        theirs.make(0).complete()
+        theirs.new_room(0).complete()
 
 
 def test_a_room_takes_at_most_200_bytes_and_a_step_without_change_keeps_nothing() -> None:
-    subject = steps.Kvpoll()
-    subject.rooms = 2_000
-    assert 100 < steps.bytes_a_room(subject) <= 200
-    room = subject.live(subject.make(0), 2)
-    assert subject.live(room, 0) is room
+    subject = steps.KvpollSenders()
+    subject.room_count = 2_000
+    assert 100 < steps.bytes_per_room(subject) <= 200
+    room = subject.advance(subject.new_room(0), 2)
+    assert subject.advance(room, 0) is room
     after, actions = subject.machine.step_room(
         room, Fact("DestinationRegistered", room.incarnation, (0, 1))
     )
@@ -67,15 +68,17 @@ def test_the_lone_pair_serves_its_load_and_an_idle_one_schedules_nothing() -> No
     """An overloaded cluster would be cheap to simulate. An idle one costs the same however long it
     idles.
     """
-    outcomes: list[Any] = []
-    assert simulation.lone_pair(None, 60.0).traffic_core_s(True, outcomes) > 0.0
-    assert outcomes[0].succeeded == outcomes[0].requests > 50 and outcomes[0].holds
+    job = simulation.lone_pair(None, 60.0)
+    assert job.traffic_cpu_s(is_checked=True) > 0.0
+    (outcome,) = job.outcomes
+    assert outcome.succeeded == outcome.requests > 50
+    assert outcome.holds
     assert idle_events(60.0) == idle_events(36_000.0) < 100
 
 
 def idle_events(idle_s: float) -> int:
     """Events that SimPy schedules while 1P1D is up for so long and nobody asks anything of it."""
-    run = simulation.lone_pair(None, idle_s).make()
+    run = simulation.lone_pair(None, idle_s).make_run()
     scenario = replace(
         run.scenario, timing=Timing(hostile_s=idle_s, grace_s=0.0, probes=0, quiet_s=0.0)
     )
@@ -84,23 +87,25 @@ def idle_events(idle_s: float) -> int:
 
 @pytest.mark.parametrize("kind", ["memcpy", "shm", "tcp"])
 def test_bytes_are_moved_and_verified(kind: str) -> None:
-    assert transfers.measured(kind, "4 KiB") > 0.0
+    assert transfers.gb_per_s(kind, "4 KiB") > 0.0
 
 
 def test_a_page_in_the_wrong_place_is_seen() -> None:
-    work = transfers.Work("4 KiB")
-    pool = transfers.plain("", 2 * work.moved_bytes)
-    words = work.words(pool)
-    words[work.target] = (work.source + 1)[:, None]
-    assert work.is_right(pool)
-    words[work.target[0], 3] += 1
-    assert not work.is_right(pool)
+    workload = Workload("4 KiB")
+    pool = allocate(workload.pool_bytes)
+    words = workload.words(pool)
+    words[workload.target_pages] = (workload.source_pages + 1)[:, None]
+    assert workload.has_arrived(pool)
+    words[workload.target_pages[0], 3] += 1
+    assert not workload.has_arrived(pool)
 
 
-def test_a_kind_that_is_not_here_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfers, "ENGINES", Path("/bin/false"))
-    with pytest.raises(transfers.Absent, match="without a word"):
-        transfers.measured("nixl", "4 KiB")
+def test_a_kind_that_is_not_here_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environments, "ROOT", tmp_path)
+    environments.SGLANG.python.parent.mkdir(parents=True)
+    environments.SGLANG.python.symlink_to("/bin/false")
+    with pytest.raises(transfers.Unavailable, match="without a word"):
+        transfers.gb_per_s("nixl", "4 KiB")
 
 
 @pytest.mark.slow
@@ -110,23 +115,23 @@ def test_the_command_measures_handshakes_and_keeps_them(
     """Two processes, 20 requests, every one complete; then the file and the page have the new
     figures, and the others.
     """
-    monkeypatch.setattr(handshakes, "WINDOWS", {4: 20, 1: 5})
-    monkeypatch.setattr(handshakes, "ENGINES", tmp_path / "nowhere")
+    monkeypatch.setattr(handshakes, "REQUESTS_BY_WINDOW", {4: 20, 1: 5})
+    monkeypatch.setattr(environments, "ROOT", tmp_path)
     for name in ("STORE", "PAGE"):
-        copy = tmp_path / getattr(bench, name).name
-        copy.write_text(getattr(bench, name).read_text())
-        monkeypatch.setattr(bench, name, copy)
-    before = json.loads(bench.STORE.read_text())
+        copy = tmp_path / getattr(results, name).name
+        copy.write_text(getattr(results, name).read_text())
+        monkeypatch.setattr(results, name, copy)
+    before = json.loads(results.STORE.read_text())
     assert main(["bench", "handshakes", "--rounds", "1", "--save"]) == 0
-    said, kept = capsys.readouterr().out, json.loads(bench.STORE.read_text())
+    said, kept = capsys.readouterr().out, json.loads(results.STORE.read_text())
     assert "handshakes of kvpoll, 4 at once" in said and "`make engines` installs SGLang" in said
     assert kept["steps"] == before["steps"] and kept["handshakes"] != before["handshakes"]
-    assert "| kvpoll beside SGLang, 4 at once | open | " in bench.PAGE.read_text()
+    assert "| kvpoll beside SGLang, 4 at once | open | " in results.PAGE.read_text()
 
 
 @pytest.mark.slow
 def test_a_hand_over_costs_what_its_threads_cost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handshakes, "WINDOWS", {1: 20})
+    monkeypatch.setattr(handshakes, "REQUESTS_BY_WINDOW", {1: 20})
     rows = list(handshakes.costs(Rounds(1)))
     for transport in ("shm", "tcp"):
         first = next(
@@ -149,8 +154,8 @@ def test_a_decode_endpoint_is_weighed_with_each_number_of_peers(
     """Three prefill ranks in two engines, and a request with each of them before anything is
     measured.
     """
-    monkeypatch.setattr(peers, "PEERS", (1, 3))
-    monkeypatch.setattr(peers, "REQUESTS", 6)
+    monkeypatch.setattr(peers, "PEER_COUNTS", (1, 3))
+    monkeypatch.setattr(peers, "REQUESTS_PER_ROUND", 6)
     rows = list(peers.peers(Rounds(1)))
     assert [row.what for row in rows[::2]] == [
         f"memory of a decode endpoint with {each}" for each in ("1 peer", "3 peers")
@@ -174,21 +179,15 @@ def test_vllm_without_nixl_is_not_started(
 ) -> None:
     (tmp_path / ".venv-vllm/bin").mkdir(parents=True)
     (tmp_path / ".venv-vllm/bin/python").touch()
-    monkeypatch.setattr("tools.bench.engines.ROOT", tmp_path)
-    monkeypatch.setattr("tools.bench.end_to_end.ROOT", tmp_path)
-    monkeypatch.setattr("tools.bench.first_token.ROOT", tmp_path)
+    monkeypatch.setattr(environments, "ROOT", tmp_path)
     row = next(bench.PARTS[part](Rounds()))
     assert row.value is None and row.note.endswith("make .venv-vllm/nixl/.unpacked")
 
 
 def test_serving_compares_the_runs_of_each_round_and_wants_less_time_and_more_throughput() -> None:
-    keys = [*end_to_end.FIGURES, "completed"]
-    samples = dict.fromkeys(end_to_end.TAILS, ())
-    ours, theirs = (
-        [dict.fromkeys(keys, value) | samples for value in runs]
-        for runs in ((11, 20, 60), (10, 40, 50))
-    )
-    first, _, throughput, *_ = (row.cells[1:] for row in end_to_end.rows("", ours, theirs))
+    ours = [ServingRun(value, value, value, value, (), ()) for value in (11, 20, 60)]
+    theirs = [ServingRun(value, value, value, value, (), ()) for value in (10, 40, 50)]
+    first, _, throughput = (row.cells[1:] for row in serving.median_rows("", ours, theirs))
     note = "0.50x to 1.20x; kvpoll 20 ms (11 to 60), built-in 40 ms (10 to 50)"
     assert (
         first == ["1.1x the time", "at most 1x: NOT reached", note]
@@ -200,9 +199,9 @@ def test_serving_compares_the_runs_of_each_round_and_wants_less_time_and_more_th
     ("count", "expected"), [(49, ("p90", None)), (50, ("p90", 2)), (500, ("p99", 2))]
 )
 def test_a_percentile_needs_ten_samples_above_it(count, expected):
-    ours = [dict.fromkeys(end_to_end.TAILS, range(0, 2 * count, 2))] * 2
-    theirs = [dict.fromkeys(end_to_end.TAILS, range(count))] * 2
-    row = next(end_to_end.tail_rows("vLLM", ours, theirs))
+    ours = [ServingRun(0, 0, 0, 0, ttft_ms=range(0, 2 * count, 2), itl_ms=())] * 2
+    theirs = [ServingRun(0, 0, 0, 0, ttft_ms=range(count), itl_ms=())] * 2
+    row = next(serving.tail_rows("vLLM", ours, theirs))
     assert (row.what.split()[1], row.value) == expected
 
 
@@ -217,19 +216,22 @@ def test_a_server_that_is_pinned_to_one_core_is_refused():
 
 
 def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:
-    figures = ("gil_ms", "steps", "bytes")
-    taken = [[[dict.fromkeys(figures, value) for value in sides] for sides in ((1, 2), (6, 3))]]
-    rows = [scheduler_cost.row("", figure, None, taken) for figure in figures]
+    def costs(value: float) -> figures.Costs:
+        return figures.Costs(gil_ms=value, steps=value, control_bytes=value)
+
+    comparison = figures.Comparison(
+        built_in=figures.Sides(costs(1), costs(2)), kvpoll=figures.Sides(costs(6), costs(3))
+    )
+    shown = (figures.GIL_TIME, figures.STEPS, figures.BYTES)
+    rows = [figure_row("", figure, None, [comparison]) for figure in shown]
     assert [row.cells[1] for row in rows] == ["3x the time", "3", "9 bytes"]
     assert rows[0].note == "prefill 6, decode 3 ms; built-in 1 and 2 ms"
 
 
 def test_the_page_shows_the_committed_figures() -> None:
-    page, kept = (
-        bench.PAGE.read_text(encoding="utf-8"),
-        json.loads(bench.STORE.read_text(encoding="utf-8")),
-    )
-    assert bench.with_figures(page, kept) == page, "write it with `kvpoll bench PART --save`"
+    page = results.PAGE.read_text(encoding="utf-8")
+    generated = results.with_figures(page, results.load(), bench.PARTS)
+    assert generated == page, "write it with `kvpoll bench PART --save`"
 
 
 def test_a_row_says_whether_its_bar_is_reached() -> None:
@@ -261,6 +263,6 @@ def test_bad_input_is_one_line(
 
 @pytest.mark.slow
 def test_a_long_prompt_is_measured_only_if_every_byte_is_right() -> None:
-    case = long_prompts.Case(tokens=256, page_tokens=16, split=2, layers=3)
-    assert long_prompts.measured("kvpoll", case).keys() == {"s", "stall_ms", "mib"}
-    assert not case.is_right(case.memory("decode"), 0)
+    case = Case(tokens=256, page_tokens=16, decode_ranks=2, layers=3)
+    assert long_prompts.cost_of("kvpoll", case).seconds > 0
+    assert not case.has_arrived(case.memories("decode")[0], decode_rank=0)

@@ -1,11 +1,16 @@
-"""An engine's own serving benchmark through its router, with kvpoll and with the built-in connector
-over one library.
+"""An engine's own serving benchmark through its router, with kvpoll and the built-in connector.
 
     PYTHONPATH=tests python -m tools.bench.servers.serving ENGINE ROUNDS REQUESTS
 
-It prints JSON: connector -> the benchmark's result for each round. The model must be in Hugging
-Face's cache (``guides.download``). Built-in connectors listen on all interfaces, so run it in a
-namespace that has only loopback.
+It prints JSON: connector -> a ``ServingRun`` for each round. The model must be in Hugging Face's
+cache (``guides.download``).
+
+Both connectors use the same transfer library, and both deployments stay up. In each round they get
+the same requests, one after the other, and they alternate in going first.
+
+``serving_vllm`` and ``serving_sglang`` each have a class ``Deployment``. It is a ``Fleet`` with two
+more methods: ``benchmark`` is the main function of the engine's client, and ``check_transfers``
+raises unless the KV of all requests was transferred.
 """
 
 import json
@@ -19,68 +24,84 @@ from types import SimpleNamespace
 from engines.support.guides import MODEL
 from huggingface_hub import try_to_load_from_cache
 from support.equal_cores import require_all_cores
+from tools.bench.servers.records import ServingRun
+from tools.day.fleet import Fleet
 
 from kvpoll.harness.servers.server import Command
 
-LOAD = ["--request-rate", "2", "--max-concurrency", "4", "--disable-tqdm"]
-"""Random arrivals and lengths keep the four clients out of step, so that a request finds decode
-busy.
-"""
+LOAD_FLAGS = ["--request-rate", "2", "--max-concurrency", "4", "--disable-tqdm"]
+"""Random arrivals and lengths keep the clients out of step, so that a request finds decode busy."""
 
-WARM_UP_REQUESTS, REQUEST_LIMIT_S = 3, 120
+WARM_UP_REQUESTS = 3
+REQUEST_LIMIT_S = 120
 
 
-def run(fleet, requests, seed):
-    """One run of the benchmark. Raises RuntimeError unless every request was answered."""
-    result = fleet.folder / f"{seed}.json"
-    arguments = ["--host", "127.0.0.1", "--port", fleet.router.url.rpartition(":")[2], *LOAD]
-    arguments += [
-        "--model",
-        str(fleet.models.first),
-        "--num-prompts",
-        str(requests),
-        "--seed",
-        str(seed),
+def run_benchmark(deployment: Fleet, requests: int, seed: int) -> ServingRun:
+    """Run the engine's client once. Raises RuntimeError unless every request was answered."""
+    result_file = deployment.folder / f"{seed}.json"
+    flags = [
+        *("--host", "127.0.0.1"),
+        *("--port", str(deployment.router.port)),
+        *LOAD_FLAGS,
+        *("--model", str(deployment.models.first)),
+        *("--num-prompts", str(requests)),
+        *("--seed", str(seed)),
     ]
-    client = Command(f"client{seed}", fleet.folder, fleet.benchmark, arguments, str(result))
+    name = f"client{seed}"
+    client = Command(name, deployment.folder, deployment.benchmark, flags, str(result_file))
     try:
         client.process.join(REQUEST_LIMIT_S * requests)
     finally:
         client.close()
-    found = json.loads(result.read_text()) if result.exists() else {}
-    if found.get("completed") != requests:
-        logs = [
-            f"{each.name}:\n{each.log.read_text()[-2000:]}" for each in (*fleet.servers, client)
-        ]
-        raise RuntimeError(
-            "\n".join([f"{fleet.connector}: not all {requests} requests were answered", *logs])
-        )
-    require_all_cores([*fleet.servers, fleet.router])
-    figures = {name: value for name, value in found.items() if isinstance(value, int | float)}
-    figures["ttft_ms"] = [1000 * ttft_s for ttft_s in found["ttfts"]]
-    figures["itl_ms"] = [1000 * gap_s for request in found["itls"] for gap_s in request]
-    return figures
+
+    result = json.loads(result_file.read_text()) if result_file.exists() else {}
+    if result.get("completed") != requests:
+        lines = [f"{deployment.connector}: not all {requests} requests were answered"]
+        for server in (*deployment.servers, client):
+            lines.append(f"{server.name}:\n{server.log.read_text()[-2000:]}")
+        raise RuntimeError("\n".join(lines))
+    require_all_cores([*deployment.servers, deployment.router])
+    return ServingRun(
+        completed=result["completed"],
+        median_ttft_ms=result["median_ttft_ms"],
+        median_itl_ms=result["median_itl_ms"],
+        output_throughput=result["output_throughput"],
+        ttft_ms=[1000 * ttft_s for ttft_s in result["ttfts"]],
+        itl_ms=[1000 * gap_s for request in result["itls"] for gap_s in request],
+    )
 
 
-def main(engine, rounds, requests):
-    kind = import_module(f"tools.bench.servers.serving_{engine}").Serving
-    models = SimpleNamespace(first=Path(try_to_load_from_cache(MODEL, "model.safetensors")).parent)
+def main(engine: str, round_count: int, requests: int) -> None:
+    deployment_class = import_module(f"tools.bench.servers.serving_{engine}").Deployment
+    weights = Path(try_to_load_from_cache(MODEL, "model.safetensors"))
+    models = SimpleNamespace(first=weights.parent)  # A fleet starts from its first checkpoint.
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        fleets = [kind(name, models, folder / name) for name in ("kvpoll", kind.BUILT_IN)]
-        for fleet in fleets:
-            print(f"{engine} with {fleet.connector}: starting", file=sys.stderr)
-            stack.callback(fleet.close)
-            fleet.open()
-            run(fleet, WARM_UP_REQUESTS, 0)
-        found = {fleet.connector: [] for fleet in fleets}
-        for seed in range(1, rounds + 1):
-            for fleet in fleets if seed % 2 else reversed(fleets):
-                print(f"{engine} with {fleet.connector}: round {seed} of {rounds}", file=sys.stderr)
-                found[fleet.connector].append(run(fleet, requests, seed))
-        for fleet in fleets:
-            fleet.check_transfers(WARM_UP_REQUESTS + rounds * requests)
-    print(json.dumps(found))
+        deployments = [
+            deployment_class(connector, models, folder / connector)
+            for connector in ("kvpoll", deployment_class.BUILT_IN)
+        ]
+
+        def show(deployment: Fleet, status: str) -> None:
+            print(f"{engine} with {deployment.connector}: {status}", file=sys.stderr)
+
+        for deployment in deployments:
+            show(deployment, "starting")
+            stack.callback(deployment.close)
+            deployment.open()
+            run_benchmark(deployment, WARM_UP_REQUESTS, seed=0)
+
+        runs = {deployment.connector: [] for deployment in deployments}
+        for number in range(1, round_count + 1):
+            in_turn = deployments if number % 2 == 1 else reversed(deployments)
+            for deployment in in_turn:
+                show(deployment, f"round {number} of {round_count}")
+                run = run_benchmark(deployment, requests, seed=number)
+                runs[deployment.connector].append(run._asdict())
+
+        for deployment in deployments:
+            deployment.check_transfers(WARM_UP_REQUESTS + round_count * requests)
+    print(json.dumps(runs))
 
 
 if __name__ == "__main__":

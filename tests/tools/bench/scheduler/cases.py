@@ -1,0 +1,63 @@
+"""Which loads each engine gets, and which figures are reported for them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from tools.bench.scheduler import loads
+from tools.bench.scheduler.figures import (
+    BYTES,
+    DIGEST,
+    GIL_TAKES,
+    GIL_TIME,
+    HAND_OVER,
+    HOOKS,
+    PICKLING,
+    POLLS,
+    STEPS,
+    Figure,
+)
+from tools.bench.scheduler.loads import Load
+
+NO_TARGET: Final = None
+
+
+class Case(NamedTuple):
+    """targets: the figures that become rows, each with the highest value that it should have."""
+
+    library: str
+    load: Load
+    targets: dict[Figure, float | None]
+
+
+CASES: Final = {
+    "sglang": [
+        Case("nixl", loads.COUNTED, {STEPS: 2, BYTES: 1000}),
+        Case("nixl", loads.CALM, {GIL_TIME: 2.7, STEPS: NO_TARGET}),
+        Case("nixl", loads.SLOW_STEPS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
+        Case("nixl", loads.GPU_WAITS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
+        Case("nixl", loads.BUSY, {GIL_TIME: NO_TARGET}),
+        Case("nixl", loads.SLOW_EVENTS, {POLLS: NO_TARGET}),
+        Case("nixl", loads.SLOW_EVENTS_IN_BATCHES, {POLLS: NO_TARGET}),
+        Case("nixl", loads.SINGLE_SHORT, {HAND_OVER: NO_TARGET}),
+        Case("nixl", loads.SINGLE_LONG, {HAND_OVER: 1.2}),
+        Case("mooncake", loads.CALM, {GIL_TIME: NO_TARGET}),
+        Case("mooncake", loads.BUSY, {GIL_TIME: NO_TARGET}),
+        Case("mooncake", loads.SINGLE_LONG._replace(switch_s=0), {GIL_TAKES: 1}),
+        Case("mooncake", loads.SINGLE_SHORT, {HAND_OVER: NO_TARGET}),
+        Case("mooncake", loads.SINGLE_LONG, {HAND_OVER: 0.6}),
+    ],
+    "vllm": [
+        Case("nixl", loads.COUNTED, {STEPS: 3, BYTES: 1000}),
+        Case("nixl", loads.CALM, {GIL_TIME: 3, STEPS: NO_TARGET}),
+        Case("nixl", loads.SLOW_STEPS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
+        Case("nixl", loads.GPU_WAITS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
+        Case("nixl", loads.BUSY, {GIL_TIME: NO_TARGET}),
+        Case(
+            "nixl",
+            loads.LONG_PROMPTS,
+            {HOOKS: 2, PICKLING: 2, DIGEST: NO_TARGET, GIL_TIME: NO_TARGET},
+        ),
+    ],
+}
+"""Consecutive cases of one library run on the same processes."""
