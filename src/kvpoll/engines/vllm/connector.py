@@ -321,7 +321,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def get_num_new_matched_tokens(
         self, request: Request, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
-        count = self.loads.matched(request, num_computed_tokens)
+        if request.request_id in self.scheduler.just_preempted:
+            count = None
+        else:
+            count = self.loads.matched(request, num_computed_tokens)
         if count is None:
             self.scheduler.defer(request)
         return count, bool(count)

@@ -41,6 +41,7 @@ class Scheduler:
     * refused: the requests to end with an error in the next step, with their causes.
     * amendments: by request id, what ``amend_response`` was given.
     * changed: the attributes that ``defer`` has changed, with their original values.
+    * just_preempted: the requests that ``discard_output`` has preempted since the last step.
     * duplicates: requests whose load will fail because another DP rank or server has their room.
     * before_output: if set, gets the model's output of each step before vLLM does.
     * after_output: if set, may add to what vLLM has made of that.
@@ -52,6 +53,7 @@ class Scheduler:
         self.refused: dict[str, str] = {}
         self.amendments: dict[str, Callable[[params.Json], None]] = {}
         self.changed: list[tuple[Request, str, object]] = []
+        self.just_preempted: set[str] = set()
         self.before_output: Callable[[ModelRunnerOutput], None] | None = None
         self.after_output: Callable[[Outputs], None] | None = None
         if self.wrapped is not None:
@@ -152,19 +154,25 @@ class Scheduler:
 
     def end_step(self) -> None:
         """Undo ``defer``, once vLLM has planned the step."""
+        self.just_preempted.clear()
         while self.changed:
             request, name, original = self.changed.pop()
             setattr(request, name, original)
 
     def discard_output(self, request: Request) -> None:
-        """Preempt a request and drop its tokens in flight, as vLLM's reset of the cache does."""
+        """Preempt a request and drop its tokens in flight, as vLLM's reset of the cache does.
+
+        The request must sit out the next step, which reports the preemption, as after any that
+        vLLM's scheduler makes. A cache connector would otherwise apply that report to the load
+        that it has just planned: OffloadingConnector then crashes, and MooncakeStoreConnector
+        drops the load.
+        """
         if request.status != RequestStatus.RUNNING:  # A later step has preempted it already.
             request.drop_stale_output = True
             return
         self.wrapped.running.remove(request)
         self.wrapped._preempt_request(request, time.monotonic(), drop_stale_output=True)
-        # The V1 runner must get the request as a resumed one, even in the very next step.
-        getattr(self.wrapped, "prev_step_scheduled_req_ids", set()).discard(request.request_id)
+        self.just_preempted.add(request.request_id)
 
     def request(self, rid: str) -> Request:
         """Return a request that vLLM has not freed."""

@@ -154,7 +154,6 @@ USES: Final[dict[str, list[Use]]] = {
     "handing over prefill's first token": [
         Mention("envs", "VLLM_COMPUTE_NANS_IN_LOGITS"),
         Use("sampling_params:SamplingParams", "output_kind stream_interval skip_clone"),
-        Use("v1.core.sched.scheduler:Scheduler", "prev_step_scheduled_req_ids", until="0.33"),
         Use("v1.engine:EngineCoreOutputs", "packed_logprobs", since="0.36"),
         Use("v1.outputs:LogprobsLists", "cu_num_generated_tokens logprobs", since="0.36"),
         Use("v1.request:Request", "ec_transfer_params"),

@@ -1,11 +1,12 @@
 """The fuzzer runs both sources of the first token, and notices mistakes in handing it over."""
 
 import pytest
+import vllm.v1.core.sched.scheduler
 import vllm.v1.engine.core  # noqa: F401  (each replay is forked from here)
 
 from kvpoll.engines.vllm import token_decode, token_rules
 from kvpoll.fuzzing.api import replay, replay_all
-from kvpoll.fuzzing.case import Case, Engine, Request, Setup, Topology
+from kvpoll.fuzzing.case import Case, Engine, Request, Setup, Topology, Wait
 from kvpoll.spec import trace
 
 STEPS = (Request(1, tokens=40, answer=3), Request(2, tokens=64, answer=3))
@@ -38,13 +39,39 @@ def test_decode_computes_the_last_position_only_if_it_samples():
     assert prompt_passes(runs[-1], "P0") == 2, "prefill draws again after a stop token"
 
 
+@pytest.mark.parametrize(
+    "cache",
+    [
+        pytest.param("OffloadingConnector", marks=pytest.mark.ci),
+        pytest.param("MooncakeStoreConnector", marks=pytest.mark.ci),
+        "SimpleCPUOffloadConnector",
+        "ExampleConnector",
+    ],
+)
+def test_prefill_draws_again_beside_a_cache_that_has_the_prompt(cache):
+    members = [{"kv_connector": "KvpollConnector"}, {"kv_connector": cache}]
+    config = {
+        "kv_connector": "MultiConnector",
+        "kv_connector_extra_config": {"connectors": members},
+    }
+    steps = (
+        Request(2, tokens=100, shared=96),
+        Wait(turns=4, until="answer"),
+        Request(1, tokens=100, shared=96, fields=("min_tokens", "stop_token")),
+    )
+    cases = [deployed(steps=steps), deployed("async_scheduling", steps=steps)]
+    for run in replay_all(config, cases):
+        assert run.broken == [], run
+        assert prompt_passes(run, "P0") == 2
+
+
 def test_the_token_of_another_request_is_reported(monkeypatch):
     offer = token_rules.Plan.offer
     shared_draws = []
 
-    def offer_earliest_draw(plan, draws):
+    def offer_earliest_draw(plan, draws, extra_draw):
         shared_draws.extend(draws)
-        return offer(plan, shared_draws)
+        return offer(plan, shared_draws, extra_draw)
 
     monkeypatch.setattr(token_rules.Plan, "offer", offer_earliest_draw)
     handed_over, sampled = replay_all("KvpollConnector", [deployed(), deployed("decode_samples")])
