@@ -293,7 +293,8 @@ test-day: $(DAY_NEEDS)
 .PHONY: combinations
 COMBINATIONS_OF ?= vllm sglang
 # What vLLM cannot serve on a CPU: an asynchronous pipeline, and offloading with copies that take time.
-FUZZED_ROW = $(VLLM)/bin/kvpoll fuzz --no-sweep --seed 0 --cases 60 --prefill-flags='--pipeline-parallel-size 2 --async-scheduling' \
+FUZZED_ROW = $(VLLM)/bin/kvpoll fuzz --no-sweep --seed 0 --cases 60 --out out/fuzzed-row \
+    --prefill-flags='--pipeline-parallel-size 2 --async-scheduling' \
     '{"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [{"kv_connector": "KvpollConnector"}, {"kv_connector": "OffloadingConnector"}]}}'
 combinations: $(DAY_NEEDS)
 	@failed=0; for engine in $(COMBINATIONS_OF); do $(call IN_DAY,$$engine) -m tools.combinations $$engine $(ARGS) || failed=1; done; \
