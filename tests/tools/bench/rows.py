@@ -34,7 +34,9 @@ class Row(NamedTuple):
         """The value with its unit."""
         if self.value is None:
             return "open"
-        return f"{number(self.value)}{self.unit}"
+        is_ratio = self.unit.startswith("x")
+        value = _rounded_ratio(self.value) if is_ratio else self.value
+        return f"{number(value)}{self.unit}"
 
     def _verdict(self) -> str:
         """Return the target and whether it is reached, or an empty text if there is none."""
@@ -55,3 +57,13 @@ class Row(NamedTuple):
 def number(value: float) -> str:
     """Format a value with three significant digits, or as an integer from 100 on."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def _rounded_ratio(ratio: float) -> float:
+    """Keep two significant digits of a ratio. The third does not repeat between runs.
+
+    A ratio just above 1 keeps three, or a loss of some percent would look like none.
+    """
+    if 1 <= ratio < 2 or ratio >= 100:
+        return ratio
+    return float(f"{ratio:.2g}")

@@ -234,6 +234,12 @@ def test_the_page_shows_the_committed_figures() -> None:
     assert generated == page, "write it with `kvpoll bench PART --save`"
 
 
+def test_a_ratio_has_two_digits_unless_they_would_hide_a_small_loss() -> None:
+    shown = [Row("a", value, "x the time").measured for value in (0.497, 1.04, 4.61)]
+    assert shown == ["0.5x the time", "1.04x the time", "4.6x the time"]
+    assert Row("a", 4.61, " ms").measured == "4.61 ms"
+
+
 def test_a_row_says_whether_its_bar_is_reached() -> None:
     rows = [Row("a", value, "x", 1.5).cells[1:3] for value in (1.2, 1234.5, None)]
     assert rows == [
