@@ -10,6 +10,9 @@ MODULES = {"sglang": "sglang_router.launch_router", "vllm": "vllm_router.launch_
 DISAGGREGATION = {"sglang": "--pd-disaggregation", "vllm": "--vllm-pd-disaggregation"}
 ROUTED_LIMIT_S = 120
 
+BEHIND_SGLANG_ROUTER = {"SGLANG_TIMEOUT_KEEP_ALIVE": "60"}
+"""What docs/sglang.md sets on each server. Otherwise the router can lose a leg (sglang#20851)."""
+
 
 class Router(Server):
     """The router of "vllm" or "sglang" with these arguments, which include its ``--port``."""

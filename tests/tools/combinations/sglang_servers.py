@@ -1,5 +1,6 @@
 """SGLang's servers behind sglang-router."""
 
+from engines.support.routers import BEHIND_SGLANG_ROUTER
 from tools.combinations import launch
 from tools.combinations.cases import POOL_TOKENS
 from tools.combinations.host_caches import LOADED, STORED
@@ -47,7 +48,16 @@ class SGLangDeployment(Deployment):
         variables |= {"SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR": str(self.folder / "storage")}
         variables |= WORKERS if "api" in features else {}
         how = Launch(launch.sglang, variables, self.source)
-        return SGLang(name, self.model, self.folder, flags, {}, launch=how, has_tokenizer=True)
+        return SGLang(
+            name,
+            self.model,
+            self.folder,
+            flags,
+            {},
+            variables=BEHIND_SGLANG_ROUTER,
+            launch=how,
+            has_tokenizer=True,
+        )
 
     def host_copies(self, side):
         features = self.row.features(side)

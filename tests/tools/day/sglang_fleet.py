@@ -6,6 +6,7 @@ from typing import ClassVar
 
 import requests
 from engines.sglang.support.legs import ADMIN_KEY
+from engines.support.routers import BEHIND_SGLANG_ROUTER
 from tools.day import launch
 from tools.day.fleet import SIDES, SLOTS, Fleet
 from tools.day.models import ADAPTER
@@ -41,7 +42,10 @@ class SGLangFleet(Fleet):
             else ["--max-running-requests", str(SLOTS)]
         )
         how = Launch(launch.sglang, source=source, name=name)
-        server = SGLang(side, self.checkpoints[-1], self.folder, flags, {}, launch=how)
+        model = self.checkpoints[-1]
+        server = SGLang(
+            side, model, self.folder, flags, {}, variables=BEHIND_SGLANG_ROUTER, launch=how
+        )
         server.urls = [server.url]
         server.bootstrap_port = port
         return server
