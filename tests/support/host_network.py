@@ -1,7 +1,8 @@
 """Hosts on one machine: network namespaces, joined by veth pairs and a bridge.
 
-Each host has its own state folder. Everything lives in a user namespace of its own, so it needs no
-privilege and reaches nothing outside.
+Each host has its own state folder, or the hosts would share their default credentials and the file
+locks that reveal an exit. The whole network lives in one user namespace, so it needs no privilege
+and reaches nothing outside.
 """
 
 import os
@@ -42,6 +43,7 @@ class Host(Namespace):
     """One host and its process, a ``HostEngine``, whose methods ``call`` runs."""
 
     engine = HostEngine
+    """The class that ``start`` runs in the host's process. Subclasses replace it."""
 
     def __init__(self, network, number):
         super().__init__(*network.enter, "unshare", "-n")
@@ -117,6 +119,7 @@ class Network(Namespace):
     """The switch. Host n has the addresses 10.0.0.n and fd00::n."""
 
     host = Host
+    """The class that ``add_host`` creates. Subclasses replace it."""
 
     def __init__(self):
         super().__init__("unshare", "-rn")

@@ -1,9 +1,12 @@
 """Runs real threads one at a time, and switches between them at lines that a seed chooses.
 
 A thread runs only while it holds the turn. At any line of the traced files it may lose the turn,
-for a few lines of the other threads or for thousands. Locks, events and sleeps are replaced by ones
-that pass the turn on, and no wait times out. So the seed alone decides the interleaving, and
-``history`` is the same in every run of it.
+for a few lines of the other threads or for thousands. No wait times out. So the seed alone decides
+the interleaving, and ``history`` is the same in every run of it.
+
+Nothing is patched here. The test must give the code this module's ``Event`` and ``RLock``, and make
+its sleeps call ``Switcher.pause``. A thread that blocks on anything else keeps the turn, and the
+run fails after ``LIMIT_S``.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from types import FrameType
 from typing import Any
 
 TURNS_MAX = 20_000
+"""Ends a livelock. Its threads are then reported as waiting for ever."""
+
 LIMIT_S = 30.0
 
 

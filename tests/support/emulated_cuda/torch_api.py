@@ -21,7 +21,10 @@ TESTS = Path(__file__).parents[2]
 
 @functools.cache
 def install() -> object:
-    """Give this process emulated GPUs, for the rest of its life. Import an engine before this."""
+    """Give this process emulated GPUs, for the rest of its life. Import an engine before this.
+
+    Callers can ignore the result. The cache keeps it alive, and with it the registered kernels.
+    """
     torch.set_num_threads(1)
     _allow_device_guards()
     ctypes.CDLL = _LibraryOrDriver
@@ -70,6 +73,7 @@ def _allow_device_guards() -> None:
     """
     c10 = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
     registry = ctypes.c_void_p.in_dll(c10, "_ZN3c104impl26device_guard_impl_registryE")
+    # The registry is an array by device type: 0 is the CPU, and 1 is CUDA.
     ctypes.pointer(registry)[1] = registry.value
 
 

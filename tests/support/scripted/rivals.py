@@ -1,4 +1,13 @@
-"""Cases in which two requests, or two decode replicas, compete for one room."""
+"""Cases in which two requests, or two decode replicas, compete for one room.
+
+The cases' names use the terms of ``statemachine/prefill/attempts.py``:
+
+* A *use* is one attempt of one decode replica at a room. A *request* is prefill's leg.
+* An *announcer* is a decode whose pages have reached prefill before the request has. Prefill
+  *dismisses* it, with "decode_lost", when another attempt takes the room over.
+* An *orphan* is a request that has ended on prefill before its use has come.
+* Decode *disowns* an attempt if it aborts it after prefill's Success.
+"""
 
 from support.scripted.cases import Case, Sends
 from support.scripted.disturbances import crash, fault, on_rank
@@ -7,6 +16,7 @@ from support.scripted.topologies import COUNTING, SHAPES, TCP, TWO_DECODES, UNCO
 
 
 def rivals():
+    """A duplicate is refused while the room is in use, and harms neither holder nor retry."""
     holder = [prefill_leg(by_s=5.3, gap_s=5), decode_leg(by_s=5.3)]
     legs = [*holder, decode_leg(fails="room_in_use", by_s=1.1, at_s=1, attempt=1)]
     yield Case(
@@ -27,12 +37,14 @@ def rivals():
 
 
 def rival_replicas():
+    """A later attempt takes over a room that an earlier one has only announced."""
     for name, counting in COUNTING.items():
         legs = [
             decode_leg(fails="decode_lost", by_s=1.1),
             decode_leg("D1", at_s=1, by_s=2.2, attempt=1),
             prefill_leg(at_s=2, by_s=2.2, attempt=1),
         ]
+        # Prefill is told that D0 has exited. D0 runs on, so the case can see how its leg ends.
         closing = [on_rank("P0", 0.5, lambda rank: rank.peers.closing("D0", 0))]
         if name == "uncounted":
             yield Case(
@@ -70,6 +82,7 @@ def rival_replicas():
 
 
 def announcers():
+    """Announcements count against a quota, and may come from engines of different epochs."""
     for name, counting in COUNTING.items():
         legs = [
             decode_leg(ends=NO_RESULT, room=2),
@@ -117,12 +130,13 @@ def announcers():
             f"two groups with two epochs are no epoch conflict, {name}",
             legs,
             topology=counting | {"decode": {"count": 2, "tp": 2}},
-            faults=[crash("D1", at_s=-2, for_s=0.1)],
+            faults=[crash("D1", at_s=-2, for_s=0.1)],  # A restart gives D1 another epoch than D0.
             breaks=["L2"],
         )
 
 
 def wrong_partners():
+    """Without attempt numbers, prefill could pair a use with another attempt's request."""
     for lag_s in (0.1, 0.9):
         legs = [
             decode_leg(fails="prefill has computed.*", by_s=1.6),
@@ -155,6 +169,7 @@ def wrong_partners():
 
 
 def early_rivals():
+    """A second use comes while the first is still being set up or released."""
     legs = [
         prefill_leg(fails="aborted", by_s=1.1, gap_s=9),
         decode_leg(fails="aborted", by_s=1.1, abort_at_s=1),

@@ -11,7 +11,8 @@ class Costs(NamedTuple):
     * gil_ms: all timed calls of the scheduler, and the other threads' CPU time with the GIL.
     * hooks_ms, input_ms, pickling_ms: parts of that; see ``meter.Work``.
     * gil_takes: how often the other threads acquire the GIL.
-    * hand_over_ms: from prefill's ``send`` until both sides have polled Success.
+    * hand_over_ms: from prefill's ``send`` until both sides have polled Success. It spans both
+      sides, and is stored with decode's costs.
     * steps: from the one that admits the request to the one that ends it.
     * control_bytes: what the side sends over ZeroMQ.
     * polls: the queries of a pending device event, for all requests that arrive together.
