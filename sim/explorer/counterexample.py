@@ -54,7 +54,7 @@ def write(protocol: Protocol, explored: Explored, broken: Broken, repeat: str = 
         repeat,
     ]
     about = {
-        "title": f"{invariant.id} {invariant.name} breaks under {explored.profile.name}",
+        "title": f"{invariant.label} breaks under {explored.profile.name}",
         "story": f"{invariant.sentence} Here: {broken.text}.",
         "expect": [expected_of(outcome, broken.invariant)],
     }

@@ -29,7 +29,7 @@ def shrunk_text(judge: Judge, document: Document, remarks: Iterable[str]) -> tup
         expectations.append(expected_of(reference))
 
     heading = {
-        "title": f"{invariant.id} {invariant.name} breaks under {judge.profile.name}",
+        "title": f"{invariant.label} breaks under {judge.profile.name}",
         "story": (
             f"{invariant.sentence} At {violation.t:,.3f} s it broke on {violation.node}: "
             f"{violation.text}."

@@ -49,6 +49,11 @@ class Invariant:
     waits_for: str | None = None
     origin: str | None = None
 
+    @property
+    def label(self) -> str:
+        """The id and the name. A user's own invariant has one word for both."""
+        return self.id if self.id == self.name else f"{self.id} {self.name}"
+
 
 _BUILT_IN: Final = (
     Invariant(

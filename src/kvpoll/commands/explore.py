@@ -314,7 +314,7 @@ def _show_counterexample(
     if wanted is not None and wanted not in explored.broken:
         screen.warn(f"--show {wanted}: that invariant did not break, so another one is shown")
     first = explored.broken.get(str(wanted)) or _shortest_first(explored)[0][1]
-    screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
+    screen.say(f"\nshortest counterexample, {known[first.invariant].label}:")
     for line in order_of(first.prefix):
         screen.say(f"  {line}")
     if first.invariant in written:

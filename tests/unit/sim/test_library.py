@@ -101,6 +101,8 @@ def test_an_own_invariant_on_a_dictionary_fails_with_commands_that_load_both(che
         True,
         ["never_success"],
     )
+    saved = next(word for word in shlex.split(steps) if word.endswith(".toml"))
+    assert '"never_success breaks under reference"' in Path(saved).read_text()
     assert printed(capsys, whole)[0] == 1
     assert check(ONE).holds, "an invariant must not stay registered"
 
