@@ -5,6 +5,7 @@ Read in this order:
 * ``case``: a topology, a set-up and a list of steps. ``generation`` lists the small cases, draws
   random ones, and shrinks those that fail.
 * ``playing``: performs a case on a cluster. ``checks`` observes the tested code meanwhile.
+  ``refusal`` is the error of a case that cannot run.
 * ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over
   stand-in ``libraries``.
 * ``backend``: the driver of an SGLang backend without schedulers, in the real processes of

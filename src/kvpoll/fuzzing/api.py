@@ -32,6 +32,7 @@ from kvpoll.fuzzing.playing.own_engine import OwnEngine as OwnEngine
 from kvpoll.fuzzing.playing.own_engine import Server as Server
 from kvpoll.fuzzing.playing.refusals import Explainer
 from kvpoll.fuzzing.playing.runner import Runner, prepare
+from kvpoll.fuzzing.refusal import Refusal
 from kvpoll.fuzzing.searching.budget import Budget, SweepMode
 from kvpoll.fuzzing.searching.report import Report as Report
 from kvpoll.fuzzing.searching.report import SweptStage as SweptStage
@@ -196,9 +197,7 @@ def replay_all(
             try:
                 played = runner.play(case)
             except BadInput as error:
-                raise BadInput(
-                    Explainer(driver, runner.refusal).explain(case, str(error))
-                ) from None
+                raise Explainer(driver, runner.refusal).explain(case, Refusal.of(error)) from None
             yield finding_of(driver, case, played)
 
     return isolated(run, log)

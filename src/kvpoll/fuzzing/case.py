@@ -492,12 +492,16 @@ def _circumstances_of_step(step: Step, timeout_s: int) -> Iterator[str]:
 def describe(case: Case) -> list[str]:
     """A case in words: the deployment, and then one line for each step."""
     steps = [_describe_step(step, case.topology) for step in case.steps]
-    return [_describe_deployment(case), *steps]
+    return [describe_deployment(case), *steps]
 
 
-def _describe_deployment(case: Case) -> str:
+def describe_deployment(case: Case, lone_engine: str = "decode alone") -> str:
+    """A case's deployment in words. lone_engine: what to call a decode that has no prefill."""
     topology = case.topology
-    parts = [_describe_engine(case, side) for side in topology.sides]
+    parts = [
+        _describe_engine(case, side, name=lone_engine if topology.alone else side)
+        for side in topology.sides
+    ]
     if case.given.fields:
         parts.append(f"request fields {case.given.fields}")
     if topology.second:
@@ -514,10 +518,8 @@ def _describe_deployment(case: Case) -> str:
     return ", ".join(parts)
 
 
-def _describe_engine(case: Case, side: Side) -> str:
-    words: list[str] = [side]
-    if case.topology.alone:
-        words.append("alone")
+def _describe_engine(case: Case, side: Side, name: str) -> str:
+    words = [name]
     sizes = _parallel_sizes(case.topology.engine(side))
     words += [f"{axis}={size}" for axis, size in sizes.items()]
     if not sizes:

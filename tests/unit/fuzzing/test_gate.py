@@ -24,7 +24,7 @@ from kvpoll.fuzzing.api import replay_all
 from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Wait
 from kvpoll.fuzzing.findings.causes import Cause
 from kvpoll.fuzzing.findings.known import add_known
-from kvpoll.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.findings.markdown import headline, report
 from kvpoll.testing import replay
 
 FAILED = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
@@ -62,9 +62,10 @@ def test_a_deployment_that_used_to_start_must_still_start(fuzzer, tmp_path):
     ).refused and not never_started.findings
     add_known(path, [], fuzzer.fuzz(HasOption, cases=30, known=path).outcomes)
     (finding,) = (second := fuzzer.fuzz(RefusesOption, cases=30, known=path)).findings
-    assert finding.held_before and "no longer starts: AssertionError in start" in report(
-        finding, ""
-    )
+    assert finding.held_before
+    assert headline(finding).startswith("AssertionError in start (fuzzing/toy_engines.py)")
+    assert "no longer starts: AssertionError in start" in report(finding, "")
+    assert "Traceback (most recent call last)" in report(finding, "")
     add_known(path, finding.causes, second.outcomes)
     assert not fuzzer.fuzz(RefusesOption, cases=30, known=path).findings
 

@@ -13,8 +13,6 @@ import toy_engines
 from kvpoll.fuzzing.case import Case, Fault, Request, Wait
 from kvpoll.fuzzing.findings.causes import FAILED, Cause
 from kvpoll.fuzzing.findings.markdown import report
-from kvpoll.fuzzing.findings.titles import headline
-from kvpoll.fuzzing.playing.runner import stopped
 from kvpoll.fuzzing.searching.grouping import causes_as_variant, reading_order
 from kvpoll.fuzzing.system.namespace import isolated
 from kvpoll.testing import replay
@@ -32,14 +30,6 @@ def caused_by(fuzzer):
 
 def is_variant(new, earlier):
     return bool(causes_as_variant(new, new.causes[0], earlier, earlier.causes[0]))
-
-
-def test_the_title_of_a_deployment_that_no_longer_starts_names_its_exception(caused_by):
-    cause = "the deployment no longer starts: KeyError in start (own/conn.py:12): 'port'"
-    run = stopped(Case(), cause)
-    finding = replace(caused_by(), case=Case(), violations=run.violations, evidence=run.evidence)
-
-    assert headline(finding) == "KeyError in start (own/conn.py)"
 
 
 def test_wrong_kv_names_the_line_that_posted_its_transfer(fuzzer):

@@ -92,4 +92,4 @@ class Evidence:
 
     def exception_behind(self, cause: str) -> Raised | None:
         """Return the exception that has stopped a loop, by the ``cause`` that its event has."""
-        return next((error for error in self.raised if cause.endswith(error)), None)
+        return next((error for error in self.raised if error in cause), None)

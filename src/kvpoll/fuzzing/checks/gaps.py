@@ -1,7 +1,7 @@
 """What the fuzzer's stand-ins lack.
 
 A case that fails after it has needed such a thing is no finding. The tested code may wrap our error
-in one of its own, or only log it. Just its text survives that, so ``LACKS`` marks the text.
+in one of its own, or only log it. Just its text survives that, so ``_LACKS`` marks the text.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final, NoReturn
 
-from kvpoll.spec.source import BadInput
+from kvpoll.fuzzing.refusal import Refusal
 
-LACKS: Final = "the fuzzer has no stand-in for "
+_LACKS: Final = "the fuzzer has no stand-in for "
 
 called: Final[list[str]] = []
 """The errors of the missing functions that this cluster has called.
@@ -25,7 +25,7 @@ def missing(name: str) -> Callable[..., NoReturn]:
     """The stand-in for a function that the fuzzer lacks."""
 
     def call(*_: Any, **more: Any) -> NoReturn:
-        called.append(LACKS + name)
+        called.append(_LACKS + name)
         raise NotImplementedError(called[-1])
 
     return call
@@ -45,7 +45,7 @@ class StandIn:
             raise AttributeError(f"{real.__name__!r} object has no attribute {name!r}")
         if callable(getattr(real, name, None)):
             return missing(f"{real.__name__}.{name}")
-        raise AttributeError(f"{LACKS}{real.__name__}.{name}")
+        raise AttributeError(f"{_LACKS}{real.__name__}.{name}")
 
 
 def _has_attribute(real: type, name: str) -> bool:
@@ -56,9 +56,8 @@ def _has_attribute(real: type, name: str) -> bool:
 
 
 def refuse(errors: Iterable[str]) -> None:
-    """Raise BadInput if a missing function was called, or if one of these errors names a gap."""
+    """Raise Refusal if a missing function was called, or if one of these errors names a gap."""
     for text in (*called, *errors):
-        if found := re.search(rf"{LACKS}[\w.]+", text):
-            raise BadInput(
-                f"{found[0]}; that is no bug of the tested code, so please report it to kvpoll"
-            )
+        if found := re.search(rf"{_LACKS}[\w.]+", text):
+            remedy = "that is no bug of the tested code, so please report it to kvpoll"
+            raise Refusal(f"{found[0]}; {remedy}", is_gap=True)

@@ -18,6 +18,7 @@ import msgspec
 from kvpoll.fuzzing.case import Case, Data
 from kvpoll.fuzzing.findings.causes import Cause
 from kvpoll.fuzzing.findings.symptoms import symptoms
+from kvpoll.fuzzing.playing.cluster import connector_in
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.spec import RELEASE, file_limits
 from kvpoll.spec.invariants import INVARIANTS
@@ -66,8 +67,7 @@ def digest(tested: str, case: Case) -> str:
 
     kvpoll's release is a part of it, because another one may play the case differently.
     """
-    _, _, connector = tested.partition(", ")
-    text = msgspec.json.encode([RELEASE, connector, repr(case)])
+    text = msgspec.json.encode([RELEASE, connector_in(tested), repr(case)])
     return hashlib.blake2b(text, digest_size=6).hexdigest()
 
 

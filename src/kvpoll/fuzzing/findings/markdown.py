@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from kvpoll.fuzzing.case import WINDOW_TOKENS, Case, describe
+from kvpoll.fuzzing.case import WINDOW_TOKENS, Case, describe, describe_deployment
 from kvpoll.fuzzing.findings import http_steps
 from kvpoll.fuzzing.findings.finding import FORMATS, Finding
 from kvpoll.fuzzing.findings.outcomes import is_probe
@@ -180,7 +180,7 @@ def _replay_lines(finding: Finding, backend: str) -> list[str]:
 
 
 def _deployment(case: Case) -> str:
-    return describe(case)[0].replace("decode alone", "one server")
+    return describe_deployment(case, lone_engine="one server")
 
 
 def _node(name: str, is_alone: bool) -> str:

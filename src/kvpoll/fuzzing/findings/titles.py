@@ -56,9 +56,6 @@ TRIGGERS: Final = {
 Ingredients are identifiers, such as "decode abort", which the files of known findings store too.
 """
 
-_EXCEPTION: Final = re.compile(r"(?P<kind>\w+) in (?P<place>\S+ \(\S+\)):")
-"""An exception in ``LoopEnded.cause``."""
-
 
 def title_of(violated: trace.Violated) -> str:
     """Return what a violation means."""
@@ -91,10 +88,6 @@ def _what_and_code(finding: Finding) -> tuple[str, str | None]:
             raised = finding.evidence.exception_behind(cause)
             if raised is not None and raised.place:
                 return raised.kind, code or without_line(raised.place)
-            # A deployment that no longer starts has no run. Only the text of its error is left.
-            quoted = _EXCEPTION.search(without_line(cause))
-            if quoted:
-                return quoted["kind"], code or quoted["place"]
         case upkeep.Leftovers(tables=tables):
             return what, " and ".join(entries.table for entries in tables[:2])
         case safety.PageOverwritten(posted_by=place) | liveness.StepBlocked(on=place):

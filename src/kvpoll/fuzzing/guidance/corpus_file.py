@@ -15,6 +15,7 @@ import msgspec
 
 from kvpoll.fuzzing.case import Case, Data, Fault
 from kvpoll.fuzzing.given import Given
+from kvpoll.fuzzing.playing.cluster import connector_in
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
 
@@ -34,18 +35,12 @@ class Stored(Data, frozen=True):
 
         Raises BadInput for another connector's corpus, from which this search would drop cases.
         """
-        if self.cases and self.tested != _name(title):
+        if self.cases and self.tested != connector_in(title):
             raise BadInput(
-                f"{path}: is the corpus of {self.tested!r}, not of {_name(title)!r}; "
+                f"{path}: is the corpus of {self.tested!r}, not of {connector_in(title)!r}; "
                 "give each its own file"
             )
         return self.cases
-
-
-def _name(title: str) -> str:
-    """Return the connector's part of a title such as "ENGINE RELEASE, CONNECTOR"."""
-    _, _, connector = title.partition(", ")
-    return connector or title
 
 
 def load_corpus(path: Path) -> Stored:
@@ -92,7 +87,7 @@ def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
     without_flags = [msgspec.structs.replace(case, given=Given()) for case in cases]
     distinct = list(dict.fromkeys(without_flags))
     number = FORMAT if any(_has_call_fault(case) for case in distinct) else 1
-    tested = json.dumps(_name(title))
+    tested = json.dumps(connector_in(title))
     lines = ",".join(f"\n{msgspec.json.encode(case).decode()}" for case in distinct)
     text = f'{{"kvpoll_corpus": {number}, "tested": {tested}, "cases": [{lines}\n]}}\n'
     try:

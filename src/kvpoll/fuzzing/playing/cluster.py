@@ -76,6 +76,12 @@ class Job(NamedTuple):
         return int(side == self.second)
 
 
+def connector_in(title: str) -> str:
+    """Return the part of a ``Cluster.title`` that stays the same in every release of its engine."""
+    _, _, connector = title.partition(", ")
+    return connector or title
+
+
 class Cluster(ABC):
     """The schedulers of one case.
 
@@ -97,7 +103,7 @@ class Cluster(ABC):
     # -- the tested code
 
     title: ClassVar[str] = ""
-    """Its name and release, after ``prepare``."""
+    """Its name, after ``prepare``: "ENGINE RELEASE, CONNECTOR", or a name without a comma."""
 
     invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
     """Those that its events decide."""

@@ -46,10 +46,10 @@ from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.hit_probe import HitProbe
 from kvpoll.fuzzing.playing.injector import Injector
 from kvpoll.fuzzing.playing.pace import TURN_S, Pace
+from kvpoll.fuzzing.refusal import Refusal
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
-from kvpoll.spec.source import BadInput
 
 GRACE_S: Final = 30.0
 """The time that a deployment gets to recover from its last fault."""
@@ -151,7 +151,7 @@ class Player:
         self._begin_step(None)
 
     def start(self) -> None:
-        """Start the cluster. Raises BadInput if it cannot start although nothing was done to it."""
+        """Start the cluster. Raises Refusal if it cannot start although nothing was done to it."""
         gaps.called.clear()
         late = late_starts(self._cluster.case)
         for fault in late:
@@ -163,10 +163,11 @@ class Player:
         if self._cluster.is_broken:
             stopped = self._cluster.events[-1]
             gaps.refuse([stopped.cause])
-            raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
+            raised = self._cluster.evidence.exception_behind(stopped.cause)
+            raise Refusal(stopped.cause, node=stopped.node, raised=raised)
         for name, process in self._processes.items():
             if self._engines and not process.is_ready:
-                raise BadInput(f"{name} does not start: it waits in {self._engines.waits_in(name)}")
+                raise Refusal(f"it waits in {self._engines.waits_in(name)}", node=name)
 
     def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
         """Play a case, and check it.

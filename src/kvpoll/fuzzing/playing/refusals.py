@@ -24,13 +24,13 @@ from kvpoll.fuzzing.case import (
     Step,
     describe,
 )
-from kvpoll.fuzzing.checks import gaps
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.libraries.interface import calls_for
 from kvpoll.fuzzing.limits import Handling
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.player import Run
+from kvpoll.fuzzing.refusal import Refusal
 from kvpoll.spec import trace
 from kvpoll.spec.source import nearest
 
@@ -162,21 +162,22 @@ class Explainer:
         # Each option costs a start of the engines, so an error is narrowed down only once.
         self._needed: dict[str, str] = {}
 
-    def explain(self, case: Case, error: str) -> str:
-        """Return the error, followed by the options without which it does not occur."""
+    def explain(self, case: Case, refusal: Refusal) -> Refusal:
+        """Return the refusal with a note on the options without which it does not occur."""
         is_engine = issubclass(self._driver, EngineCluster)
-        if not is_engine or error.startswith(gaps.LACKS) or obstacle(self._driver, case):
-            return error
+        if not is_engine or refusal.is_gap or obstacle(self._driver, case):
+            return refusal
+        error = str(refusal)
         for pair, conflict in self._driver.conflicts(case.topology, case.setup).items():
             if conflict.explains(error):
-                return f"{error} (refused with {pair}: {conflict.why})"
+                return refusal.with_note(f"refused with {pair}: {conflict.why}")
         gist = _gist(error)
         if gist not in self._needed:
             self._needed[gist] = _needed_parts(
                 case, lambda simpler: _gist(self._refusal(simpler) or "") == gist
             )
         needed = self._needed[gist]
-        return f"{error} (refused with {needed})" if needed else error
+        return refusal.with_note(f"refused with {needed}") if needed else refusal
 
 
 def _gist(error: str) -> str:

@@ -24,6 +24,8 @@ from kvpoll.fuzzing.case import (
     Request,
     deployment,
 )
+from kvpoll.fuzzing.checks.evidence import Evidence
+from kvpoll.fuzzing.checks.sources import Raised
 from kvpoll.fuzzing.libraries import modules
 from kvpoll.fuzzing.playing import router
 from kvpoll.fuzzing.playing.cluster import Cluster
@@ -250,11 +252,12 @@ class Runner:
         return stopped(case, _death(status))
 
 
-def stopped(case: Case, cause: str) -> Run:
+def stopped(case: Case, cause: str, raised: Raised | None = None) -> Run:
     """The run of a case whose engines have ended without leaving events."""
     events = [trace.LoopStopped(0.0, router.NAME, "process", cause)]
     violations = invariants.judge(events, bounds_of(case), ["S10"]).violations
-    return Run(events=events, violations=violations, logged={}, has_loaded=False)
+    evidence = Evidence(raised=[raised] if raised else [])
+    return Run(events=events, violations=violations, logged={}, has_loaded=False, evidence=evidence)
 
 
 def _death(status: int) -> str:

@@ -49,6 +49,7 @@ class Report:
     * unrepeatable: the findings that did not show again.
     * unexamined: the violations with a finding's symptom that there was no time to shrink.
     * refused: how often a deployment did not start, by reason.
+    * gaps: those of the reasons that name a missing stand-in, which may show after the start too.
     * elapsed_s, cpu_s: since the start, including imports. CPU time is that of all processes.
     * exploring_cpu_s, shrinking_cpu_s: the CPU time for new cases, and for shrinking.
     * tested: the code and its release.
@@ -83,3 +84,4 @@ class Report:
     shrinking_cpu_s: float = 0.0
     sightings: list[Finding] = field(default_factory=list, repr=False)
     sweep: list[SweptStage] = field(default_factory=list, repr=False)
+    gaps: set[str] = field(default_factory=set, repr=False)

@@ -175,13 +175,15 @@ class Search:
         self.triage.examine(case, run)
 
     def _refuse(self, refused: tasks.Refused) -> None:
-        reason = refused.error.partition("does not start: ")[2] or refused.error
+        reason = refused.refusal.reason
         self._refusals += 1
         is_rare = self._refusals < REFUSALS_MAX + self.report.cases
         # The manual lists the conflicts that an engine is known to refuse.
         if not (refused.is_expected and is_rare):
             self.report.refused[reason] = self.report.refused.get(reason, 0) + 1
-        used_to_run = self.triage.examine_refusal(refused.cases[0], reason)
+        if refused.refusal.is_gap:
+            self.report.gaps.add(reason)
+        used_to_run = self.triage.examine_refusal(refused.cases[0], refused.refusal)
         if is_rare and not used_to_run:
             # These cases have tested nothing, so others take their place.
             self._cases_left += len(refused.cases)

@@ -10,6 +10,7 @@ from kvpoll.fuzzing.findings.causes import Cause
 from kvpoll.fuzzing.findings.known import Known
 from kvpoll.fuzzing.generation.disturbances import Healthy
 from kvpoll.fuzzing.playing.player import Run
+from kvpoll.fuzzing.refusal import Refusal
 
 
 class Suspect(NamedTuple):
@@ -72,7 +73,7 @@ class Refused(NamedTuple):
     """The rest of an ``Explore`` cannot run. is_expected: a declared conflict explains that."""
 
     cases: list[Case]
-    error: str
+    refusal: Refusal
     is_expected: bool
 
 

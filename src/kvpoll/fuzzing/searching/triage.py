@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvpoll.fuzzing.case import Case
-from kvpoll.fuzzing.checks import gaps
 from kvpoll.fuzzing.findings.causes import Cause, causes_of
 from kvpoll.fuzzing.findings.finding import Finding, finding_of
 from kvpoll.fuzzing.findings.known import Known, describe_entry, digest
@@ -21,6 +20,7 @@ from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.fuzzing.playing.runner import stopped
+from kvpoll.fuzzing.refusal import Refusal
 from kvpoll.fuzzing.searching.grouping import causes_as_variant, severity_rank
 from kvpoll.fuzzing.searching.report import Report
 from kvpoll.fuzzing.searching.tasks import Confirm, Shrink, Shrunk, Suspect
@@ -112,14 +112,15 @@ class Triage:
         finding = self._add(Shrunk(suspect, is_minimal=False), {self._examined})
         finding.held_before = True
 
-    def examine_refusal(self, case: Case, reason: str) -> bool:
+    def examine_refusal(self, case: Case, refusal: Refusal) -> bool:
         """Report a deployment that no longer starts. Returns whether its case used to run."""
         name = digest(self._driver.title, case)
         if not self._known or name not in self._known.cases:
             return False
-        if "S10" not in self._known.cases[name] and not reason.startswith(gaps.LACKS):
+        if "S10" not in self._known.cases[name] and not refusal.is_gap:
             self._outcomes[name] = ["S10"]
-            run = stopped(case, f"the deployment no longer starts: {reason}")
+            reason = f"the deployment no longer starts: {refusal.reason}"
+            run = stopped(case, reason, refusal.raised)
             (cause,) = causes_of(case, run).values()
             if not any(cause.is_same(found.main) for found in self._found):
                 self.add_regression(Suspect(cause=cause, case=case, run=run))

@@ -22,6 +22,7 @@ from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.fuzzing.playing.refusals import Explainer, is_expected
 from kvpoll.fuzzing.playing.runner import Runner
+from kvpoll.fuzzing.refusal import Refusal
 from kvpoll.fuzzing.searching.tasks import (
     Answer,
     Confirm,
@@ -134,7 +135,7 @@ class Worker:
             except BadInput as error:
                 yield Refused(
                     cases=cases[index:],
-                    error=self._explainer.explain(case, str(error)),
+                    refusal=self._explainer.explain(case, Refusal.of(error)),
                     is_expected=is_expected(self._driver, case, str(error)),
                 )
                 return

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple, cast
 
+from kvpoll.fuzzing.refusal import Refusal
 from kvpoll.harness.workers.worker import Worker, WorkerEnded
 from kvpoll.spec.source import BadInput
 
@@ -24,11 +25,10 @@ class _Answer(NamedTuple):
 class _End(NamedTuple):
     """The last message of a child: the exception that its parent is to raise.
 
-    The original exception is not sent, because it may not be picklable.
+    Only a ``Refusal`` is sent as it is, because other exceptions may not be picklable.
     """
 
-    error_class: type[Exception]
-    message: str | None = None
+    error: Exception
 
 
 class Child(Worker):
@@ -50,7 +50,7 @@ class Child(Worker):
         """
         reply: _Answer | _End = super().receive(during)
         if isinstance(reply, _End):
-            raise reply.error_class(reply.message)
+            raise reply.error
         return reply.value
 
     def close(self) -> int:
@@ -66,10 +66,12 @@ def _stream(pipe: Connection, serve: Serve) -> None:
     try:
         for answer in serve(requests):
             pipe.send(_Answer(answer))
-        pipe.send(_End(StopIteration))
+        pipe.send(_End(StopIteration()))
     except WorkerEnded as error:
-        pipe.send(_End(WorkerEnded, str(error)))
+        pipe.send(_End(WorkerEnded(str(error))))
+    except Refusal as error:
+        pipe.send(_End(error))
     except BadInput as error:
-        pipe.send(_End(BadInput, str(error)))
+        pipe.send(_End(BadInput(str(error))))
     except BaseException:
-        pipe.send(_End(RuntimeError, traceback.format_exc()))
+        pipe.send(_End(RuntimeError(traceback.format_exc())))
