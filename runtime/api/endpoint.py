@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
@@ -220,15 +221,16 @@ class PrefillEndpoint(Endpoint):
         address = self.settings.bootstrap
         end_s = clock.wall_s() + timeout_s
         while True:
-            status = self.status()
-            if status.can_serve:
+            if self.status().can_serve:
                 return
-            answer = status.last_answer or "no answer yet"
-            if answer.startswith(("PUT /route 401", "PUT /route 403")):
+            response = self.host.lookups.last_response
+            answer = response or "no answer yet"
+            status = response.status if response and response.route == "PUT /route" else None
+            if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 raise BadInput(
                     f"{address}: this rank may not register ({answer}); give the server's token"
                 )
-            if answer.startswith("PUT /route 409"):
+            if status == HTTPStatus.CONFLICT:
                 raise BadInput(f"{address}: this rank conflicts with a registered one ({answer})")
             if clock.wall_s() >= end_s:
                 raise BadInput(

@@ -604,7 +604,8 @@ class Host:
     @property
     def last_answer(self) -> str | None:
         """Return the route and status of the latest response of a bootstrap server."""
-        return self.lookups.last_answer
+        response = self.lookups.last_response
+        return None if response is None else str(response)
 
     def plan(self, engine: str) -> Plan:
         """Return the topology of a prefill engine, once it has been looked up."""

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
@@ -95,6 +95,18 @@ def rank_info(
     )
 
 
+class Response(NamedTuple):
+    """What a bootstrap server has answered. text: its body, unless that is data."""
+
+    route: str
+    status: int | str
+    text: str | None
+
+    def __str__(self) -> str:
+        summary = f"{self.route} {self.status}"
+        return summary if self.text is None else f"{summary}: {self.text}"
+
+
 class Lookups:
     """Makes one rank's bootstrap calls in another thread, and delivers the answers in the loop.
 
@@ -111,7 +123,7 @@ class Lookups:
     mismatches: why an engine cannot be used.
     server_problems: by engine, how the latest call to its server has failed. Any thread may read
         it.
-    last_answer: the route and the status of the latest response.
+    last_response: the latest one of any server.
     """
 
     def __init__(
@@ -131,7 +143,7 @@ class Lookups:
         self.features: dict[tuple[str, int], tuple[str, ...]] = {}
         self.mismatches: dict[str, str] = {}
         self.server_problems: dict[str, str] = {}
-        self.last_answer: str | None = None
+        self.last_response: Response | None = None
         self.is_suspended = False  # The unregistration announces a successor.
         self._rank = rank
         self._loop = loop
@@ -269,7 +281,7 @@ class Lookups:
         """Record what a response says, and pass it to the rank in the rank's terms."""
         status: int | str = reply.status
         body = reply.body
-        self.last_answer = f"{route} {status}" + (f": {body}" if isinstance(body, str) else "")
+        self.last_response = Response(route, status, text=body if isinstance(body, str) else None)
         if status == 200:
             self.server_problems.pop(engine, None)
         else:
