@@ -65,8 +65,8 @@ def _section(name: str) -> list[str]:
     usage = " ".join([parser.prog, *positionals, "[options]"])
     lines = ["", f"## {parser.prog}", "", f"Usage: `{usage}`", ""]
     lines += compact_table(("argument", "meaning"), _rows(name, actions))
-    if parser.notes:
-        lines += ["", parser.notes]
+    for paragraph in filter(None, (parser.notes, parser.exit_status)):
+        lines += ["", paragraph]
     return [*lines, "", "```sh", *EXAMPLES[name], "```"]
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvpoll.commands import doctor_hosts
 from kvpoll.commands.doctor_hosts import read_options, read_secret, show_leads
-from kvpoll.commands.options import lasting
+from kvpoll.commands.options import Parser, lasting
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.harness.peer_check import PeerCheck
 from kvpoll.harness.transport_check import try_one
@@ -28,9 +28,9 @@ DEFAULTS: Final = ("shm", "tcp")
 LIMIT_S: Final = 60.0
 
 
-def add(parser: argparse.ArgumentParser) -> None:
+def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll doctor``."""
-    parser.epilog = (
+    parser.exit_status = (
         "Exit status: 1 if a named transport fails (without names, shm or tcp), "
         "or a step of --peer or --hosts."
     )

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.commands.screen import Screen, plural
-from kvpoll.fuzzing.checks.gaps import LACKS
 from kvpoll.fuzzing.findings.finding import Finding
 from kvpoll.fuzzing.findings.markdown import headline
 from kvpoll.fuzzing.searching.report import Report, SweptStage
@@ -24,7 +23,7 @@ def show_summary(report: Report, arguments: argparse.Namespace, screen: Screen) 
     _show_coverage(report, screen)
     _show_sweep(report, screen)
     for reason, count in report.refused.items():
-        verb = "finish" if reason.startswith(LACKS) else "start"
+        verb = "finish" if reason in report.gaps else "start"
         deployments = plural(count, "deployment")
         screen.say(f"not tested, because {deployments} did not {verb}: {reason}", "yellow")
     if report.shrinking_cpu_s:

@@ -59,10 +59,12 @@ class Parser(argparse.ArgumentParser):
     """A parser that raises BadInput with the nearest valid name instead of exiting.
 
     * notes: a subcommand's own epilog, without the examples and exit statuses that are added to it.
+    * exit_status: a subcommand's own paragraph on its exit status, if the usual one does not fit.
     * overridden: a warning for each value that a repeated option has replaced.
     """
 
     notes = ""
+    exit_status = ""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(allow_abbrev=False, **options)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Final
 
-from kvpoll.commands.options import add_adapter, add_defects, add_profile
+from kvpoll.commands.options import Parser, add_adapter, add_defects, add_profile
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.protocol import REFERENCE
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 STYLES: Final = {"proved": "green", "violated": "red", "not proved": "yellow"}
 
 
-def add(parser: argparse.ArgumentParser) -> None:
+def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll prove``."""
     add_profile(parser, REFERENCE, "profile whose tables are proved (default: reference)")
     add_adapter(parser)
     add_defects(parser)
-    parser.epilog = "Exit status: 0 everything is proved, 1 something is not, 2 invalid input."
+    parser.exit_status = "Exit status: 0 everything is proved, 1 something is not, 2 invalid input."
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.commands.options import (
+    Parser,
     add_hooks,
     add_profile,
     add_real,
@@ -41,9 +42,11 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 
-def add(parser: argparse.ArgumentParser) -> None:
+def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll reproduce``."""
-    parser.epilog = "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
+    parser.exit_status = (
+        "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
+    )
     parser.add_argument(
         "names",
         nargs="*",

@@ -126,7 +126,7 @@ EPILOG: Final = (
 class Subcommand(Protocol):
     """What the module of a subcommand defines."""
 
-    def add(self, parser: argparse.ArgumentParser) -> None:
+    def add(self, parser: Parser) -> None:
         """Declare its options."""
 
     def act(self, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -243,8 +243,7 @@ def parser_of(verb: str) -> Parser:
     paragraphs = [parser.notes] if parser.notes else []
     if verb in EXAMPLES:
         paragraphs.append("\n  ".join(["example:", *EXAMPLES[verb]]))
-    if "Exit status" not in parser.notes:  # Otherwise the subcommand explains its own.
-        paragraphs.append(EPILOG)
+    paragraphs.append(parser.exit_status or EPILOG)
     parser.epilog = "\n\n".join(paragraphs)
     return parser
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.commands import view_input
-from kvpoll.commands.options import open_to_write, repeated
+from kvpoll.commands.options import Parser, open_to_write, repeated
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.commands.view_input import Subject
@@ -21,7 +21,7 @@ from kvpoll.spec.source import BadInput, nearest
 FIGURES: Final = (".png", ".svg", ".pdf")
 
 
-def add(parser: argparse.ArgumentParser) -> None:
+def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll view``: those of a run, and those of the output."""
     add_arguments(parser)
     actions = {action.dest: action for action in parser._actions}
@@ -71,7 +71,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="space the events by their order, with long waits widened (default), or by time",
     )
     parser.set_defaults(seed=None)
-    parser.epilog = (
+    parser.exit_status = (
         "Exit status: 0 if the files were written, whether or not the run violates an invariant."
     )
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.commands.options import (
+    Parser,
     counted,
     folder_to_write,
     open_to_write,
@@ -20,9 +21,9 @@ from kvpoll.sim.inputs.scenario import find, names_available
 from kvpoll.spec.protocol import REFERENCE, load
 
 
-def add(parser: argparse.ArgumentParser) -> None:
+def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll matrix``."""
-    parser.epilog = (
+    parser.exit_status = (
         "Exit status: 1 if an invariant breaks under `reference`. "
         "All of it takes 15 minutes or more."
     )
