@@ -72,7 +72,8 @@ def test_faults_that_miss_are_reported_and_hold_up_nothing():
     at_probe = {"event": "Queued", "node": "D0", "rid": "probe0"}
     scenario["timing"]["real_speed"] = 10
     scenario["fault"] = [
-        {"kind": "pp_abort", "target": "P0", "stage": 1, "after_s": 10},
+        # No request lives that long, even on a busy machine.
+        {"kind": "pp_abort", "target": "P0", "stage": 1, "after_s": 1000},
         {"kind": "slow_link", "target": "P0", "for_s": 1, "factor": 5},
         {"kind": "rank_crash", "target": "P0", "trigger": at_probe},
     ]

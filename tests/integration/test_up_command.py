@@ -107,13 +107,13 @@ def test_a_race_is_reproduced_for_real_beside_its_simulation(
     """sglang#27028: later pipeline stages kept aborted requests for ever; so do real processes
     under those rules.
 
-    A stage leaks only if an abort reaches it after the ring has. The low speed keeps the ring ahead
-    on a busy machine.
+    A stage leaks only if an abort reaches it after the ring has. The abort is at most 0.25 s late,
+    so at a higher speed, threads that are late by 0.1 s often hide the race.
     """
     profile = "before-sglang-27028"
-    words = ["reproduce", "sglang-26912", "--profile", profile, "--real", "--speed", "2"]
+    words = ["reproduce", "sglang-26912", "--profile", profile, "--real", "--speed", "1"]
     main([*words, "--verbose"])  # more may break on a busy machine than the file says
     out = capsys.readouterr().out.splitlines()
     assert out[0].split()[:6] == ["race", "profile", "simulated", "verdict", "invariants", "first"]
     assert out[1].split()[:8] == ["sglang#26912", profile, "O1", "R1", "S7", "breaks", "O1", "R1"]
-    assert out[-1] == f"kvpoll {' '.join(words[:4])} --real --speed 2 --seed 0"
+    assert out[-1] == f"kvpoll {' '.join(words[:4])} --real --speed 1 --seed 0"
