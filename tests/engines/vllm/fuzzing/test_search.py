@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,9 @@ pytestmark = pytest.mark.ci
 
 PATHS = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
 DRAFTING = [("speculation",), ("speculation", "mamba"), ("speculation", "reads")]
+# Whether a drafter's late write hits a load depends on the length of the first prompt.
+DRAFTED_LENGTHS = (50, 52)
+DRAFTING_CASES = list(itertools.product(DRAFTING, DRAFTED_LENGTHS))
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
 OFFLOADING = {
     "kv_connector": "OffloadingConnector",
@@ -54,9 +58,10 @@ def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     ] == [2]
 
 
-def reusing_blocks(options: tuple[str, ...]) -> Case:
+def reusing_blocks(options: tuple[str, ...], tokens: int) -> Case:
     """Return a case in which the second request waits for the blocks of the first."""
-    steps = Request(1, tokens=52, answer=5), Wait(until="transfer"), Request(2, tokens=78, answer=5)
+    first = Request(1, tokens=tokens, answer=5)
+    steps = first, Wait(until="transfer"), Request(2, tokens=78, answer=5)
     return Case(steps=steps, setup=Setup(decode_pages=7, options=options))
 
 
@@ -72,7 +77,7 @@ def ours() -> dict[Any, Any]:
     cases: dict[Any, Any] = {
         each: Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in PATHS
     }
-    cases |= {options: reusing_blocks(options) for options in DRAFTING}
+    cases |= {key: reusing_blocks(*key) for key in DRAFTING_CASES}
     cases["brief waits"] = Case(steps=steps, setup=Setup(options=("async_scheduling",)))
     cases["overtaken"] = Case(
         steps=(Request(), Retry("prefill")), setup=Setup(options=("priorities",))
@@ -94,15 +99,18 @@ def test_kvpoll_reads_exactly_in_the_cases_with_that_option(ours: dict[Any, Any]
 def test_a_finished_requests_drafter_overwrites_a_load_only_if_nobody_waits(
     ours: dict[Any, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert [ours[options].broken for options in DRAFTING] == [[]] * len(DRAFTING)
+    assert [ours[key].broken for key in DRAFTING_CASES] == [[]] * len(DRAFTING_CASES)
 
     monkeypatch.setattr(QueuedKernels, "plan_step", lambda self, step, loads: set())
     release = Version(releases.version()).release[:2]
     vllm_waits = release >= (0, 36)
     # On 0.35, the case with Mamba layers does not reach the race.
     racing = [options for options in DRAFTING if release != (0, 35) or "mamba" not in options]
-    for run in replay_all("KvpollConnector", [reusing_blocks(options) for options in racing]):
-        assert run.broken == ([] if vllm_waits else ["S5"])
+    cases = [reusing_blocks(*key) for key in DRAFTING_CASES]
+    runs = dict(zip(DRAFTING_CASES, replay_all("KvpollConnector", cases), strict=True))
+    for options in racing:
+        broken = {name for tokens in DRAFTED_LENGTHS for name in runs[options, tokens].broken}
+        assert broken == (set() if vllm_waits else {"S5"}), options
 
 
 def test_a_read_of_freed_blocks_is_reported_but_no_call_that_the_fuzzer_blocks() -> None:
