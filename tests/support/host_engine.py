@@ -49,6 +49,7 @@ class HostEngine(Engine):
 
     def __init__(self, report, side, transport, settings):
         self.bootstrap = settings.pop("bootstrap", "10.0.0.1:8998")
+        skips_check = settings.pop("skips_check", False)
         if transport == "libfabric":
             libfabric.load()
             transport = "nixl"
@@ -58,6 +59,8 @@ class HostEngine(Engine):
         names["common"] |= settings | {"options": options}
         code = from_guide(f"On the {side} host").replace("10.0.0.1:8998", self.bootstrap)
         code = code.replace("port=8998", f"port={self.bootstrap.rpartition(':')[2]}")
+        if skips_check:
+            code = code.partition("decode.check(")[0]
         exec(code.replace("0.0.0.0", names["common"]["host"]), names)
         self.names = names  # They keep the guide's bootstrap server alive.
         self.ended = {}

@@ -13,6 +13,8 @@ from support.host_network import Network
 from support.host_soak import QUICK, settled, soak, until
 from support.snippets import ROOT
 
+from kvpoll.harness.workers.worker import WorkerEnded
+
 pytestmark = pytest.mark.engines
 TRANSPORTS = pytest.mark.parametrize("transport", ["tcp", "nixl", "mooncake"])
 WITH_LIBFABRIC = pytest.mark.parametrize(
@@ -95,14 +97,20 @@ def test_ipv6(pair, transport):
     settled(pair.prefill, pair.decode)
 
 
-def test_a_wrong_secret_and_a_blocked_way_are_named(pair):
+def test_a_wrong_secret_and_a_blocked_way_are_named(pair, capfd):
     pair.prefill.start("prefill", "tcp")
     assert pair.doctor("--advertise", "10.0.0.99")[0] == "return path"
     assert pair.doctor("--options", '{"advertise": "10.0.0.1"}')[0] == "data path"
     assert pair.doctor("--peer", "10.0.0.1:8999")[0] == "bootstrap server"
     (pair.network.folder / "secret").write_text("another")
     assert pair.doctor()[0] == "secret"
-    pair.decode.start("decode", "tcp")
+
+    with pytest.raises(WorkerEnded):
+        pair.decode.start("decode", "tcp")
+    assert "rejects this rank's secret" in capfd.readouterr().err
+    pair.decode.kill()
+
+    pair.decode.start("decode", "tcp", skips_check=True)
     assert [pair.serve(room).partition(":")[0] for room in (1, 2)] == ["wrong_secret"] * 2
 
 
