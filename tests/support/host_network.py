@@ -71,7 +71,7 @@ class Host(Namespace):
 
     def start(self, side, transport, **settings):
         """Start an engine with the deployment guide's settings, and these on top."""
-        self.worker.start(self.engine, side, transport, settings)
+        self.worker.start(self.engine, side, transport, settings, reports_crash=True)
         self.name, self.epoch = self.worker.receive()
 
     def call(self, method, *arguments):

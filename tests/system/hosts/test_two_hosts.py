@@ -97,7 +97,7 @@ def test_ipv6(pair, transport):
     settled(pair.prefill, pair.decode)
 
 
-def test_a_wrong_secret_and_a_blocked_way_are_named(pair, capfd):
+def test_a_wrong_secret_and_a_blocked_way_are_named(pair):
     pair.prefill.start("prefill", "tcp")
     assert pair.doctor("--advertise", "10.0.0.99")[0] == "return path"
     assert pair.doctor("--options", '{"advertise": "10.0.0.1"}')[0] == "data path"
@@ -105,9 +105,9 @@ def test_a_wrong_secret_and_a_blocked_way_are_named(pair, capfd):
     (pair.network.folder / "secret").write_text("another")
     assert pair.doctor()[0] == "secret"
 
-    with pytest.raises(WorkerEnded):
+    with pytest.raises(WorkerEnded) as ended:
         pair.decode.start("decode", "tcp")
-    assert "rejects this rank's secret" in capfd.readouterr().err
+    assert "rejects this rank's secret" in ended.value.reason
     pair.decode.kill()
 
     pair.decode.start("decode", "tcp", skips_check=True)
