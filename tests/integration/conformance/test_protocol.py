@@ -9,16 +9,22 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import Any
 
 import pytest
 from support.real_runs import keeping_up
 
+from kvpoll.harness.cluster.child import PRELOAD
 from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Committed
+
+if find_spec("nixl"):
+    # NIXL imports torch, which would make a rank's restart so slow that the run is inconclusive.
+    PRELOAD.append("torch")
 
 PROTOCOL = load()
 SPEED = 10.0
