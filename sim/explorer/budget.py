@@ -50,6 +50,11 @@ def is_spent(left: Budget) -> bool:
     return dict(left)["total"] < 1
 
 
+def fault_mark(kind: str) -> str:
+    """The mark of an outcome that spends a fault of this kind."""
+    return f"fault {kind}"
+
+
 def fault(kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]) -> Move:
     """Return a move that costs one fault of its kind.
 
@@ -66,9 +71,8 @@ def fault(kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome
             if not has_named_victim:
                 began = FaultBegan(t=0.0, node=scope[0], fault=kind, kind=kind, severs=())
                 events = (began, *events)
-            yield outcome._replace(
-                after=(*outcome.after, rest), events=events, marks=(*outcome.marks, f"fault {kind}")
-            )
+            marks = (*outcome.marks, fault_mark(kind))
+            yield outcome._replace(after=(*outcome.after, rest), events=events, marks=marks)
 
     return Move(
         kind="fault",

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer import native, offers, proof
+from kvpoll.sim.explorer.budget import fault_mark
 from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
@@ -181,8 +182,8 @@ def _listed_requests(scenario: Scenario) -> list[Ask]:
 
 def _unfired(scenario: Scenario, witnessed: Witnessed) -> tuple[str, ...]:
     """Return the scenario's fault kinds that have moves, of which none was ever taken."""
-    fired = {mark.removeprefix("fault ") for mark in witnessed.marks}
     asked = {kind for kind, count in scenario.budget.items() if count}
+    fired = {kind for kind in asked if fault_mark(kind) in witnessed.marks}
     without_moves = {"total", *AT_START, *ALWAYS_TRIED}
     return tuple(sorted(asked - fired - without_moves))
 
