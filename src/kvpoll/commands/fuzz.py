@@ -343,6 +343,7 @@ def _conclude(
             "sightings": list(map(_as_json, report.sightings, saver.sightings)),
             "sweep": list(map(asdict, report.sweep)),
             "corpus": len(report.corpus),
+            "gaps": sorted(report.gaps),
         }
         screen.json(vars(report) | converted)
     else:

@@ -70,6 +70,18 @@ def test_a_deployment_that_used_to_start_must_still_start(fuzzer, tmp_path):
     assert not fuzzer.fuzz(RefusesOption, cases=30, known=path).findings
 
 
+def test_a_missing_stand_in_is_no_finding_in_the_summary_or_in_json(fuzzer, tmp_path):
+    engine = f"{toy_engines.__file__}:NeedsWhatTheFuzzerLacks"
+    words = (engine, "--cases", "12", "--out", str(tmp_path))
+
+    summary = fuzzer.command(*words).out
+    assert "did not finish: the fuzzer has no stand-in for toy.shift_window" in summary
+
+    document = json.loads(fuzzer.command(*words, "--json").out)
+    assert document["findings"] == []
+    assert document["gaps"] == list(document["refused"]) != []
+
+
 @pytest.mark.parametrize(
     ("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")]
 )

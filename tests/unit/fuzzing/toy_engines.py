@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from kvpoll.fuzzing.case import CALL_FAULTS, LIBRARY_FAULTS, PROMPT_MAX, START_FAULTS
+from kvpoll.fuzzing.checks import gaps
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 
 
@@ -276,6 +277,15 @@ class RefusesOption(HasOption):
     def start(self, node):
         assert not self.case.setup.options
         return super().start(node)
+
+
+class NeedsWhatTheFuzzerLacks(HasOption):
+    """Has no mistake. With its option, it calls a function that has no stand-in."""
+
+    def forward(self, job, kv):
+        if self.case.setup.options:
+            gaps.missing("toy.shift_window")()
+        super().forward(job, kv)
 
 
 class RaisesInCallback(Correct):
