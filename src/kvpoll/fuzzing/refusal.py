@@ -34,4 +34,5 @@ class Refusal(BadInput):
 
     def with_note(self, note: str) -> Refusal:
         """Return this refusal with a remark in parentheses after its reason."""
-        return Refusal(f"{self.reason} ({note})", self.node, self.raised, self.is_gap)
+        reason = f"{self.reason} ({note})"
+        return Refusal(reason, node=self.node, raised=self.raised, is_gap=self.is_gap)

@@ -11,6 +11,8 @@ import pytest
 import toy_engines
 
 from kvpoll.fuzzing.case import Case, Fault, Request, Wait
+from kvpoll.fuzzing.checks.evidence import Evidence
+from kvpoll.fuzzing.checks.sources import Raised
 from kvpoll.fuzzing.findings.causes import FAILED, Cause
 from kvpoll.fuzzing.findings.markdown import report
 from kvpoll.fuzzing.searching.grouping import causes_as_variant, reading_order
@@ -132,3 +134,13 @@ def test_the_commands_for_a_fault_of_a_transfer_have_that_effect_on_tcp(fuzzer, 
     )
     commands = re.findall(r"`(nft [^`]+)`", text)[:2]
     assert list(isolated(lambda: _outcomes(commands))) == outcomes
+
+
+def test_a_crash_is_not_blamed_on_an_earlier_exception_whose_text_begins_alike():
+    earlier = Raised("KeyError in poll (toy/conn.py:7): 1")
+    fatal = Raised("KeyError in poll (toy/conn.py:7): 12")
+    evidence = Evidence(raised=[earlier, fatal])
+
+    assert evidence.exception_behind(str(fatal)) is fatal
+    assert evidence.exception_behind(str(earlier)) is earlier
+    assert evidence.exception_behind("native code has ended the process") is None

@@ -92,4 +92,6 @@ class Evidence:
 
     def exception_behind(self, cause: str) -> Raised | None:
         """Return the exception that has stopped a loop, by the ``cause`` that its event has."""
-        return next((error for error in self.raised if error in cause), None)
+        quoted = [error for error in self.raised if error in cause]
+        # One exception's text may be the beginning of another's.
+        return max(quoted, key=len, default=None)
