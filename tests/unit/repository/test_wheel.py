@@ -2,7 +2,6 @@
 
 import runpy
 import sysconfig
-import tarfile
 import zipfile
 from pathlib import Path
 
@@ -69,8 +68,7 @@ def test_a_checkout_without_symbolic_links_and_its_source_distribution_build_the
     )
     processes.run(build_sdist, cwd=checkout)
     [sdist] = tmp_path.glob("kvpoll-*.tar.gz")
-    with tarfile.open(sdist) as archive:
-        archive.extractall(tmp_path, filter="data")
+    processes.run(["tar", "-xf", sdist], cwd=tmp_path)
 
     expected = {name for name in names_in_wheel() if name.startswith("kvpoll/")}
     assert built_files(checkout) == expected
