@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from snapshot import run_json
 from support import processes
+from support.markers import on_virtual_clock
 from support.release_source import COMMITS
 
 from kvpoll.runtime import BootstrapServer
@@ -88,13 +89,18 @@ def python(*words: str | Path, cwd: Path, **environment: str) -> str:
     ).stdout
 
 
+def marks_of(program: Path) -> list[pytest.MarkDecorator]:
+    marks = []
+    if name_of(program) in SLOW:
+        marks.append(pytest.mark.slow)
+    if program.name == "own_fuzzing.py":
+        marks.append(on_virtual_clock)
+    return marks
+
+
 @pytest.mark.parametrize(
     "program",
-    [
-        pytest.param(path, marks=[pytest.mark.slow] * (name_of(path) in SLOW))
-        for path in PROGRAMS
-        if path not in CONFORMANCE
-    ],
+    [pytest.param(path, marks=marks_of(path)) for path in PROGRAMS if path not in CONFORMANCE],
     ids=name_of,
 )
 def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:

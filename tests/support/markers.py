@@ -1,6 +1,15 @@
-"""Selects the cases of a parametrized test that CI, or ``make test``, runs."""
+"""Selects the tests and cases that CI, ``make test`` or ``make delays`` runs."""
+
+import os
 
 import pytest
+
+# The virtual clock moves on when every thread sleeps. A thread that is late on a busy machine stays
+# runnable, but one that `make delays` holds up sleeps, so it seems to have finished its work.
+on_virtual_clock = pytest.mark.skipif(
+    "delays.so" in os.environ.get("LD_PRELOAD", ""),
+    reason="the virtual clock cannot tell an injected delay from an idle thread",
+)
 
 
 def in_ci(cases, *chosen):

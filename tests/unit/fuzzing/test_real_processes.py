@@ -5,7 +5,6 @@ clock, but no SGLang.
 import asyncio
 import contextlib
 import json
-import os
 import queue
 import socket
 import sys
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import zmq
+from support.markers import on_virtual_clock
 
 from kvpoll.commands.verbs import perform
 from kvpoll.fuzzing.case import Abort, Case, Engine, Fault, Request, Topology, Wait
@@ -28,12 +28,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 
-# The virtual clock moves on when every thread sleeps. A thread that is late on a busy machine stays
-# runnable, but one that `make delays` holds up sleeps, so it seems to have finished its work.
-pytestmark = pytest.mark.skipif(
-    "delays.so" in os.environ.get("LD_PRELOAD", ""),
-    reason="the virtual clock cannot tell an injected delay from an idle thread",
-)
+pytestmark = on_virtual_clock
 
 SERVER = ("127.0.0.1", 8998)
 LATE = Case(steps=(Fault("late_start", "bootstrap", 0.5),))
