@@ -63,7 +63,13 @@ def test_what_was_not_tested_is_a_warning_and_on_request_an_error(
 
 
 @pytest.mark.parametrize(
-    ("command", "scenario"), [("run", FIRING), (SEEDS, FIRING), ("explore", HEALTHY)]
+    ("command", "scenario"),
+    [
+        ("run", FIRING),
+        (SEEDS, FIRING),
+        ("explore", HEALTHY),
+        ("explore", HEALTHY | {"faults": {"write_fail": 1}}),
+    ],
 )
 def test_a_run_that_has_tested_everything_passes(kvpoll, command, scenario):
     Path("mine.toml").write_text(write(scenario))
