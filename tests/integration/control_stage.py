@@ -13,7 +13,7 @@ from support.peer_stage import Observer
 from support.waiting import until
 
 from kvpoll.runtime.control.messages import Command, Envelope, Ping, encode
-from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.control.plane import RECEIVED_DROPS, ControlPlane
 from kvpoll.statemachine.ranks.host import Listing
 
 PATIENCE_S = 30.0
@@ -110,7 +110,8 @@ def read(plane: ControlPlane, messages: int, limit: int = 1024) -> list[Any]:
 
 
 def seen(plane: ControlPlane) -> int:
-    return plane.received + sum(plane.dropped.values())
+    """Count what has arrived. Answers that the plane could not send are no arrivals."""
+    return plane.received + sum(plane.dropped[reason] for reason in RECEIVED_DROPS)
 
 
 def drops(plane: ControlPlane) -> dict[str, int]:

@@ -120,7 +120,7 @@ def test_pings_from_anywhere_open_no_more_channels_than_allowed(
         stranger.letter(
             Ping(number), serial=1, node=f"X{number}", endpoint=f"tcp://127.0.0.1:{number + 1}"
         )
-    read(plane, 20)
+    read(plane, 20, limit=1)  # One at a time, so that answers are dropped between the pings.
     assert plane.send(friend.endpoint, "D0", 0, numbered(2)), (
         "there would be no room to open its channel again"
     )
