@@ -5,9 +5,10 @@ tested against.
     PYTHONPATH=/tmp/release/src:tests .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
 Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that
-the examples of the README and of docs/library.md do not use. Likewise, put files of known findings
-and corpora into COMMIT/files, as known-*.json and corpus-*.json; writing them needs an engine. The
-directory of a pinned release is never edited afterwards.
+the examples of the README and of docs/library.md do not use. Likewise, put findings, files of known
+findings and corpora of a new format into COMMIT/files, as finding-*.jsonl, known-*.json and
+corpus-*.json; writing them needs an engine. The directory of a pinned release is never edited
+afterwards.
 """
 
 from __future__ import annotations
@@ -234,13 +235,12 @@ def copy_findings() -> list[dict[str, Any]]:
 
     from kvpoll.testing.fuzzing.case import describe
 
-    found = []
     for name in FINDINGS:
-        path = Path(
-            shutil.copy(
-                SOURCE / "reports" / "results" / f"{name}.jsonl", f"finding-{Path(name).name}.jsonl"
-            )
-        )
+        recorded = SOURCE / "reports" / "results" / f"{name}.jsonl"
+        shutil.copy(recorded, f"finding-{recorded.name}")
+
+    found = []
+    for path in sorted(Path().glob("finding-*.jsonl")):
         printed = run_json("validate", path.name)[1]
         steps = len(describe(read_case(path))) - 1
         found.append(
@@ -274,6 +274,25 @@ def list_corpora() -> list[dict[str, Any]]:
     ]
 
 
+def list_tables() -> dict[str, Any]:
+    """What a defect can quote or use: by role, its rows as in a defect file, and its words."""
+    from kvpoll.spec.protocol import load
+    from kvpoll.spec.rows import WORDS
+
+    protocol = load()
+    found = {}
+    for name, role in protocol.roles.items():
+        rows: dict[str, list[str]] = {}
+        for trigger, states, row in role.lines():
+            if trigger in role.facts:
+                rows.setdefault(trigger, []).append(f"{', '.join(states)}{row}")
+            else:
+                rows.setdefault("pairs", []).append(f"{', '.join(states)} with {trigger}{row}")
+        words = {kind: sorted(protocol.words_of(name, kind)) for kind in WORDS}
+        found[name] = {"rows": rows, "words": words}
+    return found
+
+
 def pin(release: Path) -> None:
     copy_programs(release / "programs")
     (release / "files").mkdir(exist_ok=True)
@@ -298,6 +317,8 @@ def pin(release: Path) -> None:
             r'\[(\s+"[^\n]*)+\s+\]', lambda found: json.dumps(json.loads(found[0])), text
         )
         (release / name).write_text(one_line_lists + "\n", encoding="utf-8")
+    tables = json.dumps(list_tables(), indent=1)
+    (release / "tables.json").write_text(tables + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -95,7 +95,7 @@ ATTRIBUTES = {
     "server": "address epoch host port",
     "run": "outcome",
     "outcome": "causes coverage requests succeeded ttft_s unfired",
-    "violation": "invariant name node sentence t text times",
+    "violation": "evidence invariant name node sentence t text times",
     "explore": "counterexamples",
     "counterexample": "steps violation",
     "shrink": "after before",
@@ -134,6 +134,7 @@ COMMANDS = {
     "validate": "validate trace.jsonl --profile after-sglang-24772",
     "explore": "explore one-room-small --profile before-sglang-24772 --states 1000",
     "shrink": "shrink sglang-24772 --profile before-sglang-24772",
+    "prove": "prove --defect pages-reused-at-once",
     "doctor": "doctor",
     "view": "view trace.jsonl --out trace.html",
 }
@@ -167,6 +168,17 @@ def python_api() -> Json:
 def trace_events() -> Json:
     return {
         name: describe(event) for name, event in import_module("kvpoll.spec.trace").EVENTS.items()
+    }
+
+
+def evidence() -> Json:
+    """The fields of each kind of evidence. A kind is the name of its class."""
+    import_module("kvpoll.spec.invariants")
+    kinds = import_module("kvpoll.spec.evidence.rendering").KINDS
+    return {
+        name: sorted(kind.__struct_fields__)
+        for name, kind in sorted(kinds.items())
+        if kind.__module__.startswith("kvpoll.")
     }
 
 
@@ -380,7 +392,7 @@ def integration() -> Json:
         "engine options": sorted(options.OPTIONS),
         "vllm connector": [name for node in bound if (name := node.name) == "KvpollConnector"],
         "sglang backend": sglang_plugin.BACKEND,
-        "environment": sorted({text for text in _strings() if re.fullmatch(r"KVPOLL_([A-Z]+|ON_PAGES_FREE)", text)}),
+        "environment": sorted({text for text in _strings() if re.fullmatch(r"KVPOLL_([A-Z]+|ON_PAGES_FREE|LIMIT_SCALE)", text)}),
         "transport options": {name: transports._options(transports._class(name)) for name in transports.NAMES},
         "extras": sorted(project["optional-dependencies"]),
         "entry points": {group: sorted(each) for group, each in {"scripts": project["scripts"], **project["entry-points"]}.items()},
@@ -556,8 +568,8 @@ def _metrics(text: str) -> Json:
 PARTS = {
     part.__name__: part
     for part in (
-        python_api, trace_events, results, pytest_settings, flags, json_keys, names, scenario_keys, integration,
-        failure_causes, http_routes, endpoints,
+        python_api, trace_events, evidence, results, pytest_settings, flags, json_keys, names, scenario_keys,
+        integration, failure_causes, http_routes, endpoints,
     )
 }  # fmt: skip
 

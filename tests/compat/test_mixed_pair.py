@@ -38,6 +38,7 @@ CASES = [
             "2c7cb269": ("nixl", "mooncake"),
             "8c2897ef": ("nixl", "mooncake"),
             "de251cf4": ("nixl", "mooncake"),
+            "04520b63": ("nixl", "mooncake"),
         }.items()
         for old in ROLES
         for kind in kinds

@@ -18,13 +18,14 @@ from kvpoll.testing.fuzzing.causes import add_known, read_known
 from kvpoll.testing.fuzzing.finding import read_case
 from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from snapshot import run_json
-from support.release_source import LAST_COMMIT
+from support.release_source import COMMITS, LAST_COMMIT
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
 
 Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
+BEFORE_0_8 = COMMITS[: COMMITS.index("04520b63")]
 
 
 def each(kind: str, prefix: str = "", is_slow: bool = False) -> pytest.MarkDecorator:
@@ -55,7 +56,7 @@ def case(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     """An entry of a manifest, with a copy of its release's files as the working directory."""
     release, entry = request.param
     monkeypatch.chdir(shutil.copytree(release / "files", tmp_path / "files"))
-    return entry
+    return entry | {"release": release.name}
 
 
 def records(name: str) -> list[Json]:
@@ -112,7 +113,8 @@ def test_replay_repeats_a_trace_or_shows_where_it_differs(case: Json) -> None:
     status, printed = run_json("replay", name)
     assert status == (0 if printed["identical"] else 1)
     # Up to 0.7.0, a partition was marked as fired before it had stopped anything.
-    must_differ = is_from_another_protocol(name) or name == "simulator-link.jsonl"
+    fired_early = name == "simulator-link.jsonl" and case["release"] in BEFORE_0_8
+    must_differ = is_from_another_protocol(name) or fired_early
     assert printed["identical"] != must_differ
     if not printed["identical"]:
         difference = printed["difference"]

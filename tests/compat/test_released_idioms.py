@@ -12,7 +12,7 @@ from kvpoll.spec.source import BadInput
 
 DOCUMENTED = dict.fromkeys(("fe572e7", "64d13b9", "5966bdc", "8503b66d"), "callback_if_taken")
 DOCUMENTED["69f41d4e"] = "callback_always"
-DOCUMENTED |= dict.fromkeys(("2c7cb269", "8c2897ef", "de251cf4"), "reusable")
+DOCUMENTED |= dict.fromkeys(("2c7cb269", "8c2897ef", "de251cf4", "04520b63"), "reusable")
 
 
 @pytest.mark.parametrize(

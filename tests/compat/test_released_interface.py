@@ -24,6 +24,7 @@ def test_the_pinned_releases_are_found() -> None:
         "2c7cb269",
         "8c2897ef",
         "de251cf4",
+        "04520b63",
     }
 
 

@@ -55,10 +55,11 @@ SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES
 SLOW |= {f"5966bdc/programs/{name}.py" for name in ("library_4", "own_fuzzing", "toy_engine")}
 SLOW |= {
     f"{each}/programs/{name}.py"
-    for each in ("8503b66d", "69f41d4e", "2c7cb269", "8c2897ef", "de251cf4")
+    for each in ("8503b66d", "69f41d4e", "2c7cb269", "8c2897ef", "de251cf4", "04520b63")
     for name in ("library_4", "toy_engine")
 }
-"""They import torch, search or draw many scenarios, or are further versions of the toy engine."""
+SLOW.add("04520b63/programs/proving.py")
+"""They import torch, prove, search or draw many scenarios, or are versions of the toy engine."""
 
 
 def name_of(path: Path) -> str:

@@ -9,11 +9,20 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 
-COMMITS = ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269", "8c2897ef", "de251cf4")
+COMMITS = (
+    "64d13b9",
+    "5966bdc",
+    "8503b66d",
+    "69f41d4e",
+    "2c7cb269",
+    "8c2897ef",
+    "de251cf4",
+    "04520b63",
+)
 """The releases whose endpoints and bundled scenarios run against today's code."""
 
 LAST_COMMIT = COMMITS[-1]
-LAST_VERSION = "0.7.0"
+LAST_VERSION = "0.8.0"
 """The last release, which the tests on real servers upgrade from and compare with."""
 
 

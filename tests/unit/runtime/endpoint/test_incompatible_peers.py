@@ -62,6 +62,6 @@ def test_both_sides_report_their_own_and_each_others_release():
     with Stage() as stage:
         stage.served()
         prefill, decode = stage.prefill.health(), stage.decode.health()
-        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.8.0"
-        assert prefill["peer_versions"] == {"D": "0.8.0"}
-        assert decode["peer_versions"] == {stage.address: "0.8.0"}
+        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.9.0"
+        assert prefill["peer_versions"] == {"D": "0.9.0"}
+        assert decode["peer_versions"] == {stage.address: "0.9.0"}
