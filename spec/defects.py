@@ -10,7 +10,8 @@ A row with ``-`` must exist in the tables and is removed. A row with ``+`` repla
 removed just before it, or else goes first in its cell; without guards it overrides the whole cell.
 ``decisions`` and ``numbers`` override the reference's values. A role's ``states`` and ``leases``,
 and the top-level ``causes``, declare states and failure causes that only this defect has. ``hooks``
-names Python classes (``sim/hooks``), which only the user can load.
+names Python classes (``sim/hooks``), which only the user can load. A quoted row that has
+been edited since is migrated (``row_migration``).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.rows import Line, Row, read_lines
+from kvpoll.spec.rows import POSITION, Line, Row, read_lines
 from kvpoll.spec.source import BadInput, Place, Source
 from kvpoll.spec.tables import (
     PAIRS,
@@ -163,6 +164,8 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
                     )
                 del rows[matches[0]]
                 cursors[key] = matches[0]
+            elif line.sign == POSITION:
+                cursors[key] = _index_above(rows, line.row)
             else:
                 index = _insertion_index(rows, line.row, state, cursors.get(key))
                 rows.insert(index, line.row)
@@ -179,6 +182,14 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
     if gap := describe_gap(result):
         raise BadInput(f"{place}: {gap}; add a row, or mark it ignored or illegal")
     return result
+
+
+def _index_above(rows: list[Row], marked: Row) -> int:
+    """Return the index of a row, or else the last one at which an added row can be reached."""
+    for index, row in enumerate(rows):
+        if row.does(marked) or not row.guards:
+            return index
+    return len(rows)
 
 
 def _insertion_index(rows: list[Row], added: Row, state: str, cursor: int | None) -> int:

@@ -23,6 +23,7 @@ from typing import Final
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
+from kvpoll.spec.row_migration import Edit, migrated, read_edits
 from kvpoll.spec.rows import WORDS
 from kvpoll.spec.rule_migration import RULES, rules_among
 from kvpoll.spec.source import BadInput, Place, Source, nearest
@@ -225,6 +226,7 @@ class Protocol:
     bounds: the time bounds of the invariants.
     invariants: the invariants that runs check, by id.
     hooks: the hook classes that the user has loaded, by name.
+    edits: how released rows have changed since, oldest first.
     """
 
     actions: Mapping[str, str]
@@ -236,6 +238,7 @@ class Protocol:
     profiles: Mapping[str, Profile]
     invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS, repr=False)
     hooks: Mapping[str, type] = field(default_factory=dict, repr=False)
+    edits: tuple[Edit, ...] = field(default=(), repr=False)
 
     @property
     def roles(self) -> Mapping[str, Role]:
@@ -353,10 +356,14 @@ class Protocol:
         defect = read_defect(source, place, self.profiles[REFERENCE].roles, self.actions)
         if not defect.is_shipped:
             self._check_words(source, defect)
-        return dataclasses.replace(defect, values=self.read_values(source, place))
+        lines = {
+            role: migrated(written, self.roles[role], self.edits)
+            for role, written in defect.lines.items()
+        }
+        return dataclasses.replace(defect, lines=lines, values=self.read_values(source, place))
 
     def words_of(self, role: str, kind: str) -> set[str]:
-        """Return the words that a role's rows use, in the reference or in any known defect.
+        """Return the words that a role's rows use or once used, also those of any known defect.
 
         kind: "guard", "update", "action" or "cause".
         """
@@ -364,6 +371,7 @@ class Protocol:
         rows += [
             line.row for defect in self.defects.values() for _, line in defect.lines.get(role, ())
         ]
+        rows += [row for edit in self.edits if edit.role == role for row in edit.was]
         return {word for row in rows for word in WORDS[kind](row)}
 
     def _check_words(self, source: Source, defect: Defect) -> None:
@@ -459,6 +467,8 @@ def labelled(name: str, changes: Iterable[str]) -> str:
 def load() -> Protocol:
     """Return the bundled protocol with its defects and profiles. It is parsed only once."""
     protocol = _with_engine(parse(Source(SPEC / "protocol.toml")), Source(SPEC / "engine.toml"))
+    edits = read_edits(Source(SPEC / "superseded.toml"), protocol.roles, protocol.actions)
+    protocol = dataclasses.replace(protocol, edits=edits)
     files = sorted(SHIPPED.glob("*.toml"))
     protocol = protocol.with_defects(protocol.read_defect(Source(file)) for file in files)
     return with_profiles(protocol, Source(SPEC / "profiles.toml"))

@@ -22,6 +22,9 @@ Actions = tuple[tuple[str, tuple[str, ...]], ...]
 
 IGNORED: Final = "ignored"
 ILLEGAL: Final = "illegal"
+POSITION: Final = "@"
+"""Only a migrated defect has a line with this sign. The rows that it adds next go above that row."""
+
 FORM: Final = "'States if guards -> State because cause: updates, Actions' or 'States ignored'"
 
 _COMMA_OUTSIDE_PARENTHESES: Final = re.compile(r", (?![^(]*\))")
@@ -88,7 +91,7 @@ WORDS: Final[dict[str, Callable[[Row], Iterable[str]]]] = {
 class Line(NamedTuple):
     """Pairs a parsed row with the states that it applies to.
 
-    sign: "+" or "-" in a defect, else "".
+    sign: "+", "-" or POSITION in a defect, else "".
     leases: the states after ``with``, which only a row for pairs has.
     """
 
