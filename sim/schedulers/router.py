@@ -94,6 +94,7 @@ class Router:
     held_drains: those whose drain waits, because a computing request will still come to them.
     sent_to_draining: pairs of a request id and an engine that was draining when it got the leg.
     failed_over: the requests whose decode leg has gone to a second engine.
+    cancelled: the active requests whose decode leg has been aborted, if the router fails over.
     stayed: how many clients were to leave when they already had their response.
     attempts: the latest attempt in each room that was named or reused.
     override, reuse_room, before_dispatch: where faults intervene (``FaultRouter``).
@@ -113,6 +114,7 @@ class Router:
         self.held_drains: set[str] = set()
         self.sent_to_draining: set[tuple[str, str]] = set()
         self.failed_over: set[str] = set()
+        self.cancelled: set[str] = set()
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
         self.reuse_room: Callable[[], int | None] | None = None
@@ -326,7 +328,7 @@ class Router:
             if side == "decode" and request.decode != current.decode:
                 return  # The connection to the first engine is closed.
             request = request._replace(decode=current.decode)
-        elif is_turned_away and self.fleet.fails_over and request.rid in self.active:
+        elif is_turned_away and self._may_fail_over(request):
             self._fail_over(request, cause)
             return
         elif cause == DRAINING and self._is_about_to_fail_over(request):
@@ -342,10 +344,18 @@ class Router:
         success_fact = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
         self._step(request, success_fact if cause is None else "LegFailed", (side, cause))
 
+    def _may_fail_over(self, request: Request) -> bool:
+        """Return whether a decode leg that is turned away goes to another replica.
+
+        An abort can cross the rejection. The second replica would then run an aborted request.
+        """
+        is_wanted = request.rid in self.active and request.rid not in self.cancelled
+        return self.fleet.fails_over and is_wanted
+
     def _is_about_to_fail_over(self, request: Request) -> bool:
         is_rejected = any(rid == request.rid for rid, _ in self.sent_to_draining)
         prefill_drains = self._engine("prefill", request) in self.draining
-        return self.fleet.fails_over and is_rejected and not prefill_drains
+        return self._may_fail_over(request) and is_rejected and not prefill_drains
 
     def _fail_over(self, request: Request, cause: str | None) -> None:
         """Give the decode leg to the next engine, with the same room and attempt.
@@ -418,6 +428,7 @@ class Router:
             (rid, engine) for rid, engine in self.sent_to_draining if rid != request.rid
         }
         self.failed_over.discard(request.rid)
+        self.cancelled.discard(request.rid)
         self.prefilled.discard(request.rid)
         self._add_load(request, sign=-1)
         ttft_s = host.now - request.t if ok else None
@@ -446,6 +457,8 @@ class Router:
             request, _ = self.active[request.rid]
         if side is None or side in self._open_legs(request):
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=cause))
+            if side != "prefill" and self._may_fail_over(request):
+                self.cancelled.add(request.rid)
             self._cancel(request, side, cause)
             # Prefill's answer may be on its way, and must not reach decode.
             if request.rid in self.computing:

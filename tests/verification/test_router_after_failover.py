@@ -24,3 +24,7 @@ def test_an_abort_reaches_the_second_replica(seed):
 @pytest.mark.parametrize("seed", [695, 1907])
 def test_the_exit_of_a_drained_prefill_spares_a_request_that_it_has_served(seed):
     assert violations(seed, fault="drain") == []
+
+
+def test_a_leg_whose_abort_has_crossed_its_rejection_does_not_fail_over():
+    assert violations(950077, fault="decode_abort") == []
