@@ -5,8 +5,25 @@ run.
 import gc
 import os
 import signal
+from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, settings
+
+TESTS = Path(__file__).parent
+
+
+def importable_names() -> set[str]:
+    """Return the top-level names under which tests import the packages and modules beside them."""
+    names = {path.parent.name for path in TESTS.glob("*/__init__.py")}
+    for folder in {path.parent for path in TESTS.rglob("test_*.py")}:
+        if not (folder / "__init__.py").exists():
+            names |= {path.stem for path in folder.glob("*.py")}
+    return names - {"conftest"}
+
+
+# pytest shows what differed only in test files, unless it is told of the modules that they use.
+pytest.register_assert_rewrite(*importable_names())
 
 os.environ.setdefault("MPLBACKEND", "Agg")
 # its threads spin whenever a process imports numpy

@@ -18,6 +18,7 @@ To read the source, take each group in this order:
 * ``sglang_recorder`` writes a trace of SGLang's own managers.
 """
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 from kvpoll.lazy import import_lazily
@@ -56,6 +57,12 @@ _HOMES = {
     "invariant": "sim.inputs.own_invariants",
     "replay": "fuzzing.api",
 }
+
+# A failed check shows what differed only if pytest learns of its module before the import.
+if "pytest" in sys.modules:
+    sys.modules["pytest"].register_assert_rewrite(
+        *(f"{__name__}.{name}" for name in ("backend", "backend_cluster", "conformance", "party"))
+    )
 
 NotConforming = AssertionError
 """What a failed conformance check raises. The first release had a class of its own for it."""
