@@ -23,7 +23,7 @@ Actions = tuple[tuple[str, tuple[str, ...]], ...]
 IGNORED: Final = "ignored"
 ILLEGAL: Final = "illegal"
 POSITION: Final = "@"
-"""Only a migrated defect has a line with this sign. The rows that it adds next go above that row."""
+"""Only a migrated defect has this sign. The rows that it adds next go above the marked row."""
 
 FORM: Final = "'States if guards -> State because cause: updates, Actions' or 'States ignored'"
 

@@ -22,6 +22,7 @@ from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.inputs.faults import kinds
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import SERIALS
+from kvpoll.sim.simulator.defect_errors import blaming_rows
 from kvpoll.sim.simulator.ordered import Ask, asks_of
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
@@ -135,8 +136,9 @@ def explore(
             system, checkers, keep_graph=limits.liveness, memory_bytes=limits.memory_bytes
         )
 
-    search = search_with(reductions - OF_PROOFS)
-    result = _run_searches(search, lambda: search_with(reductions), limits, progress)
+    with blaming_rows(profile):
+        search = search_with(reductions - OF_PROOFS)
+        result = _run_searches(search, lambda: search_with(reductions), limits, progress)
 
     coverage = {each.invariant: each.coverage for each in checkers}
     idle = {name: why for name, why in unchecked(coverage).items() if name not in result.broken}

@@ -25,6 +25,7 @@ from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.simulator.call_names import REPEATERS
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.collector import collecting_rarely
+from kvpoll.sim.simulator.defect_errors import blaming_rows, stop_endless_calls
 from kvpoll.sim.simulator.fault_targets import FaultCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
@@ -189,6 +190,7 @@ class Run:
         began = time.perf_counter()
         stream = Stream()
         world = self._make_world(stream)
+        stop_endless_calls(world, self.profile)
         arrivals = self.arrivals
         if arrivals is None:
             arrivals = self.scenario.workload(
@@ -202,7 +204,7 @@ class Run:
         if self.listen is not None:
             self.listen(stream)
         chains = Chains(world, self.scenario.model)
-        with chains.blaming():
+        with blaming_rows(self.profile), chains.blaming():
             cluster, injector = self._cluster(world, chains)
             interrupted = self._play_to_end(world, cluster, injector, arrivals)
         return Outcome(

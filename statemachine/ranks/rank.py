@@ -418,7 +418,7 @@ class Rank(ABC):
         )
         if illegal_fact_stops(host.profile):
             self.stop_loop(str(error))
-        else:
+        elif error.fact != "AbortRequested":  # A second abort would be just as illegal.
             self.deliver("AbortRequested", incarnation, "illegal_fact")
 
     def stop_loop(self, cause: str) -> None:
