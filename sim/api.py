@@ -118,6 +118,8 @@ def _warn_of_doubts(result: RunResult | ExploreResult, already: Sequence[str] = 
     for text in warnings_for(result.untested, result.coverage):
         if text not in already:
             warnings.warn(text, UncheckedWarning, stacklevel=3)
+    for text in result.prepared.protocol.limit_warnings(result.prepared.profile):
+        warnings.warn(text, stacklevel=3)
     if result.holds:
         for text in result.prepared.decision_warnings():
             warnings.warn(text, PartialDefectWarning, stacklevel=3)

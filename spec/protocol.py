@@ -15,7 +15,7 @@ import functools
 import hashlib
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -23,6 +23,7 @@ from typing import Final
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
+from kvpoll.spec.limits import describe_breach
 from kvpoll.spec.row_migration import Edit, migrated, read_edits
 from kvpoll.spec.rows import WORDS
 from kvpoll.spec.rule_migration import RULES, rules_among
@@ -227,6 +228,7 @@ class Protocol:
     invariants: the invariants that runs check, by id.
     hooks: the hook classes that the user has loaded, by name.
     edits: how released rows have changed since, oldest first.
+    advised_limits: like ``limits``, but a profile that breaks one only gets a warning.
     """
 
     actions: Mapping[str, str]
@@ -239,6 +241,7 @@ class Protocol:
     invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS, repr=False)
     hooks: Mapping[str, type] = field(default_factory=dict, repr=False)
     edits: tuple[Edit, ...] = field(default=(), repr=False)
+    advised_limits: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def roles(self) -> Mapping[str, Role]:
@@ -417,28 +420,25 @@ class Protocol:
         Each inequality protects an invariant, and is skipped if a defect of the profile breaks that
         invariant anyway.
         """
-        broken = {name for defect in profile.defects for name in defect.breaks}
-        for invariant, limit in self.limits.items():
-            left, right = (_evaluate(side, profile) for side in limit.split(" < "))
-            if left < right or invariant in broken:
-                continue
-            # If a defect sets one of the values, the error points to its file.
-            places = {
-                name: defect.places[name] for defect in profile.defects for name in defect.values
-            }
-            prefix = next((f"{places[word]}: " for word in limit.split() if word in places), "")
-            raise BadInput(
-                f"{prefix}{limit} is {left:g} < {right:g}, "
-                f"so {invariant} breaks: {INVARIANTS[invariant].sentence}"
-            )
+        for problem in _breaches(self.limits, profile):
+            raise BadInput(problem)
         return profile
 
+    def limit_warnings(self, profile: Profile) -> list[str]:
+        """Return a warning for each inequality of ``advised_limits`` that ``profile`` breaks."""
+        return list(_breaches(self.advised_limits, profile))
 
-def _evaluate(text: str, profile: Profile) -> float:
-    """Evaluate "a + b * c", where each name is a timeout or limit of the profile."""
-    return sum(
-        math.prod(profile.number(name) for name in part.split(" * ")) for part in text.split(" + ")
-    )
+
+def _breaches(limits: Mapping[str, str], profile: Profile) -> Iterator[str]:
+    """Describe each broken inequality, unless a defect breaks its invariant anyway."""
+    broken = {name for defect in profile.defects for name in defect.breaks}
+    # If a defect sets one of the values, the message points to its file.
+    places = {name: defect.places[name] for defect in profile.defects for name in defect.values}
+    for invariant, limit in limits.items():
+        problem = describe_breach(invariant, limit, profile.number)
+        if problem and invariant not in broken:
+            prefix = next((f"{places[word]}: " for word in limit.split() if word in places), "")
+            yield prefix + problem
 
 
 def base_of(label: str) -> str:
@@ -506,15 +506,17 @@ def parse(source: Source) -> Protocol:
     required = [name for name in Bounds._fields if name not in Bounds._field_defaults]
     forms = dict.fromkeys((*required, "stall_s"), float)
     source.require_forms(("bounds",), data["bounds"], forms, needed=required, what="bounds")
-    source.require_known(("limits",), source.texts(("limits",)), INVARIANTS, "invariant")
-    for invariant, limit in data["limits"].items():
-        source.require_known(("limits", invariant), re.findall(r"\w+", limit), numbers, "number")
+    limits = dict(data["limits"])
+    advised_limits = limits.pop("advised", {})
+    _check_limits(source, ("limits",), limits, numbers)
+    _check_limits(source, ("limits", "advised"), advised_limits, numbers)
 
     protocol = Protocol(
         actions=actions,
         decisions=decisions,
         numbers=numbers,
-        limits=data["limits"],
+        limits=limits,
+        advised_limits=advised_limits,
         bounds=Bounds(**data["bounds"], limit_s=reference.limit_s),
         defects={},
         profiles={REFERENCE: reference},
@@ -522,6 +524,15 @@ def parse(source: Source) -> Protocol:
     with source.blames(("limits",)):
         protocol.sound(reference)
     return protocol
+
+
+def _check_limits(
+    source: Source, place: Place, limits: Mapping[str, str], numbers: Iterable[str]
+) -> None:
+    source.require_forms(place, limits, dict.fromkeys(limits, str))
+    source.require_known(place, limits, INVARIANTS, "invariant")
+    for invariant, limit in limits.items():
+        source.require_known((*place, invariant), re.findall(r"\w+", limit), numbers, "number")
 
 
 def _with_engine(protocol: Protocol, source: Source) -> Protocol:

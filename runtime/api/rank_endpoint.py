@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import threading
@@ -56,6 +57,8 @@ ORDERLY_LIMIT_S: Final = 3.0
 
 The rest is for ending the threads.
 """
+
+_log = logging.getLogger("kvpoll.runtime")
 
 SETTLE_LIMIT_S: Final = 1.0
 """``close`` waits this long for aborted writes to stop, and for the bootstrap server's response."""
@@ -139,7 +142,10 @@ class Endpoint(RankClient, ABC):
         protocol = load()
         named = protocol.profile(self.settings.profile)
         profile = protocol.changed(named, values=self.settings.numbers)
-        return protocol, protocol.sound(profile)
+        protocol.sound(profile)
+        for text in protocol.limit_warnings(profile):
+            _log.warning("%s", text)
+        return protocol, profile
 
     def _make_loop(self) -> Loop:
         return Loop(self._plane)

@@ -16,8 +16,10 @@ def plan_of(arguments: argparse.Namespace) -> Plan:
 
 
 def doubts(prepared: Prepared) -> list[str]:
-    """Return the warnings to print before a run: half of a known bug, or a doubtful time unit."""
-    warnings = prepared.decision_warnings()
+    """Return the warnings to print before a run: half of a known bug, timeouts that do not fit
+    each other, or a doubtful time unit.
+    """
+    warnings = prepared.decision_warnings() + prepared.protocol.limit_warnings(prepared.profile)
     workload = prepared.played
     if workload is not None and workload.is_unit_doubtful:
         warnings.append(f"{workload.path}: {workload.unit_note}")

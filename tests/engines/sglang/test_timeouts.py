@@ -212,11 +212,11 @@ def numbers_with(
 @pytest.mark.parametrize(
     ("variables", "given", "expected"),
     [
-        ({}, {}, (300, 285, 300, 310)),
-        ({"BOOTSTRAP_TIMEOUT": "600", "WAITING_TIMEOUT": "900"}, {}, (600, 570, 900, 910)),
-        ({"BOOTSTRAP_TIMEOUT": "600", "WAITING_TIMEOUT": "900"}, {"bootstrap_timeout_s": 100, "waiting_timeout_s": "20"}, (100, 95, 20, 30)),
-        ({"BOOTSTRAP_TIMEOUT": "60"}, {"admission_timeout_s": 95, "announced_timeout_s": 30}, (100, 95, 300, 30)),
-        ({"DEFERRED_DECODE_KV_RELEASE_TIMEOUT": "1", "BOOTSTRAP_ENTRY_CLEANUP_INTERVAL": "1"}, {}, (300, 285, 300, 310)),
+        ({}, {}, (300, 285, 300, 310, 330)),
+        ({"BOOTSTRAP_TIMEOUT": "600", "WAITING_TIMEOUT": "900"}, {}, (600, 570, 900, 910, 930)),
+        ({"BOOTSTRAP_TIMEOUT": "600", "WAITING_TIMEOUT": "900"}, {"bootstrap_timeout_s": 100, "waiting_timeout_s": "20"}, (100, 95, 20, 30, 330)),
+        ({"BOOTSTRAP_TIMEOUT": "60"}, {"admission_timeout_s": 95, "announced_timeout_s": 30}, (100, 95, 300, 30, 330)),
+        ({"DEFERRED_DECODE_KV_RELEASE_TIMEOUT": "1", "BOOTSTRAP_ENTRY_CLEANUP_INTERVAL": "1"}, {}, (300, 285, 300, 310, 330)),
     ],
 )  # fmt: skip
 def test_timeouts_come_from_the_options_then_from_sglang(
@@ -225,7 +225,8 @@ def test_timeouts_come_from_the_options_then_from_sglang(
     given: dict[str, Any],
     expected: tuple[int, ...],
 ) -> None:
-    names = [f"{name}_timeout_s" for name in ("bootstrap", "admission", "waiting", "announced")]
+    timers = ("bootstrap", "admission", "waiting", "announced", "tombstone")
+    names = [f"{name}_timeout_s" for name in timers]
     timeouts = dict(zip(names, expected, strict=True))
     assert numbers_with(monkeypatch, variables, given) == pytest.approx(
         {**ADAPTERS["sglang"].numbers, **timeouts}

@@ -152,13 +152,14 @@ def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_a
     with pytest.raises(BadInput) as refused:
         load().sound(load().profile("reference+admission_timeout_s=200"))
     assert str(refused.value) == (
-        "admission_timeout_s < bootstrap_timeout_s is 200 < 120, so L7 breaks: "
+        "admission_timeout_s (200) must be less than bootstrap_timeout_s (120); "
+        "lower the first or raise the second. Otherwise L7 (honest-timer) can break: "
         "A timeout starts only once the peer that it blames is able to act."
     )
     mine = with_defect("[numbers]\nadmission_timeout_s = 200")
-    with pytest.raises(BadInput, match=r"^mine.toml:3: admission_timeout_s < .* so L7 breaks"):
+    with pytest.raises(BadInput, match=r"^mine.toml:3: admission_timeout_s \(200\) must be less"):
         mine.sound(mine.profile("reference+mine"))
-    with pytest.raises(BadInput, match="so L4 breaks"):
+    with pytest.raises(BadInput, match=r"\(30 \+ 5 = 35\) must be .* \(15 \* 1 = 15\).* L4"):
         load().sound(load().profile("reference+topology_attempts=15"))
     assert load().sound(load().profile("sglang-0.5.23")).number("topology_attempts") == 15
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from sglang.srt.environ import envs
 
+from kvpoll.engines.tombstones import with_tombstone
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -53,7 +54,7 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
         "announced_timeout_s": float(waiting_s) + ANNOUNCED_MARGIN_S,
     }
     chosen = {**_heartbeats(), **own}
-    return {**ADAPTERS["sglang"].defaults(chosen), **timeouts, **chosen}
+    return with_tombstone({**ADAPTERS["sglang"].defaults(chosen), **timeouts, **chosen}, own)
 
 
 def _variable(name: str) -> float | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from kvpoll.engines.tombstones import with_tombstone
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 
@@ -20,4 +21,5 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
     default_s = defaults["bootstrap_timeout_s"]
     chosen_s = float(own.get("bootstrap_timeout_s", default_s))
     share = min(1.0, chosen_s / default_s)
-    return {**defaults, "admission_timeout_s": defaults["admission_timeout_s"] * share, **own}
+    admission_s = defaults["admission_timeout_s"] * share
+    return with_tombstone({**defaults, "admission_timeout_s": admission_s, **own}, own)
