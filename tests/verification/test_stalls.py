@@ -261,12 +261,14 @@ def test_prefill_may_time_out_while_a_faulty_server_holds_up_one_decode_rank(see
     assert result.coverage["L7"].exempted["paused_or_cut_off"]
 
 
+@pytest.mark.filterwarnings("ignore:.*must be less than tombstone_timeout_s")
 def test_an_abort_is_not_repeated_to_a_rank_that_may_have_deleted_the_room(monkeypatch):
     """One prefill rank succeeds, and the other is cut off for longer than a tombstone lasts."""
     scenario = swarm_with_failovers(871059)
-    assert sim.run(scenario, adapter="sglang").holds
+    options = {"adapter": "sglang", "values": {"tombstone_timeout_s": 150}}
+    assert sim.run(scenario, **options).holds
     monkeypatch.setattr(DecodeEndings, "may_have_deleted", lambda *_: False)
-    assert set(sim.run(scenario, adapter="sglang").outcome.violations) == {"S4"}
+    assert set(sim.run(scenario, **options).outcome.violations) == {"S4"}
 
 
 def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkeypatch):
