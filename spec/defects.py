@@ -159,6 +159,8 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
                 matches = [index for index, row in enumerate(rows) if row.does(line.row)]
                 if not matches:
                     reason = _who_removed(role, key, line.row, before)
+                    if defect.is_shipped and not reason:
+                        reason = "; if you have edited it, add an [[edit]] to spec/superseded.toml"
                     raise BadInput(
                         f"{line.row.place}: {state} has no such row on {trigger}{reason}"
                     )

@@ -103,6 +103,11 @@ def test_an_edit_that_is_not_declared_is_noticed(tmp_path: Path) -> None:
     assert complaint.startswith(f'role = "peer", fact = "ProbeMissed", was = ["{row}"]')
 
 
+def test_the_remedy_is_named_if_a_bundled_defect_quotes_the_row(tmp_path: Path) -> None:
+    with pytest.raises(BadInput, match=r"add an \[\[edit\]\] to spec/superseded\.toml"):
+        load_edited(tmp_path, EDITS[0], declared=False)
+
+
 def test_declared_edits_keep_every_released_row_and_word(tmp_path: Path) -> None:
     protocol = load_edited(tmp_path, *EDITS)
     assert list(unquotable_rows(protocol)) == []
