@@ -29,6 +29,7 @@ from kvpoll.spec.rows import WORDS
 from kvpoll.spec.rule_migration import RULES, rules_among
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.tables import Role, read_role
+from kvpoll.spec.timers import TIMERS
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 SPEC: Final = Path(__file__).parent
@@ -187,12 +188,20 @@ class Profile:
             roles=roles,
         )
 
+    def timers_s(self, role: str) -> dict[str, float]:
+        """Return the duration of each timer of the "sender" or the "receiver", in seconds."""
+        return {name: self.number(timer.lasts) for name, timer in TIMERS[role].items()}
+
+    @property
+    def waits_s(self) -> list[float]:
+        """Return the timeouts that a request meets on decode, one after another, in seconds."""
+        timers = TIMERS["receiver"].values()
+        return [self.number(timer.lasts) for timer in timers if timer.limits == "request"]
+
     @property
     def timeouts_s(self) -> float:
         """Return the longest that a request can take, in seconds, if no timeout is renewed."""
-        return sum(
-            self.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting")
-        )
+        return sum(self.waits_s)
 
     @property
     def limit_s(self) -> float:

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from kvpoll.spec import timers
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import Row
 from kvpoll.spec.vocabulary import Lease
@@ -62,8 +63,6 @@ CollectiveCall = tuple[int, int, object]
 
 HELD: Final[tuple[Lease, ...]] = ("Reserved", "Exposed", "Draining", "Quarantined")
 """A room holds pages in these leases."""
-
-TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "admission", "drain")
 
 OBSERVED: Final = frozenset({
     # -- attempts: ``AttemptGuards`` in prefill/attempt_guards.py
@@ -120,6 +119,10 @@ def holds(row: Row, state: object, detail: object, profile: Profile) -> bool:
 
 def _observer(name: str) -> Callable[[object, object, Profile], bool]:
     return lambda state, detail, _: observe(detail, name)
+
+
+def _timer_is(name: str) -> Callable[[object, object, Profile], bool]:
+    return lambda state, expired, _: expired == name
 
 
 def _count_with(mask: int, index: int) -> int:
@@ -226,7 +229,7 @@ _ROOM_GUARDS: Final[Guards[Local]] = {
     "memory_is_back": lambda state, *_: state.lease not in HELD,
     "was_cleared": lambda state, *_: state.cleared,
     "remembers_success": lambda state, *_: state.cause is None,
-    **{f"timer_is_{name}": lambda state, timer, _, name=name: timer == name for name in TIMERS},
+    **{f"timer_is_{name}": _timer_is(name) for name in timers.NAMES},
 }
 
 _OBSERVED_GUARDS: Final[Guards[object]] = {name: _observer(name) for name in sorted(OBSERVED)}

@@ -17,11 +17,12 @@ from builders.markdown import code_spans, one_line, table
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.loading import PARTS, steps_of
 from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS, TYPES
+from kvpoll.spec import timers
 from kvpoll.spec.protocol import SPEC, Protocol, load
 from kvpoll.spec.source import Source
 from kvpoll.statemachine.decode.endings import DecodeEndingGuards
 from kvpoll.statemachine.prefill.attempt_guards import AttemptGuards
-from kvpoll.statemachine.words import GUARDS, OBSERVED, TIMERS, UPDATES
+from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES
 
 PAGES: Final = ("defects.md", "hooks.md")
 
@@ -61,7 +62,7 @@ def tables(protocol: Protocol) -> dict[str, str]:
 def _guard_meanings(described: Mapping[str, str]) -> dict[str, str]:
     """Add the guards that words.toml does not describe: those of timers, and observed ones."""
     meanings = dict(described)
-    for timer in TIMERS:
+    for timer in timers.NAMES:
         meanings[f"timer_is_{timer}"] = f"the timer that has expired is `{timer}`"
     for name in OBSERVED:
         method = getattr(AttemptGuards, name, None) or getattr(DecodeEndingGuards, name)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from gc import is_tracked
 from typing import Any, Final, cast
 
+from kvpoll.spec.timers import limiting
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -22,6 +23,8 @@ from kvpoll.statemachine.ranks.timers import Timers
 
 BATCH: Final = 16
 """Tombstones to handle at once, which is cheaper for each than one at a time."""
+
+_RECORD_TIMERS: Final = limiting("record")
 
 _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
     ("PyObject_GC_UnTrack", ctypes.pythonapi)
@@ -78,7 +81,7 @@ class UntrackingTimers(Timers):
     def arm(self, incarnation: Incarnation, name: str) -> None:
         """Start a timer."""
         Timers.arm(self, incarnation, name)
-        if name == "tombstone":
+        if name in _RECORD_TIMERS:
             # This room is left for the next batch, because its step is still changing its records.
             if len(self._recent) >= BATCH:
                 untrack([record for own in self._recent for record in self._records(own)])

@@ -53,8 +53,8 @@ from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEng
 from kvpoll.sim.simulator.ordered import Ask, http_request
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.timers import limiting
 from kvpoll.spec.trace import FaultBegan, Healed
-from kvpoll.statemachine.ranks.engine import MEMORIES
 
 URGENCIES: Final = {"soon": Urgency.SOON, "later": Urgency.LATER, "again": Urgency.AGAIN}
 """How an order names each queue of pending calls. The fourth, "last", has a step of its own."""
@@ -67,6 +67,8 @@ HTTP_STATUSES: Final[dict[HttpFault, int | str]] = {
 
 STOPPING: Final = kinds_with("stops_engine")
 """Faults after which an engine is down."""
+
+RECORD_TIMERS: Final = limiting("record")
 
 
 class Cluster(MoveBuilder):
@@ -293,7 +295,7 @@ class Cluster(MoveBuilder):
         take_step = self.fault_step if is_early else self.host.step
         for rank_index, timer in state.timers:
             _, name = timer
-            is_expiry = name in MEMORIES
+            is_expiry = name in RECORD_TIMERS
             if is_expiry != expiries:
                 continue
             step = take_step(state, members, acts.fire_timer, rank_index, timer)

@@ -22,6 +22,7 @@ from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.timers import limiting
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.machine import Change, Room, RoomMachine
@@ -61,7 +62,7 @@ INTERCHANGEABLE: Final = frozenset(
         "client_left",
         "allocation_failed",
     }
-    | {f"{timer}_timeout" for timer in ("bootstrap", "admission", "waiting", "transfer")}
+    | {f"{timer}_timeout" for timer in limiting("request")}
 )
 """The failure causes that the reduction ``causes`` merges.
 

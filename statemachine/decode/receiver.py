@@ -12,6 +12,7 @@ from functools import partial
 from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
 
+from kvpoll.spec.timers import TIMERS, limiting
 from kvpoll.spec.trace import Addressed, Fenced, Pair
 from kvpoll.spec.vocabulary import AMBIGUOUS, DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
@@ -22,7 +23,6 @@ from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
-from kvpoll.statemachine.ranks.engine import decode_timers
 from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, engine_of, is_of
 from kvpoll.statemachine.ranks.messages import (
@@ -45,6 +45,8 @@ from kvpoll.statemachine.ranks.quarantine import UNPROVEN
 from kvpoll.statemachine.ranks.rank import LIVE, Rank, Trigger
 
 IS_DUMMY: Final = attrgetter("dummy")
+
+AWAITS_WRITERS: Final = limiting("writers")
 
 OTHER_PROMPT: Final = (
     "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
@@ -96,7 +98,7 @@ class Receiver(Rank):
     def __init__(
         self, host: Host, client: Client, config: RankConfig, taken: PageSet | None = None
     ) -> None:
-        super().__init__(host, client, config, host.machines.receiver, decode_timers(host.profile))
+        super().__init__(host, client, config, host.machines.receiver)
         self.aux = Pool(host, self.node, "aux", config.rows)
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
         self.rowless: OrderedDict[Entry, Pages] = OrderedDict()
@@ -391,7 +393,7 @@ class Receiver(Rank):
 
     def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
         if action == "NotifyPrefill":
-            self.notify_prefill(own, is_repeat=trigger == "drain")
+            self.notify_prefill(own, is_repeat=trigger == "overdue")
         elif action == "SendMetadata":
             self.send_metadata(own)
         elif action == "QuarantinePages":
@@ -557,7 +559,7 @@ class Receiver(Rank):
 
     def arm_deadline(self, own: Incarnation, timer: str) -> None:
         self.timers.arm(own, timer)
-        if timer == "drain" and self._fences:
+        if timer in AWAITS_WRITERS and self._fences:
             self.host.after(self.host.profile.number("fence_after_s"), self._fence, own)
 
     def _fence(self, own: Incarnation) -> None:
@@ -611,18 +613,18 @@ class Receiver(Rank):
         )
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
-        if name == "tombstone" and self.endings.expire_tombstone(incarnation):
+        timer = TIMERS[self.role][name]
+        if timer.limits == "record" and self.endings.expire_tombstone(incarnation):
             self.host.mark(self.node, "tombstone_extended")
             self.timers.arm(incarnation, name)
             return
         entry = self.entries.get(incarnation.pair)
-        # The cached route may lead to a predecessor that is still running.
-        if name == "waiting" and entry is not None:
+        if timer.doubts_route and entry is not None:
             self.finder.drop(entry.engine)
         self._note_deadline(incarnation, name)
-        trigger: Trigger = "drain" if name == "drain" else None
+        trigger: Trigger = "overdue" if name in AWAITS_WRITERS else None
         self.deliver("DeadlineReached", incarnation, name, trigger)
-        if name == "drain" and self.generations is not None:
+        if name in AWAITS_WRITERS and self.generations is not None:
             self._reclaim(incarnation)
 
     def missed(self, peer: PeerInstance, is_refused: bool) -> None:

@@ -25,7 +25,6 @@ from kvpoll.statemachine.prefill.endings import PrefillEndings
 from kvpoll.statemachine.prefill.inbox import Inbox
 from kvpoll.statemachine.prefill.registration import Placement, Registrar
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
-from kvpoll.statemachine.ranks.engine import prefill_timers
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, unique_index
 from kvpoll.statemachine.ranks.messages import (
     Abort,
@@ -55,7 +54,7 @@ class Sender(Rank):
     MESSAGES: ClassVar = get_args(ToPrefill)
 
     def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
-        super().__init__(host, client, config, host.machines.sender, prefill_timers(host.profile))
+        super().__init__(host, client, config, host.machines.sender)
         self.unique_index = unique_index(config.sizes, config.pp, config.tp, config.cp)
         self.decodes = DecodeRanks(self, self.unique_index)
         self.endings = PrefillEndings(self.decodes)

@@ -1,13 +1,11 @@
-"""Defines the shape of an engine as routers and scenarios describe it, and the timers of its
-ranks.
-"""
+"""Defines the shape of an engine as routers and scenarios describe it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.timers import limiting
 from kvpoll.statemachine.mapping import Sizes
 
 
@@ -56,31 +54,8 @@ def share_of(
     )
 
 
-MEMORIES = ("tombstone",)
-"""These timers only delete a record, and fail no request.
-
-They are longer than any message can be in flight.
-"""
-
-
-def prefill_timers(profile: Profile) -> dict[str, float]:
-    """Return the duration of each timer of a prefill rank, in seconds."""
-    timers = {
-        name: profile.number(f"{name}_timeout_s")
-        for name in ("bootstrap", "announced", "tombstone")
-    }
-    return timers | {"transfer": profile.number("waiting_timeout_s")}
-
-
-def decode_timers(profile: Profile) -> dict[str, float]:
-    """Return the duration of each timer of a decode rank, in seconds."""
-    names: Iterable[str] = ("bootstrap", "admission", "waiting", "drain")
-    timers = {name: profile.number(f"{name}_timeout_s") for name in names}
-    return timers | {"tombstone": profile.number("decode_tombstone_timeout_s")}
-
-
 def remembered_s(profile: Profile) -> float:
     """Return how long prefill may remember a room that decode has stopped renewing."""
-    timers = prefill_timers(profile)
-    tombstone_s = timers.pop("tombstone")
-    return tombstone_s + max(timers.values())
+    timers_s = profile.timers_s("sender")
+    record_s = max(timers_s.pop(name) for name in limiting("record") & timers_s.keys())
+    return record_s + max(timers_s.values())

@@ -34,9 +34,9 @@ LIVE: Final[frozenset[Poll]] = frozenset({"Bootstrapping", "WaitingForInput", "T
 CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
 """In these polls, a new request may have the room at once."""
 
-Trigger = Inquiry | Literal["drain"] | None
+Trigger = Inquiry | Literal["overdue"] | None
 """Names what has caused a fact, where an action depends on it: a message that is to be answered, or
-the drain timeout.
+the end of the wait for a failed request's writers.
 """
 
 RENEWALS_PER_TIMEOUT: Final = 6
@@ -80,12 +80,7 @@ class Rank(ABC):
     MESSAGES: ClassVar[tuple[type[Message], ...]]
 
     def __init__(
-        self,
-        host: Host,
-        client: Client,
-        config: RankConfig,
-        machine: RoomMachine,
-        timers_s: dict[str, float],
+        self, host: Host, client: Client, config: RankConfig, machine: RoomMachine
     ) -> None:
         profile = host.profile
         self.host = host
@@ -101,13 +96,11 @@ class Rank(ABC):
         self.entries: dict[Pair, Entry] = {}
         self.held: dict[Pair, Pages] = {}
         self.peers = PeerTable(self)
-        self.timers = host.timers(timers_s, self._deadline)
+        self.timers = host.timers(profile.timers_s(self.role), self._deadline)
         self.numbers = AttemptNumbers(remembered_s(profile) if self.role == "receiver" else 0.0)
         self.stopped = False
         self.is_draining = False
-        shortest_s = min(
-            profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting")
-        )
+        shortest_s = min(profile.waits_s)
         self.renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
         self._progressed_s: float | None = None
         self.parked: dict[int, list[Entry]] = {}

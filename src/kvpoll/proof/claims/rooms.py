@@ -9,9 +9,9 @@ from kvpoll.proof.claims.claim import Assumption, Claim, Property, Situation
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
 from kvpoll.proof.symbolic.values import Count, Mask, Text, Unknown
+from kvpoll.spec.timers import NAMES as TIMERS
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 from kvpoll.statemachine.machine import ABSENT, UNOWNED
-from kvpoll.statemachine.words import TIMERS
 
 
 class Promise(NamedTuple):
