@@ -179,42 +179,16 @@ def may_use(profile: Profile, is_usable: bool) -> bool:
     return is_usable or _routes_by_address(profile)
 
 
-# -- which prefill DP rank runs a room. The check, the registration and the lookup share these.
+# -- which prefill DP rank runs a room. ``placement.py`` combines these.
 
 derives_dp_rank = _decided("dp_lookup", "derive")
 _is_attention_rank = _decided("dp_rank", "attention")
-_checks_dp_rank = _decided("dp_conflict", "fails_at_once")
+checks_dp_rank = _decided("dp_conflict", "fails_at_once")
 
 
 def known_rank(profile: Profile, replica: int, dp_attention: bool) -> int:
     """Return the rank number that a prefill process believes it has."""
     return 0 if _is_attention_rank(profile) and not dp_attention else replica
-
-
-def conflict(
-    profile: Profile,
-    room: int,
-    dp_size: int,
-    follows_room: bool,
-    rank: int,
-    named: int | None = None,
-) -> str | None:
-    """Return why decode will not find a request that runs on ``rank``, or None (sglang#22901).
-
-    named: the rank that the router has named to both sides, if it has.
-    """
-    is_looked_up = named is None and must_register(profile, dp_size, follows_room)
-    if dp_size <= 1 or is_looked_up or not _checks_dp_rank(profile):
-        return None
-    expected_rank = room % dp_size if named is None else named
-    if expected_rank == rank:
-        return None
-    remedy = (
-        "route by room or set dp_lookup = query"
-        if named is None
-        else "route it to the rank that it names"
-    )
-    return f"dp_conflict: runs on dp {rank}, decode will look on dp {expected_rank}; {remedy}"
 
 
 def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:

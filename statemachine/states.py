@@ -57,6 +57,9 @@ class Registration(NamedTuple):
 class Registry(NamedTuple):
     """Lists the bootstrap server's ranks as (name, process epoch), and counts its PUTs.
 
+    Guards and updates reach ``ranks`` only through the methods, which the proof replaces with
+    those of a set of any size.
+
     draining: the engine was complete, and since then ranks have only unregistered.
     """
 
@@ -64,6 +67,26 @@ class Registry(NamedTuple):
     ranks: tuple[tuple[str, int], ...] = ()
     puts: int = 0
     draining: bool = False
+
+    def size(self) -> int:
+        """Count the listed ranks."""
+        return len(self.ranks)
+
+    def epoch_of(self, rank: str) -> int | None:
+        """Return the epoch with which a rank is listed, or None."""
+        for name, epoch in self.ranks:
+            if name == rank:
+                return epoch
+        return None
+
+    def with_rank(self, rank: str, epoch: int) -> Registry:
+        """List a rank, in place of any other process of that name."""
+        others = [pair for pair in self.ranks if pair[0] != rank]
+        return self._replace(ranks=tuple(sorted([*others, (rank, epoch)])))
+
+    def without_rank(self, rank: str) -> Registry:
+        """Remove a rank from the list, if it is there."""
+        return self._replace(ranks=tuple(pair for pair in self.ranks if pair[0] != rank))
 
 
 class DpEntry(NamedTuple):

@@ -7,7 +7,7 @@ All are pure. They are grouped by the type of state that they read.
 The type of a detail depends on the fact. A user's row may name a guard for any fact, so details are
 unpacked with ``*_``, and ``Machine`` reports one that does not fit as bad input.
 
-``kvpoll prove`` runs those of the rooms and the registry on symbolic values. It fails if one uses
+``kvpoll prove`` runs those of the tables that it proves on symbolic values. It fails if one uses
 an operation that ``proof/symbolic/values.py`` lacks.
 """
 
@@ -157,7 +157,8 @@ def _response_completes(state: Local, detail: Response, profile: Profile) -> boo
 def _registration_completes(state: Registry, detail: RankPut, profile: Profile) -> bool:
     """Return whether every expected rank is registered once this one is."""
     rank, _epoch, expected, *_ = detail
-    return len({name for name, _ in state.ranks} | {rank}) >= expected
+    newcomers = 1 if state.epoch_of(rank) is None else 0
+    return state.size() + newcomers >= expected
 
 
 def _puts_are_enough(state: Registry, detail: RankPut, profile: Profile) -> bool:
@@ -168,16 +169,17 @@ def _puts_are_enough(state: Registry, detail: RankPut, profile: Profile) -> bool
 
 def _rank_is_listed(state: Registry, detail: RankInstance, profile: Profile) -> bool:
     rank, *_ = detail
-    return any(name == rank for name, _ in state.ranks)
+    return state.epoch_of(rank) is not None
 
 
 def _newer_process_is_listed(state: Registry, detail: RankInstance, profile: Profile) -> bool:
     rank, epoch, *_ = detail
-    return any(name == rank and listed_epoch > epoch for name, listed_epoch in state.ranks)
+    listed_epoch = state.epoch_of(rank)
+    return listed_epoch is not None and listed_epoch > epoch
 
 
 def _is_the_last_rank(state: Registry, detail: RankInstance, profile: Profile) -> bool:
-    return len(state.ranks) == 1 and _rank_is_listed(state, detail, profile)
+    return state.size() == 1 and _rank_is_listed(state, detail, profile)
 
 
 def _one_dp_rank(state: Resolution, detail: Topology, profile: Profile) -> bool:
@@ -248,9 +250,7 @@ _REGISTRATION_GUARDS: Final[Guards[Registration]] = {
 _REGISTRY_GUARDS: Final[Guards[Registry]] = {
     "registration_completes": _registration_completes,
     "puts_are_enough": _puts_are_enough,
-    "rank_is_known": lambda state, rank, _: (
-        rank is None or any(name == rank for name, _ in state.ranks)
-    ),
+    "rank_is_known": lambda state, rank, _: rank is None or state.epoch_of(rank) is not None,
     "is_draining": lambda state, *_: state.draining,
     "rank_is_listed": _rank_is_listed,
     "newer_process_is_listed": _newer_process_is_listed,
@@ -309,20 +309,21 @@ def _note_routes(state: Local, detail: Routes) -> Local:
 def _list_rank(state: Registry, detail: RankPut) -> Registry:
     """Register a rank. Its newest process replaces its predecessor, whichever PUT comes last."""
     rank, epoch, _ = detail
-    if any(name == rank and known > epoch for name, known in state.ranks):
-        return state._replace(puts=state.puts + 1)
-    others = [(name, known) for name, known in state.ranks if name != rank]
-    ranks = tuple(sorted([*others, (rank, epoch)]))
-    return state._replace(ranks=ranks, puts=state.puts + 1, draining=False)
+    counted = state._replace(puts=state.puts + 1)
+    listed_epoch = state.epoch_of(rank)
+    if listed_epoch is not None and listed_epoch > epoch:
+        return counted
+    return counted.with_rank(rank, epoch)._replace(draining=False)
 
 
 def _unlist_rank(state: Registry, detail: RankInstance) -> Registry:
     """Unregister a rank that leaves on purpose, and take its PUT out of the count."""
     rank, *_ = detail
-    ranks = tuple((name, epoch) for name, epoch in state.ranks if name != rank)
-    draining = bool(ranks) and (state.draining or state.state == "Ready")
-    puts = max(0, state.puts - 1) if ranks else 0
-    return state._replace(ranks=ranks, puts=puts, draining=draining)
+    rest = state.without_rank(rank)
+    if rest.size() == 0:
+        return rest._replace(puts=0, draining=False)
+    draining = state.draining or state.state == "Ready"
+    return rest._replace(puts=max(0, state.puts - 1), draining=draining)
 
 
 def _resolve_by_room(state: Resolution, detail: Topology) -> Resolution:

@@ -17,6 +17,7 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine import placement
 from kvpoll.statemachine.decisions import (
     MISMATCH,
     SUSPENDED,
@@ -260,19 +261,15 @@ class Finder:
         """Continue a request whose DP rank needs no query, or else add it to ``asking``."""
         plan = self.host.plan(entry.engine)
         dp_size = plan.sizes.dp
-        follows_room = plan.follows_room
-        named_dp = entry.prefill_dp if dp_size > 1 else None
-        if named_dp is not None and not 0 <= named_dp < dp_size:
+        named_dp = entry.prefill_dp
+        detail = placement.topology(dp_size, plan.follows_room, entry.incarnation.room, named_dp)
+        if detail is None:
             self.host.explain(
                 entry.incarnation,
                 f"the request names dp {named_dp}, and prefill has {dp_size} ranks",
             )
             self._fail(entry, "dp_conflict")
             return
-        if named_dp is None:
-            detail = (dp_size, follows_room, entry.incarnation.room % dp_size)
-        else:
-            detail = (dp_size, True, named_dp)
         state, actions = self.host.machines.resolution.step(Resolution(), "TopologyLearned", detail)
         if actions:
             asking[entry] = state

@@ -50,6 +50,13 @@ class _Filed(NamedTuple):
     expiry_s: float
 
 
+def answer_of(machine: Machine, entry: DpEntry) -> int | None:
+    """Return the DP rank with which the server answers a query for this entry, or None."""
+    after, actions = machine.step(entry, "DpRankQueried")
+    rank: int | None = after.rank if actions else None
+    return rank
+
+
 class DpTable:
     """Keeps the entries of one server, in the order of their expiry."""
 
@@ -150,9 +157,7 @@ class DpTable:
 
     def _answer(self, key: Hashable) -> int | None:
         known = self.filed.get(key)
-        entry, actions = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
-        rank: int | None = entry.rank if actions else None
-        return rank
+        return answer_of(self._machine, known.entry if known else DpEntry())
 
     def _age_s(self, key: Hashable, now_s: float) -> float:
         """Return how long ago an entry was filed; infinite if there is none."""

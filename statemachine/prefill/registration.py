@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
+from kvpoll.statemachine.placement import listed_rank
 from kvpoll.statemachine.prefill.conflict_relay import conflict_key
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.endings import Endings
@@ -99,12 +100,8 @@ class Registrar:
 
     def dp_rank_to_list(self) -> int | None:
         """Return the DP rank to register for each request, or None if this rank registers none."""
-        config = self.rank.config
-        profile = self.rank.host.profile
         is_first_rank = self._decodes.bit == 0
-        if is_first_rank and decisions.must_register(profile, config.sizes.dp, config.follows_room):
-            return decisions.known_rank(profile, config.dp, config.dp_attention)
-        return None
+        return listed_rank(self.rank.host.profile, self.rank.config) if is_first_rank else None
 
     def register_spare(self, own: Incarnation, kind: int) -> None:
         """Register a spare entry for a request whose own a draining decode has claimed.

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, get_args
 
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import DRAINING, Incarnation, Outcome, Poll, WriteOutcome
-from kvpoll.statemachine import decisions
+from kvpoll.statemachine import decisions, placement
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.prefill.attempts import Attempts
@@ -182,20 +182,15 @@ class Sender(Rank):
     def _check_dp_rank(self, entry: Entry) -> None:
         """Fail a request that decode will seek on another DP rank, or else list it."""
         own = entry.incarnation
-        config = self.config
-        profile = self.host.profile
-        dp = decisions.known_rank(profile, config.dp, config.dp_attention)
-        cause = decisions.conflict(
-            profile, own.room, config.sizes.dp, config.follows_room, dp, entry.prefill_dp
-        )
-        if cause is None:
+        conflict = placement.conflict(self.host.profile, self.config, own.room, entry.prefill_dp)
+        if conflict is None:
             self._list_dp_rank(own)
             return
         self.host.mark(self.node, "dp_conflict")
-        self.deliver("DpConflictFound", own, cause)
+        self.deliver("DpConflictFound", own, conflict.cause)
         is_first_rank = self.unique_index == 0
         if is_first_rank and self.endings.step_requests("ListConflict", "ConflictFound", own):
-            self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
+            self.registrar.register_dp_rank(own, Placement(conflict.dp, is_conflict=True))
 
     def _list_dp_rank(self, own: Incarnation) -> None:
         """Register a request's DP rank, if decode will ask."""

@@ -9,7 +9,6 @@ these verdicts. The caller transports them.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from operator import attrgetter
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from kvpoll.spec.protocol import Profile
@@ -46,8 +45,6 @@ class Verdict(NamedTuple):
 UNDECIDED: Final = Verdict()
 """Every transfer starts with this verdict. It also stands for a rank that has not reported yet."""
 
-_POLL: Final = attrgetter("poll")
-_IS_QUIET: Final = attrgetter("is_quiet")
 _LIVE: Final = {
     poll: Verdict(WAITING if poll == TRANSFERRING else poll) for poll in range(FAILED, SUCCESS + 1)
 }
@@ -68,6 +65,15 @@ def own_verdict(
     if cause is None:
         return _LIVE[poll]
     return Verdict(poll=_LIVE[poll].poll, is_quiet=False, cause=cause)
+
+
+def _merge_two(profile: Profile, merged: Verdict, report: Verdict) -> Verdict:
+    """Add one rank's report to the verdict of some others. The proof repeats this step."""
+    least = report if report.poll < merged.poll else merged
+    is_quiet = free_in_group(profile, (merged.is_quiet, report.is_quiet))
+    if least.is_quiet == is_quiet:
+        return least
+    return Verdict(poll=least.poll, is_quiet=is_quiet, cause=least.cause)
 
 
 class Staged(Protocol):
@@ -102,12 +108,13 @@ class Verdicts(Generic[Key, Part]):
 
     def merge(self, profile: Profile, reports: Sequence[Verdict | None]) -> Verdict:
         """On stage 0: merge the reports of all ranks. None stands for a missing report."""
-        verdicts = [report or UNDECIDED for report in reports]
-        least = min(verdicts, key=_POLL)
-        is_quiet = free_in_group(profile, map(_IS_QUIET, verdicts))
-        if least.is_quiet == is_quiet:
-            return least
-        return Verdict(poll=least.poll, is_quiet=is_quiet, cause=least.cause)
+        first, *others = reports
+        merged = first or UNDECIDED
+        for report in others:
+            # Most ranks report the same, which changes nothing.
+            if report != merged:
+                merged = _merge_two(profile, merged, report or UNDECIDED)
+        return merged
 
     def changes(self, merged: Mapping[Key, Verdict]) -> tuple[tuple[Key, Verdict], ...]:
         """On stage 0: return the changed verdicts, which must be sent down the pipeline."""

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from support.sim_stage import Stage
 
 from kvpoll.spec.protocol import Profile, Value, load
-from kvpoll.statemachine import decisions
+from kvpoll.statemachine import decisions, placement
 from kvpoll.statemachine.agreement import (
     BOOTSTRAPPING,
     FAILED,
@@ -37,6 +37,7 @@ from kvpoll.statemachine.agreement import (
 )
 from kvpoll.statemachine.decisions import may_use, register_delay, reports_healthy
 from kvpoll.statemachine.mapping import Mapping, Sizes, map_ranks
+from kvpoll.statemachine.ranks.client import RankConfig
 from kvpoll.statemachine.ranks.host import Listing
 
 REFERENCE = load().profile("reference")
@@ -325,13 +326,17 @@ def test_a_replica_knows_its_number_and_attention_ranks_are_zero_in_plain_replic
     assert [decisions.known_rank(wrong, 3, attention) for attention in (True, False)] == [3, 0]
 
 
+def replica(dp: int, size: int, follows_room: bool = True) -> RankConfig:
+    return RankConfig("P0", "P0", 0, Sizes(dp=size), 1, 1, dp=dp, follows_room=follows_room)
+
+
 def test_a_conflict_names_both_ranks_and_what_to_do() -> None:
-    told = decisions.conflict(CHECKED, 6, 4, True, 1)
+    conflict = placement.conflict(CHECKED, replica(1, size=4), room=6, named=None)
     assert (
-        told
+        conflict.cause
         == "dp_conflict: runs on dp 1, decode will look on dp 2; route by room or set dp_lookup = query"
     )
-    assert decisions.conflict(CHECKED, 6, 4, True, 2) is None
+    assert placement.conflict(CHECKED, replica(2, size=4), room=6, named=None) is None
 
 
 @pytest.mark.parametrize(
@@ -341,7 +346,7 @@ def test_a_conflict_names_both_ranks_and_what_to_do() -> None:
 def test_where_decode_asks_or_there_is_no_choice_nothing_conflicts(
     profile: Profile, size: int, follows: bool
 ) -> None:
-    assert decisions.conflict(profile, 6, size, follows, 1) is None
+    assert placement.conflict(profile, replica(1, size, follows), room=6, named=None) is None
 
 
 @pytest.mark.parametrize(
