@@ -156,9 +156,8 @@ def _response_completes(state: Local, detail: Response, profile: Profile) -> boo
 
 def _registration_completes(state: Registry, detail: RankPut, profile: Profile) -> bool:
     """Return whether every expected rank is registered once this one is."""
-    rank, _epoch, expected, *_ = detail
-    newcomers = 1 if state.epoch_of(rank) is None else 0
-    return state.size() + newcomers >= expected
+    rank, epoch, expected, *_ = detail
+    return state.with_rank(rank, epoch).size() >= expected
 
 
 def _puts_are_enough(state: Registry, detail: RankPut, profile: Profile) -> bool:

@@ -1,7 +1,9 @@
 """A sample of ``make proof-mutants``."""
 
 import pytest
-from tools.mutation.proof_mutants import explorer_verdict, is_accepted, mutants
+from tools.mutation.proof_mutants import explorer_verdict, mutants, proof_verdict
+
+SLOW = pytest.mark.slow
 
 
 def mutant(role, beginning, change):
@@ -21,24 +23,27 @@ def mutant(role, beginning, change):
         ("sender", "[WriteFailed] Transferring", "also frees"),
         ("receiver", "Failed with Exposed, Draining", "without all_have_drained"),
         ("receiver", "[StatusReceived] WaitingForInput if", "without response_completes"),
+        pytest.param("sender", "[WriteSettled] Failed", "without uncount_write", marks=SLOW),
+        pytest.param("receiver", "[AbortAcknowledged] Failed", "removed", marks=SLOW),
     ],
 )
-def test_the_proof_rejects_what_the_explorer_finds_unsafe(role, row, change):
+def test_the_proof_refutes_what_the_explorer_finds_broken(role, row, change):
     profile = mutant(role, row, change)
-    verdict, _ = explorer_verdict(profile)
-    assert verdict == "unsafe"
-    assert not is_accepted(role, profile)
+    explored, _ = explorer_verdict(profile)
+    proved, _ = proof_verdict(role, profile)
+    assert explored == "broken"
+    assert proved == "violated"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "row", "change"),
     [
-        ("sender", "[WriteSettled] Failed", "without uncount_write"),
-        ("receiver", "[AbortAcknowledged] Failed", "removed"),
+        ("sender", "Failed with Exposed -> Draining", "removed"),
+        ("receiver", "[AbortRequested] Settled", "removed"),
     ],
 )
-def test_neither_objects_to_a_mutant_that_only_leaks(role, row, change):
+def test_neither_objects_to_a_harmless_mutant(role, row, change):
     profile = mutant(role, row, change)
-    assert is_accepted(role, profile)
-    assert explorer_verdict(profile) == ("safe", "")
+    assert proof_verdict(role, profile) == ("accepted", "")
+    assert explorer_verdict(profile) == ("holds", "")

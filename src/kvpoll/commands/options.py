@@ -142,16 +142,17 @@ def add_checks(parser: argparse.ArgumentParser) -> None:
     add_hooks(parser, "simulate with your own bug: the class of hooks NAME, or all of the file's")
 
 
-def add_require_checked(parser: argparse.ArgumentParser) -> None:
+REQUIRE_CHECKED_HELP: Final = (
+    "exit with status 1 if there is nothing to check, a fault never fires, a search is "
+    "incomplete, or an invariant from --check is never called (default: warn)"
+)
+
+
+def add_require_checked(
+    parser: argparse.ArgumentParser, help_text: str = REQUIRE_CHECKED_HELP
+) -> None:
     """--require-checked"""
-    parser.add_argument(
-        "--require-checked",
-        action="store_true",
-        help=(
-            "exit with status 1 if there is nothing to check, a fault never fires, a search is "
-            "incomplete, or an invariant from --check is never called (default: warn)"
-        ),
-    )
+    parser.add_argument("--require-checked", action="store_true", help=help_text)
 
 
 def add_hooks(parser: argparse.ArgumentParser, help_text: str) -> None:

@@ -43,7 +43,7 @@ VERBS: Final = {
     "explore": (
         "Check every interleaving of a small scenario and write the shortest counterexamples."
     ),
-    "prove": "Prove that the protocol's tables keep pages safe for any number of ranks.",
+    "prove": "Prove that the protocol is safe, and neither hangs nor leaks.",
     "fuzz": (
         "Search a vLLM connector or an SGLang backend for invariant violations, "
         "and shrink each to a few steps."

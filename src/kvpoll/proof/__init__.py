@@ -1,4 +1,4 @@
-"""Proves the protocol's tables safe for any number of ranks, writes and faults, in any order.
+"""Proves that the protocol is safe, and neither hangs nor leaks, for any number of ranks.
 
     from kvpoll.proof import prove
 
@@ -13,10 +13,12 @@ Read in this order:
 ``steps`` calls the interpreter.
 ``claims`` states what must hold and what is assumed, in plain Python.
 ``symbolic`` runs such Python for all values at once, with Z3.
-``induction`` infers an invariant of a table, and checks every step from it.
-``counterexamples`` searches the concrete machine for what the induction could not exclude.
-``scope`` finds the parts of a profile that a proof of tables cannot cover.
-``api`` combines them into ``results``.
+``induction`` infers an invariant for a claim, and checks every step from it.
+``fairness`` finds the endless runs that are hangs or leaks.
+``counterexamples`` searches the concrete code for what the induction could not exclude.
+``verdicts`` combines those for one claim, and ``unused_rows`` finds the rows that took no part.
+``scope`` finds the parts of a profile that the proof cannot cover.
+``api`` combines all claims into ``results``.
 """
 
 from kvpoll.proof.api import prove

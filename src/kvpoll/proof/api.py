@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from kvpoll.proof import counterexamples, scope
-from kvpoll.proof.claims import CLAIMS
-from kvpoll.proof.claims.claim import Claim, Property
-from kvpoll.proof.counterexamples import Counterexample
-from kvpoll.proof.induction import Induction
-from kvpoll.proof.results import ProofResult, PropertyResult, ReplayedFact, TableResult, TableRow
-from kvpoll.proof.symbolic.solver import Undecided
+from kvpoll.proof import scope, unused_rows
+from kvpoll.proof.claims import CLAIMS, claims_of
+from kvpoll.proof.results import ProofResult, PropertyResult, TableResult
+from kvpoll.proof.verdicts import ClaimResult, not_proved, prove_claim
 from kvpoll.sim.campaigns.plan import chosen_profile
+from kvpoll.sim.outcomes.doubts import UncheckedWarning
 from kvpoll.spec.protocol import REFERENCE, Profile, load
-from kvpoll.spec.rows import Row
-from kvpoll.spec.tables import Role
+
+Name = tuple[str, str]
+"""Names a role and one of its properties."""
 
 
 def prove(
@@ -26,123 +26,108 @@ def prove(
     adapter: str = "",
     defects: Sequence[str | os.PathLike[str]] = (),
 ) -> ProofResult:
-    """Prove the tables of the sender, the receiver and the registry.
+    """Prove that the protocol is safe, and neither hangs nor leaks.
 
     * profile: the protocol variant (``--profile``), such as "reference+waiting_timeout_s=30".
     * adapter: use the settings of "vllm" or "sglang" (``--adapter``).
     * defects: changes to the profile, by name or path (``--defect``).
 
-    Raises BadInput for an unknown name or an invalid file.
+    Issues an UncheckedWarning for each of the result's ``warnings``. Raises BadInput for an unknown
+    name or an invalid file.
     """
     if isinstance(defects, str | os.PathLike):
         defects = [defects]
-    names = [os.fspath(defect) for defect in defects]
-    chosen = chosen_profile(load(), profile, names, adapter=adapter)
-    obstacles = tuple(scope.obstacles(chosen))
+    result = prove_quietly(profile, adapter, [os.fspath(defect) for defect in defects])
+    for text in result.warnings:
+        warnings.warn(text, UncheckedWarning, stacklevel=2)
+    return result
 
-    tables: list[TableResult] = []
-    if scope.uses_tables(chosen):
-        for claim in CLAIMS.values():
-            table = prove_table(claim, chosen)
-            if obstacles:
-                table = _withdrawn(table, {wanted.name: "" for wanted in claim.properties})
-            tables.append(_withdrawn(table, _unproved_premises(claim, tables)))
 
+def prove_quietly(
+    profile: str,
+    adapter: str,
+    defects: Sequence[str],
+    on_part: Callable[[str], object] = lambda role: None,
+) -> ProofResult:
+    """Do ``prove`` without issuing warnings. ``on_part`` gets the name of each part in turn."""
+    chosen = chosen_profile(load(), profile, defects, adapter=adapter)
     command = ["kvpoll", "prove", "--profile", profile]
     if adapter:
         command += ["--adapter", adapter]
-    for name in names:
+    for name in defects:
         command += ["--defect", name]
-    assumptions = [assumption for claim in CLAIMS.values() for assumption in claim.assumptions]
+    return replace(prove_profile(chosen, on_part), repeat=shlex.join(command))
+
+
+def prove_profile(
+    profile: Profile, on_part: Callable[[str], object] = lambda role: None
+) -> ProofResult:
+    """Prove every claim, and collect the verdicts by the part that they are about."""
+    obstacles = tuple(scope.obstacles(profile))
+    by_role: dict[str, list[ClaimResult]] = {}
+    verdicts: dict[Name, PropertyResult] = {}
+    for claim in claims_of(profile) if scope.uses_tables(profile) else ():
+        on_part(claim.role)
+        result = prove_claim(claim)
+        by_role.setdefault(claim.role, []).append(result)
+        verdicts |= {(found.role, found.name): found for found in result.properties}
+        verdicts |= _without_premises(result, verdicts)
+    if obstacles:
+        verdicts = {name: _withdrawn(found) for name, found in verdicts.items()}
+
+    tables = [
+        TableResult(
+            role=role,
+            scope=results[0].claim.scope,
+            properties=tuple(found for found in verdicts.values() if found.role == role),
+            unreached=unused_rows.unreached(results),
+        )
+        for role, results in by_role.items()
+    ]
+    # The last claim about a part assumes most, so its steps are closest to those of a real rank.
+    unused = [text for *_, last in by_role.values() for text in unused_rows.warnings_for(last)]
+    assumptions = [assumption for kind in CLAIMS for assumption in kind.assumptions]
     return ProofResult(
-        profile=chosen.name,
+        profile=profile.name,
         tables=tuple(tables),
         obstacles=obstacles,
         assumptions=tuple(dict.fromkeys(assumptions)),
-        repeat=shlex.join(command),
+        repeat="",
+        warnings=(*unused, *_undecided(list(verdicts.values()))),
     )
 
 
-def prove_table(claim: Claim, profile: Profile) -> TableResult:
-    """Prove one claim, given its assumptions and the claims that it relies on."""
-    role = profile.roles[claim.role]
-    induction = Induction(claim, profile)
-    doubts: dict[Property, tuple[Row, ...]] = {}
-    try:
-        for doubted, rows in induction.doubts():
-            doubts.setdefault(doubted, rows)
-    except Undecided as error:
-        undecided = [
-            PropertyResult(claim.role, *wanted, "not proved", str(error))
-            for wanted in claim.properties
-        ]
-        return TableResult(claim.role, claim.scope, tuple(undecided), unreached=None)
+def _without_premises(
+    result: ClaimResult, verdicts: Mapping[Name, PropertyResult]
+) -> dict[Name, PropertyResult]:
+    """Take back each proof that relies on a property which is not proved."""
+    claim = result.claim
+    withdrawn = {}
+    for dependent, role, premise in claim.relies_on:
+        name = claim.role, dependent.name
+        needed = verdicts[role, premise.name]
+        is_accepted = verdicts[name].verdict == "proved" or verdicts[name].is_warning
+        if is_accepted and needed.verdict != "proved":
+            is_required = dependent.is_required and not needed.is_warning
+            reason = f"it relies on {premise.name} of the {role}"
+            withdrawn[name] = not_proved(claim, dependent._replace(is_required=is_required), reason)
+    return withdrawn
 
-    found = counterexamples.find(claim, induction.machine, doubts)
-    results = []
-    for wanted in claim.properties:
-        if wanted in found:
-            results.append(_violated(claim, role, wanted, found[wanted]))
-        elif wanted in doubts:
-            reason = "the induction fails at this step, but no counterexample was found"
-            quoted = _quoted(role, doubts[wanted])
-            results.append(PropertyResult(claim.role, *wanted, "not proved", reason, quoted))
-        elif not induction.reaches_goal:
-            reason = f"{claim.goal} is never reached, so a proof would mean nothing"
-            results.append(PropertyResult(claim.role, *wanted, "not proved", reason))
-        else:
-            results.append(PropertyResult(claim.role, *wanted, "proved"))
-    unreached = [
-        row for cell in role.cells.values() for row in cell if row not in induction.reached
+
+def _withdrawn(found: PropertyResult) -> PropertyResult:
+    """Take back a proof under a profile with obstacles. A counterexample stays valid."""
+    if found.verdict == "violated":
+        return found
+    return replace(found, verdict="not proved", is_warning=False)
+
+
+def _undecided(verdicts: Sequence[PropertyResult]) -> list[str]:
+    """Warn of what is undecided, unless the proof fails anyway."""
+    if any(found.verdict != "proved" and not found.is_warning for found in verdicts):
+        return []
+    return [
+        f"{found.name} of the {found.role} is not proved: {found.reason}; "
+        "check your change with `kvpoll explore`"
+        for found in verdicts
+        if found.is_warning
     ]
-    return TableResult(claim.role, claim.scope, tuple(results), _quoted(role, unreached))
-
-
-def _violated(claim: Claim, role: Role, wanted: Property, found: Counterexample) -> PropertyResult:
-    facts = [
-        ReplayedFact(
-            fact=step.fact,
-            detail=step.detail,
-            state=step.after[0],
-            lease=step.after.lease if role.leases else None,
-            actions=tuple(name for name, _ in step.actions),
-        )
-        for step in found.steps
-    ]
-    *earlier, last = found.steps
-    of_defects = [row for step in earlier for row in step.rows if row.defect]
-    with_effect = [row for row in last.rows if row.defect or not row.end]
-    return PropertyResult(
-        role=claim.role,
-        name=wanted.name,
-        sentence=wanted.sentence,
-        verdict="violated",
-        reason=f"replayed on the concrete machine, where {claim.describe(found.start.history)}",
-        rows=_quoted(role, [*of_defects, *(with_effect or last.rows)]),
-        counterexample=tuple(facts),
-    )
-
-
-def _quoted(role: Role, rows: Iterable[Row]) -> tuple[TableRow, ...]:
-    return tuple(TableRow.of(role, row) for row in dict.fromkeys(rows))
-
-
-def _unproved_premises(claim: Claim, earlier: Sequence[TableResult]) -> dict[str, str]:
-    """Return a reason for each property whose proof relies on one that is not proved."""
-    results = [result for table in earlier for result in table.properties]
-    proved = {result.name for result in results if result.verdict == "proved"}
-    return {
-        dependent.name: f"it relies on {premise.name}"
-        for dependent, premise in claim.relies_on
-        if premise.name not in proved
-    }
-
-
-def _withdrawn(table: TableResult, reasons: Mapping[str, str]) -> TableResult:
-    """Take back the proofs of these properties. Counterexamples stay valid."""
-    results = []
-    for result in table.properties:
-        if result.verdict == "proved" and result.name in reasons:
-            result = replace(result, verdict="not proved", reason=reasons[result.name])
-        results.append(result)
-    return replace(table, properties=tuple(results))

@@ -44,9 +44,12 @@ class ReplayedFact:
     state: str
     lease: str | None
     actions: tuple[str, ...]
+    is_legal: bool = True
 
     def __str__(self) -> str:
         call = self.fact if self.detail is None else f"{self.fact} {self.detail!r}"
+        if not self.is_legal:
+            return f"{call} is illegal in {self.state}"
         state = f"{self.state} with {self.lease}" if self.lease else self.state
         # Timers would hide the actions that matter.
         actions = ", ".join(name for name in self.actions if not name.endswith("Deadline"))
@@ -61,6 +64,10 @@ class PropertyResult:
     * reason: why it is not proved, or the ranks of the counterexample.
     * rows: those of the failing step, and those of defects on the way to it.
     * counterexample: the facts that violate it on the concrete machine.
+    * cycle_from: for a hang or a leak, the index from which those facts repeat for ever. It is
+      their number if the run is stuck, and None if the last fact violates the property.
+    * remains: what is left in such a run.
+    * is_warning: it is "not proved", which for this property does not fail the proof.
     """
 
     role: str
@@ -70,6 +77,9 @@ class PropertyResult:
     reason: str = ""
     rows: tuple[TableRow, ...] = ()
     counterexample: tuple[ReplayedFact, ...] = ()
+    cycle_from: int | None = None
+    remains: str = ""
+    is_warning: bool = False
 
     def explanation(self) -> Iterator[str]:
         """Yield the lines that explain a failure."""
@@ -77,13 +87,23 @@ class PropertyResult:
             yield self.reason
         for number, fact in enumerate(self.counterexample, 1):
             yield f"{number}. {fact}"
+        if self.cycle_from is not None:
+            yield f"{self._describe_cycle(self.cycle_from + 1)}: {self.remains}"
         for row in self.rows:
             yield f"row {row}"
+
+    def _describe_cycle(self, first: int) -> str:
+        last = len(self.counterexample)
+        if first > last:
+            return "then it is stuck"
+        if first == last:
+            return f"step {last} repeats for ever"
+        return f"steps {first} to {last} repeat for ever"
 
 
 @dataclass(frozen=True)
 class TableResult:
-    """Gives the verdicts on one table.
+    """Gives the verdicts on one table, or on another part of the protocol.
 
     * scope: for which sizes its properties are claimed.
     * unreached: the rows that no step has taken, or None if the induction did not finish.
@@ -102,6 +122,7 @@ class ProofResult:
     * obstacles: the parts of the profile that the proof cannot cover.
     * assumptions: what it assumes of the code around the tables, and what checks that.
     * repeat: the command that repeats it.
+    * warnings: your rows that never fire, and the properties that are undecided without failing it.
     """
 
     profile: str
@@ -109,16 +130,18 @@ class ProofResult:
     obstacles: tuple[str, ...]
     assumptions: tuple[Assumption, ...]
     repeat: str
+    warnings: tuple[str, ...] = ()
 
     @property
     def failures(self) -> list[PropertyResult]:
-        """Return the properties that are violated or not proved."""
+        """Return the properties that are violated or not proved, other than warnings."""
         results = [result for table in self.tables for result in table.properties]
-        return [result for result in results if result.verdict != "proved"]
+        unproved = [result for result in results if result.verdict != "proved"]
+        return [result for result in unproved if not result.is_warning]
 
     @property
     def is_proved(self) -> bool:
-        """Return whether every property is proved."""
+        """Return whether nothing has failed. Everything is proved if ``warnings`` is empty too."""
         return not self.obstacles and not self.failures
 
     def __bool__(self) -> bool:
@@ -135,4 +158,5 @@ class ProofResult:
         for failure in self.failures:
             lines.append(f"{failure.verdict}: {failure.role} {failure.name}: {failure.sentence}")
             lines += [f"  {line}" for line in failure.explanation()]
+        lines += [f"warning: {text}" for text in self.warnings]
         return "\n".join([*lines, f"to repeat: {self.repeat}"])

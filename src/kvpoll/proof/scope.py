@@ -2,18 +2,22 @@
 
 The assumptions are checked only for the reference's code. So any change outside the proved tables
 prevents a proof, even one that looks harmless. Timeouts may be set freely, because the proof lets
-every timer fire at any time.
+every running timer fire at any time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from kvpoll.proof.claims import CLAIMS
 from kvpoll.proof.claims.rooms import STAGES
 from kvpoll.proof.claims.sender import promises_in
 from kvpoll.spec.protocol import REFERENCE, Profile, load
 from kvpoll.spec.tables import Role
+
+PROVED_DECISIONS: Final = ("dp_lookup",)
+"""A claim runs all the code that these decisions select."""
 
 
 def uses_tables(profile: Profile) -> bool:
@@ -32,12 +36,14 @@ def obstacles(profile: Profile) -> Iterator[str]:
     set_by_defects = {name for defect in profile.defects for name in defect.values}
     for name, value in profile.values.items():
         selects_code = name in protocol.decisions or name in profile.engine
-        if name in set_by_defects or (selects_code and value != reference[name]):
+        is_changed = name in set_by_defects or (selects_code and value != reference[name])
+        if is_changed and name not in PROVED_DECISIONS:
             yield f"{name}={value} acts outside the tables"
     for hook in profile.hooks:
         yield f"the hook {hook} acts outside the tables"
+    proved_tables = {table for kind in CLAIMS for table in kind.tables()}
     for name, role in profile.roles.items():
-        if name not in CLAIMS and role != reference.roles[name]:
+        if name not in proved_tables and role != reference.roles[name]:
             yield f"the table {name} is changed, and has no proof"
     for name in ("sender", "receiver"):
         yield from _room_obstacles(profile.roles[name])

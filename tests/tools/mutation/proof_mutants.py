@@ -1,7 +1,8 @@
 """Checks the proof against the explorer, on every mutant of the sender's and receiver's tables.
 
-The explorer runs whole ranks, and has monitors of its own. If it finds a mutant unsafe that the
-proof accepts, then a claim is too weak or an assumption is false. ``make proof-mutants`` runs this.
+The explorer runs whole ranks, and has monitors of its own. If it finds that a mutant which the
+proof accepts is unsafe, hangs or leaks, then a claim is too weak or an assumption is false.
+``make proof-mutants`` runs this.
 """
 
 from __future__ import annotations
@@ -16,10 +17,9 @@ from unittest import mock
 
 from tools.mutation.table_switches import IGNORE
 
-from kvpoll.proof.claims import CLAIMS
-from kvpoll.proof.induction import Induction
+from kvpoll.proof.claims import claims_of
 from kvpoll.proof.results import TableRow
-from kvpoll.proof.symbolic.solver import Undecided
+from kvpoll.proof.verdicts import prove_claim
 from kvpoll.sim import Scenario, find, load_scenario
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.simulator.collector import collecting_rarely
@@ -31,7 +31,8 @@ from kvpoll.statemachine.machine import IllegalFact, Machine, RoomMachine
 
 BUNDLED = ("one-room-small", "chunks", "write-unsettled", "shared-room-small", "peer-restart-small")
 OWN = ("two-writers.toml", "two-destinations.toml")
-LIMITS = Limits(states=30_000, liveness=False, first=True, only=("S1", "S3", "S5", "S8", "S12"))
+PROVED = ("S1", "S3", "S5", "S8", "S10", "S12", "L1", "R1")
+LIMITS = Limits(states=30_000, first=True, only=PROVED)
 
 
 def _changes(row: Row) -> Iterator[tuple[str, Row | None]]:
@@ -77,13 +78,21 @@ def mutants() -> dict[tuple[str, str, str], Profile]:
     return found
 
 
-def is_accepted(role: str, profile: Profile) -> bool:
-    """Return whether the proof of a role passes."""
-    induction = Induction(CLAIMS[role], profile)
-    try:
-        return next(induction.doubts(), None) is None and induction.reaches_goal
-    except (Undecided, BadInput):
-        return False
+def proof_verdict(role: str, profile: Profile) -> tuple[str, str]:
+    """Return "violated", "refused", "undecided" or "accepted", and the evidence."""
+    undecided: list[str] = []
+    for claim in claims_of(profile):
+        if claim.role != role:
+            continue
+        try:
+            results = prove_claim(claim).properties
+        except BadInput as error:
+            return "refused", str(error)
+        violated = [result.name for result in results if result.verdict == "violated"]
+        if violated:
+            return "violated", ", ".join(violated)
+        undecided += [result.name for result in results if result.verdict != "proved"]
+    return ("undecided", ", ".join(undecided)) if undecided else ("accepted", "")
 
 
 @functools.cache
@@ -126,9 +135,9 @@ def _affected_scenarios(profile: Profile) -> Iterator[Scenario]:
 
 
 def explorer_verdict(profile: Profile) -> tuple[str, str]:
-    """Return "unsafe", "crashed", "incomplete", "safe" or "unaffected", and the evidence."""
+    """Return "broken", "crashed", "incomplete", "holds" or "unaffected", and the evidence."""
     scenarios = list(_affected_scenarios(profile))
-    verdict = ("safe" if scenarios else "unaffected", "")
+    verdict = ("holds" if scenarios else "unaffected", "")
     for scenario in scenarios:
         try:
             explored = explore(scenario, load(), profile, LIMITS)
@@ -136,7 +145,7 @@ def explorer_verdict(profile: Profile) -> tuple[str, str]:
             verdict = ("crashed", f"{scenario.name}: {error!r}")
             continue
         for broken in explored.broken.values():
-            return "unsafe", f"{scenario.name}: {broken.invariant}: {broken.text}"
+            return "broken", f"{scenario.name}: {broken.invariant}: {broken.text}"
         if explored.stopped:
             verdict = ("incomplete", scenario.name)
     return verdict
@@ -146,14 +155,15 @@ def explorer_verdict(profile: Profile) -> tuple[str, str]:
 def main() -> int:
     counts: Counter[str] = Counter()
     for (role, row, change), profile in mutants().items():
-        if not is_accepted(role, profile):
-            counts["rejected by the proof"] += 1
+        proved, _ = proof_verdict(role, profile)
+        if proved != "accepted":
+            counts[f"proof: {proved}"] += 1
             continue
         verdict, evidence = explorer_verdict(profile)
         counts[verdict] += 1
         print(f"{counts.total()} {verdict}: {role} {row} ({change}) {evidence}", flush=True)
     print(f"{counts.total()} mutants: {dict(counts)}")
-    return 1 if counts["unsafe"] else 0
+    return 1 if counts["broken"] else 0
 
 
 if __name__ == "__main__":

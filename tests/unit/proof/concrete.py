@@ -2,10 +2,10 @@
 
 import functools
 import operator
+from fractions import Fraction
 
 import z3
 
-from kvpoll.proof.claims import CLAIMS
 from kvpoll.proof.claims.rooms import ranks_in
 from kvpoll.proof.induction import Induction
 from kvpoll.proof.symbolic.solver import EMPTY, size
@@ -15,6 +15,7 @@ from kvpoll.spec.protocol import REFERENCE, load
 
 MEANINGS = {
     z3.IntVal: int,
+    z3.Q: Fraction,
     z3.Not: operator.not_,
     z3.And: lambda *conditions: all(conditions),
     z3.Or: lambda *conditions: any(conditions),
@@ -28,8 +29,8 @@ MEANINGS = {
 
 
 @functools.cache
-def induction_of(role):
-    induction = Induction(CLAIMS[role], load().profile(REFERENCE))
+def induction_of(kind):
+    induction = Induction(kind(load().profile(REFERENCE)))
     assert list(induction.doubts()) == []
     return induction
 
@@ -63,13 +64,13 @@ def fits(template, detail):
 
 
 @functools.cache
-def checked_step(role, situation, fact, detail):
+def checked_step(kind, situation, fact, detail):
     """Take a concrete step, and assert that the proof has covered it."""
-    induction = induction_of(role)
+    induction = induction_of(kind)
     claim = induction.claim
-    shapes = [shape for shape in claim.details(situation.history, fact) if fits(shape, detail)]
+    shapes = [shape for shape in claim.details(fact) if fits(shape, detail)]
     assert shapes, f"the proof does not know {fact} with {detail!r}"
-    concrete = claim.advance(induction.machine, situation, fact, detail)
+    concrete = claim.advance(situation, fact, detail)
     assert concrete is not None, f"an assumption excludes {fact} {detail} in {situation}"
     assert concrete.violated == ()
 

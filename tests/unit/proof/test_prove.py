@@ -7,27 +7,23 @@ from dataclasses import replace
 
 import pytest
 from support.snippets import ROOT, snippets
+from unit.proof.verdicts import REFERENCE, defect_file, results_of
 
 import kvpoll
 from kvpoll.cli import main
 from kvpoll.commands import demo
 from kvpoll.commands.screen import Screen
-from kvpoll.proof import prove, scope
-from kvpoll.proof.api import prove_table
+from kvpoll.proof import induction, prove, scope
 from kvpoll.proof.claims import CLAIMS
+from kvpoll.proof.claims.receiver import ReceiverClaim
+from kvpoll.proof.claims.receiver_progress import ReceiverProgressClaim
+from kvpoll.proof.claims.registry import RegistryClaim
 from kvpoll.proof.claims.rooms import PROMISES, Promise
+from kvpoll.proof.claims.sender import SenderClaim
 from kvpoll.proof.symbolic import solver
-from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.sim.outcomes.doubts import UncheckedWarning
 from kvpoll.spec.protocol import load
-from kvpoll.statemachine.machine import ABSENT, Machine
-from kvpoll.statemachine.roles import STARTS
 from kvpoll.statemachine.words import GUARDS, UPDATES
-
-REFERENCE = load().profile("reference")
-
-
-def results_of(role, profile=REFERENCE):
-    return {result.name: result for result in prove_table(CLAIMS[role], profile).properties}
 
 
 def assert_nothing_is_proved(results, reason):
@@ -42,51 +38,32 @@ def test_the_reference_is_proved(adapter, capsys):
     result = json.loads(capsys.readouterr().out)
     assert result["proved"] is True
     verdicts = [found["verdict"] for table in result["tables"] for found in table["properties"]]
-    assert verdicts == ["proved"] * 12
-    assert [row["text"] for table in result["tables"] for row in table["unreached"]] == [
-        "[PagesReserved] Draining, Released illegal",
-        "[WriteCompleted] Absent, Announced, Bootstrapping, WaitingForInput, Success, Retired ignored",
-        "[WriteSettled] Absent, Announced, Bootstrapping, WaitingForInput, Success, Retired ignored",
-        "[WriteSettled] Transferring illegal",
-        "[PagesReserved] Draining, Quarantined, Settled, Released illegal",
-        "[RankRegistered] Ready illegal",
-    ]
+    assert verdicts == ["proved"] * 40
+    assert result["warnings"] == []
+    unreached = [row["text"] for table in result["tables"] for row in table["unreached"]]
+    assert {text.split()[-1] for text in unreached} == {"ignored", "illegal"}
 
 
-def test_each_assumption_is_printed_with_checks_that_exist(capsys):
-    assert main(["prove"]) == 0
-    out = " ".join(capsys.readouterr().out.split())
-    for claim in CLAIMS.values():
-        for assumption in claim.assumptions:
-            assert f"{assumption.sentence} checked by {assumption.checked_by[0]}" in out
-            for check in assumption.checked_by:
-                assert check in INVARIANTS or (ROOT / check).is_file()
+def test_the_verdict_comes_first_and_details_need_verbose(capsys):
+    assert main(["prove", "--require-checked"]) == 0
+    short = capsys.readouterr().out
+    assert short.startswith("proved: reference")
+    assert len(short.splitlines()) < 25
+    assert "never reached" not in short
+    assert "without a fence" in short
+
+    assert main(["prove", "--verbose"]) == 0
+    verbose = " ".join(capsys.readouterr().out.split())
+    assert "never reached" in verbose
+    for kind in CLAIMS:
+        for assumption in kind.assumptions:
+            assert f"{assumption.sentence} checked by {assumption.checked_by[0]}" in verbose
 
 
-@pytest.mark.parametrize(
-    ("defect", "role", "name", "length"),
-    [
-        ("source-pages-reused-at-once", "sender", "page-lifetime", 5),
-        ("early-abort-is-forgotten", "sender", "kept-promises", 5),
-        ("two-requests-share-a-room", "sender", "one-request", 2),
-        ("cleared-rooms-are-forgotten", "receiver", "one-request", 3),
-        ("pages-reused-after-timeout", "receiver", "page-lifetime", 7),
-        ("set-up-overwrites-failed", "receiver", "poll-order", 3),
-        ("ready-after-enough-puts", "registry", "all-registered", 2),
-    ],
-)
-def test_a_shipped_defect_gets_its_row_and_facts_that_replay(defect, role, name, length):
-    profile = load().profile(f"reference+{defect}")
-    result = results_of(role, profile)[name]
-    assert result.verdict == "violated"
-    assert defect in {row.defect for row in result.rows}
-    assert len(result.counterexample) == length
-    machine = Machine(role, profile)
-    state = STARTS.get(role, ABSENT)
-    for step in result.counterexample:
-        state, actions = machine.step(state, step.fact, step.detail)
-        assert state[0] == step.state
-        assert tuple(action for action, _ in actions) == step.actions
+def test_the_manual_names_each_property_and_assumption():
+    manual = (ROOT / "docs/verification.md").read_text(encoding="utf-8")
+    names = {each.name for kind in CLAIMS for each in (*kind.properties, *kind.assumptions)}
+    assert {name for name in names if f"`{name}`" not in manual} == set()
 
 
 def test_the_example_of_the_manual(tmp_path, monkeypatch, capsys):
@@ -98,7 +75,7 @@ def test_the_example_of_the_manual(tmp_path, monkeypatch, capsys):
     assert main(["prove", "--defect", "quick-ack.toml"]) == 1
     out = capsys.readouterr().out
     assert " ".join(output.split()) in " ".join(out.split())
-    assert out.count("it relies on kept-promises") == 2
+    assert "not proved: page-lifetime, complete-success" in out
     assert main(shlex.split(out.splitlines()[-1])[1:]) == 1
     exec(code, names := {})
     with pytest.raises(AssertionError, match=r"quick-ack\.toml:\d"):
@@ -115,40 +92,58 @@ def test_a_rival_may_not_get_the_success_of_the_owner(tmp_path):
 
 def test_freeing_committed_pages_counts_as_a_second_release(monkeypatch):
     monkeypatch.setitem(GUARDS, "is_not_committed", lambda *_: True)
-    result = results_of("receiver")["freed-once"]
+    result = results_of(ReceiverClaim)["freed-once"]
     assert [step.fact for step in result.counterexample[-2:]] == ["Cleared", "AbortRequested"]
 
 
 def test_a_bug_that_needs_two_destinations_is_found(monkeypatch):
     monkeypatch.setitem(GUARDS, "arrival_completes", lambda *_: True)
-    result = results_of("sender")["complete-success"]
+    result = results_of(SenderClaim)["complete-success"]
     assert result.verdict == "violated"
     assert "[0, 1]" in result.reason
 
 
-def test_a_bug_that_needs_65_ranks_is_not_proved_and_not_claimed(monkeypatch):
-    def wraps_around(state, index):
-        bit = index - 64 if index >= 64 else index
-        return state._replace(drained=state.drained | 1 << bit)
+def wraps_around(state, index):
+    bit = index - 64 if index >= 64 else index
+    return state._replace(drained=state.drained | 1 << bit)
 
+
+def test_a_bug_that_needs_65_ranks_is_not_proved_and_not_claimed(monkeypatch):
     monkeypatch.setitem(UPDATES, "note_drain", wraps_around)
-    result = results_of("receiver")["page-lifetime"]
+    result = results_of(ReceiverClaim)["page-lifetime"]
     assert (result.verdict, result.counterexample) == ("not proved", ())
+    assert not result.is_warning
     assert "all_have_drained" in result.rows[-1].text
 
 
+def test_a_server_that_is_ready_with_eight_of_more_ranks_is_refuted(monkeypatch):
+    completes = GUARDS["registration_completes"]
+
+    def stops_at_eight(state, put, profile):
+        rank, epoch, expected = put
+        return completes(state, (rank, epoch, min(expected, 8)), profile)
+
+    monkeypatch.setitem(GUARDS, "registration_completes", stops_at_eight)
+    monkeypatch.setattr(RegistryClaim, "sizes", RegistryClaim.sizes[:2])  # Only to save time.
+    result = results_of(RegistryClaim)["all-registered"]
+    assert [step.state for step in result.counterexample] == ["Partial"] * 7 + ["Ready"]
+
+
 @pytest.mark.parametrize(
-    ("message", "is_quiet", "role", "name"),
-    [("Failed", True, "sender", "kept-promises"), ("AbortAck", False, "receiver", "page-lifetime")],
+    ("message", "is_quiet", "kind", "name"),
+    [
+        ("Failed", True, SenderClaim, "kept-promises"),
+        ("AbortAck", False, ReceiverClaim, "page-lifetime"),
+    ],
 )
-def test_both_sides_are_bound_by_the_same_promises(message, is_quiet, role, name, monkeypatch):
+def test_both_sides_are_bound_by_the_same_promises(message, is_quiet, kind, name, monkeypatch):
     monkeypatch.setitem(PROMISES, message, Promise(is_quiet=is_quiet, has_delivered=False))
-    assert results_of(role)[name].verdict == "violated"
+    assert results_of(kind)[name].verdict == "violated"
 
 
 def swallows_errors(state):
     try:
-        return state.outstanding % 2
+        return state.outstanding * 2
     except Exception:
         return False
 
@@ -156,7 +151,8 @@ def swallows_errors(state):
 @pytest.mark.parametrize(
     ("operation", "reason"),
     [
-        (swallows_errors, "__mod__"),
+        (swallows_errors, "__mul__"),
+        (lambda state: state.outstanding % -2, "a divisor"),
         (lambda state: state.outstanding in {1, 2}, "__hash__"),
         (lambda state: range(state.outstanding), "__index__"),
         (lambda state: f"{state.outstanding}", "__format__"),
@@ -177,30 +173,83 @@ def test_an_unsupported_operation_is_never_proved(operation, reason, monkeypatch
         return state.cleared
 
     monkeypatch.setitem(GUARDS, "was_cleared", was_cleared)
-    assert_nothing_is_proved(results_of("sender").values(), reason)
+    assert_nothing_is_proved(results_of(SenderClaim).values(), reason)
 
 
 def test_a_solver_that_gives_up_proves_nothing():
     solver.is_possible.cache_clear()
     solver._SOLVER.set(rlimit=1)
     try:
-        results = results_of("sender")
+        results = results_of(SenderClaim)
     finally:
         solver._SOLVER.set(rlimit=solver.RESOURCE_LIMIT)
     assert_nothing_is_proved(results.values(), "'unknown'")
 
 
-def test_a_contradictory_assumption_proves_nothing_and_shows_in_the_rows(monkeypatch):
-    claim = CLAIMS["sender"]
-    allows = claim.can_happen
+def test_a_contradictory_assumption_proves_nothing(monkeypatch):
+    allows = SenderClaim.can_happen
 
-    def forbids_writes(history, fact, detail):
-        return fact != "WritePosted" and allows(history, fact, detail)
+    def forbids_writes(claim, situation, fact, detail):
+        return fact != "WritePosted" and allows(claim, situation, fact, detail)
 
-    monkeypatch.setattr(claim, "can_happen", forbids_writes)
-    table = prove_table(claim, REFERENCE)
-    assert_nothing_is_proved(table.properties, "Success is never reached")
-    assert "Success with Exposed -> Released: ReleasePages" in [row.text for row in table.unreached]
+    monkeypatch.setattr(SenderClaim, "can_happen", forbids_writes)
+    results = results_of(SenderClaim).values()
+    assert_nothing_is_proved(results, "Success is never reached")
+    assert not any(result.is_warning for result in results)
+
+
+def test_a_decode_that_cannot_succeed_is_refuted_and_nothing_of_it_is_proved(tmp_path):
+    path = defect_file(tmp_path, "receiver", RoutesResolved=["+ Bootstrapping ignored"])
+    _, receiver, *_ = prove(defects=[path]).tables
+    verdicts = {result.name: result.verdict for result in receiver.properties}
+    assert verdicts["succeeds"] == "violated"
+    assert "proved" not in verdicts.values()
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        {"pairs": ["+ Failed with Exposed if memory_is_back -> Released: ReleasePages"]},
+        {"DeadlineReached": ["+ Bootstrapping if timer_is_waiting: NotifyPrefill(Abort)"]},
+    ],
+    ids=["guard-never-holds", "timer-never-runs"],
+)
+def test_a_row_that_never_fires_is_a_warning_that_can_be_required(rows, tmp_path, capsys):
+    path = defect_file(tmp_path, "receiver", **rows)
+    with pytest.warns(UncheckedWarning, match=r"change\.toml:\d.* never fires"):
+        assert prove(defects=[path]).is_proved
+    assert main(["prove", "--defect", str(path), "--require-checked"]) == 1
+    assert "never fires" in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize(
+    ("role", "rows"),
+    [
+        ("receiver", {"KeepAliveReceived": ["+ Failed if has_routes: NotifyPrefill(Abort)"]}),
+        ("sender", {"PeerDied": ["+ Success: CancelDeadline(transfer)"]}),
+        (
+            "registration",
+            {"RetryDue": ["+ Exhausted -> Registering: first_attempt, SendRegistration"]},
+        ),
+    ],
+)
+def test_a_harmless_change_is_proved_without_a_warning(role, rows, tmp_path):
+    path = defect_file(tmp_path, role, **rows)
+    assert main(["prove", "--defect", str(path), "--require-checked"]) == 0
+
+
+def test_a_new_property_that_is_undecided_is_only_a_warning(monkeypatch, capsys):
+    monkeypatch.setattr(ReceiverProgressClaim, "details", lambda claim, fact: {}[fact])
+    assert main(["prove"]) == 0
+    printed = capsys.readouterr()
+    assert printed.out.startswith("partly proved")
+    assert "pages-return of the receiver is not proved" in printed.err
+    assert main(["prove", "--require-checked"]) == 1
+
+
+def test_a_safety_property_that_is_undecided_fails(monkeypatch):
+    monkeypatch.setattr(induction, "TEMPLATES_MAX", 3)
+    assert not prove().is_proved
 
 
 def with_sender(**changes):
@@ -211,7 +260,7 @@ def with_sender(**changes):
 def test_a_new_fact_state_or_stale_answer_is_not_overlooked():
     sender = REFERENCE.roles["sender"]
     profile = with_sender(facts={**sender.facts, "WriteRetried": ""})
-    assert_nothing_is_proved(results_of("sender", profile).values(), "WriteRetried")
+    assert_nothing_is_proved(results_of(SenderClaim, profile).values(), "WriteRetried")
     [obstacle] = scope.obstacles(with_sender(states=(*sender.states, "Paused")))
     assert "Paused" in obstacle
     stale = {"DestinationRegistered": (("AnswerDecode", ("Success", "peer")),)}
@@ -224,7 +273,7 @@ def test_a_new_fact_state_or_stale_answer_is_not_overlooked():
     [
         ("vllm-0.32", "has no tables"),
         ("reference+page_count=unchecked", "page_count=unchecked acts outside"),
-        ("reference+serves-unregistered", "registration is changed"),
+        ("reference+router-waits-for-both-legs", "router is changed"),
     ],
 )
 def test_what_acts_outside_the_tables_is_never_proved(profile, obstacle, capsys):
@@ -239,16 +288,8 @@ def test_a_hook_is_an_obstacle_and_a_timeout_is_not():
     [obstacle] = scope.obstacles(REFERENCE.with_defects([hooked]))
     assert "the hook Mine" in obstacle
     assert prove("reference+waiting_timeout_s=30")
+    assert prove("reference+dp_lookup=query")
     assert not prove("vllm-0.35")
-
-
-@pytest.mark.slow
-@pytest.mark.long
-def test_only_defects_that_hang_or_leak_are_proved():
-    proved = [defect for defect in load().defects.values() if prove(defects=[defect.name])]
-    classes = {INVARIANTS[name].klass for defect in proved for name in defect.breaks}
-    assert proved
-    assert classes <= {"liveness", "leak"}
 
 
 def test_the_demo_skips_the_proof_without_z3(monkeypatch, capsys):

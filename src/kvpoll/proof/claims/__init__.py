@@ -1,17 +1,47 @@
-"""States what is proved of each table, and what is assumed of the code around it.
+"""States what is proved of each part of the protocol, and what is assumed of the code around it.
 
-``claim`` has the form of a claim, and ``rooms`` what ``sender`` and ``receiver`` share, above all
-the meaning of prefill's messages. ``registry`` is about the bootstrap server.
+Read in this order:
+
+``claim`` has the form of a claim.
+``rooms``, ``sender`` and ``receiver``: no room is unsafe. ``rooms`` has what both sides share,
+above all the meaning of prefill's messages.
+``progress``, ``sender_progress`` and ``receiver_progress``: no room hangs or leaks.
+``registry``, ``registration`` and ``lookup``: decode finds prefill's ranks.
+``group`` and ``pipeline``: all ranks decide alike. ``ring`` replaces the last for SGLang's schemes.
 """
 
 from typing import Final
 
 from kvpoll.proof.claims.claim import Claim
+from kvpoll.proof.claims.group import GroupClaim
+from kvpoll.proof.claims.lookup import LookupClaim
+from kvpoll.proof.claims.pipeline import PipelineClaim
 from kvpoll.proof.claims.receiver import ReceiverClaim
+from kvpoll.proof.claims.receiver_progress import ReceiverProgressClaim
+from kvpoll.proof.claims.registration import RegistrationClaim
 from kvpoll.proof.claims.registry import RegistryClaim
+from kvpoll.proof.claims.ring import RingClaim
 from kvpoll.proof.claims.sender import SenderClaim
+from kvpoll.proof.claims.sender_progress import SenderProgressClaim
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.decisions import stage0_decides_by_id
 
-CLAIMS: Final[dict[str, Claim]] = {
-    claim.role: claim for claim in (SenderClaim(), ReceiverClaim(), RegistryClaim())
-}
-"""The claim of each role. A claim comes after those that it relies on."""
+CLAIMS: Final[tuple[type[Claim], ...]] = (
+    SenderClaim,
+    SenderProgressClaim,
+    ReceiverClaim,
+    ReceiverProgressClaim,
+    RegistryClaim,
+    RegistrationClaim,
+    LookupClaim,
+    GroupClaim,
+    PipelineClaim,
+)
+"""The claims of the reference. Each comes after those that it relies on."""
+
+
+def claims_of(profile: Profile) -> list[Claim]:
+    """Return the claims about the code that a profile runs."""
+    pipeline = PipelineClaim if stage0_decides_by_id(profile) else RingClaim
+    kinds = [pipeline if kind is PipelineClaim else kind for kind in CLAIMS]
+    return [kind(profile) for kind in kinds]

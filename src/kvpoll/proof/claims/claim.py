@@ -1,28 +1,48 @@
-"""Defines the form of a claim about one table.
+"""Defines the form of a claim about one part of the protocol.
 
-A claim keeps a *history* beside the table's state: what has really happened, such as the number of
+A claim keeps a *history* beside that part's state: what has really happened, such as the number of
 writes that are running. Properties are checked against that, and not against the table's own
 counters. The same methods run on symbolic values in the proof, and on integers in the search for
 counterexamples and in the tests of the assumptions.
+
+A property is broken either by one step (``violations``), or by a run that waits for it for ever
+(``awaited``) although everybody does their ``duties``.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 from kvpoll.proof.steps import RecordingMachine, Step
+from kvpoll.proof.symbolic.templates import filled
+from kvpoll.spec.protocol import Profile
 
 Lemma = Callable[[Any, Any], bool]
 """A guess at part of the invariant, given a state and its history. A wrong one is discarded."""
 
+IDLE: Final = "NothingHappens"
+"""This fact changes nothing. A run that is stuck repeats it for ever."""
+
 
 class Property(NamedTuple):
-    """Names something that must hold after every step."""
+    """Names something that must hold in every run.
+
+    is_required: a proof fails even if this is merely undecided. Only what 0.8.0 has proved for any
+        size is, so that a change which it accepted fails only with a counterexample.
+
+    A claim may yield two properties of one name, which then get one verdict.
+    """
 
     name: str
     sentence: str
+    is_required: bool = False
+
+
+NO_ILLEGAL_FACT: Final = Property(
+    "no-illegal-fact", "The table declares no fact illegal that can really come."
+)
 
 
 class Assumption(NamedTuple):
@@ -37,27 +57,63 @@ class Assumption(NamedTuple):
 
 
 class Situation(NamedTuple):
-    """Pairs a table's state with its history."""
+    """Pairs a state with its history."""
 
     state: Any
     history: Any
 
 
+class Move(NamedTuple):
+    """Holds a step, with the history before it and the one that includes it."""
+
+    earlier: Any
+    step: Step
+    history: Any
+
+
+class Duty(NamedTuple):
+    """States a fairness assumption: a run that owes this again and again also does it.
+
+    A duty that is never done stands for what happens only finitely often, such as a fault.
+    """
+
+    name: str
+    is_owed: Callable[[Move], bool]
+    is_done: Callable[[Move], bool] = lambda move: False
+
+
+class Size(NamedTuple):
+    """Sizes a concrete run: how many ranks take part, and how many a fact can name."""
+
+    ranks: int
+    named: int
+
+
 class Transition(NamedTuple):
-    """Holds a checked step. ``situation`` is the next one, or None if no step can follow."""
+    """Holds a checked step.
+
+    situation: the next one, or None if no step can follow.
+    awaited: the properties that were outstanding before the step.
+    owed, done: the names of those duties, if any property was outstanding.
+    """
 
     step: Step
     violated: tuple[Property, ...]
     situation: Situation | None
+    awaited: frozenset[Property] = frozenset()
+    owed: frozenset[str] = frozenset()
+    done: frozenset[str] = frozenset()
 
 
 class Claim(ABC):
-    """States the properties of one role's table.
+    """States the properties of one part of the protocol, under one profile.
 
-    scope: for which sizes they are proved.
-    goal: a state that must be reached. A table that does nothing would have every property.
-    relies_on: for some properties, the property of an earlier claim that their proof assumes.
-    starts: templates of the first situations.
+    role: the name of the part. By default it is a table, whose machine takes the steps.
+    scope: for which sizes the properties are proved.
+    goal: a state that ``healthy_run`` must reach. A table that does nothing would be safe.
+    relies_on: for some properties, the role and property that their proof assumes.
+    start: the template of the first situation.
+    sizes: those that the search for counterexamples tries, in order.
     """
 
     role: str
@@ -65,45 +121,121 @@ class Claim(ABC):
     goal: str
     properties: tuple[Property, ...]
     assumptions: tuple[Assumption, ...]
-    relies_on: tuple[tuple[Property, Property], ...] = ()
-    starts: tuple[Situation, ...]
+    relies_on: tuple[tuple[Property, str, Property], ...] = ()
+    start: Situation
     lemmas: tuple[Lemma, ...] = ()
+    duties: Sequence[Duty] = ()
+    sizes: tuple[Size, ...] = (Size(1, 1),)
 
-    def advance(
-        self, machine: RecordingMachine, situation: Situation, fact: str, detail: Any
-    ) -> Transition | None:
+    def __init__(self, profile: Profile) -> None:
+        self.profile = profile
+        self.machines = {name: RecordingMachine(name, profile) for name in self.tables()}
+
+    @classmethod
+    def tables(cls) -> tuple[str, ...]:
+        """Return the tables whose rows the claim runs."""
+        return (cls.role,)
+
+    def facts(self) -> Iterable[str]:
+        """Return everything that can happen."""
+        return self.profile.roles[self.role].facts
+
+    def take(self, state: Any, fact: str, detail: Any) -> Step:
+        """Run the shipped code."""
+        return self.machines[self.role].record(state, fact, detail)
+
+    def inputs(self) -> Iterator[tuple[str, Any]]:
+        """Yield each fact with each template of its detail."""
+        for fact in self.facts():
+            for detail in self.details(fact):
+                yield fact, detail
+        if self.duties:
+            yield IDLE, None
+
+    def advance(self, situation: Situation, fact: str, detail: Any) -> Transition | None:
         """Take a step and check it. Returns None if the assumptions exclude the fact."""
-        if not self.can_happen(situation.history, fact, detail):
+        state, earlier = situation
+        if fact == IDLE:
+            move = Move(earlier, Step(state, fact, detail, state), earlier)
+            transition = Transition(move.step, (), situation)
+        elif self.can_happen(situation, fact, detail):
+            step = self.take(state, fact, detail)
+            move = Move(earlier, step, self.remember(earlier, step))
+            transition = Transition(step, self._broken_by(move), self.next_situation(move))
+        else:
             return None
-        step = machine.record(situation.state, fact, detail)
-        history = self.remember(situation.history, step)
-        violated = tuple(self.violations(history, step))
-        return Transition(step, violated, self.next_situation(history, step))
+
+        awaited = frozenset(self.awaited(situation))
+        if not awaited:
+            return transition
+        return transition._replace(
+            awaited=awaited,
+            owed=frozenset([duty.name for duty in self.duties if duty.is_owed(move)]),
+            done=frozenset([duty.name for duty in self.duties if duty.is_done(move)]),
+        )
+
+    def _broken_by(self, move: Move) -> tuple[Property, ...]:
+        if not move.step.is_legal and NO_ILLEGAL_FACT in self.properties:
+            return (NO_ILLEGAL_FACT,)
+        return tuple(self.violations(move))
 
     @abstractmethod
-    def details(self, history: Any, fact: str) -> Sequence[Any]:
+    def details(self, fact: str) -> Sequence[Any]:
         """Return templates of all details that a fact can have. Raises KeyError for a new fact."""
 
-    def can_happen(self, history: Any, fact: str, detail: Any) -> bool:
+    def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
         """Return whether the assumptions allow a fact now."""
         return True
 
-    @abstractmethod
     def remember(self, history: Any, step: Step) -> Any:
         """Return the history with a step added."""
+        return history
 
     @abstractmethod
-    def violations(self, history: Any, step: Step) -> Iterator[Property]:
-        """Yield the properties that do not hold after a step, which the history includes."""
+    def violations(self, move: Move) -> Iterator[Property]:
+        """Yield the properties that a step breaks."""
 
-    def next_situation(self, history: Any, step: Step) -> Situation | None:
+    def awaited(self, situation: Situation) -> Iterator[Property]:
+        """Yield the properties that a run breaks by staying in such situations for ever."""
+        yield from ()
+
+    def next_situation(self, move: Move) -> Situation | None:
         """Return the situation that the next fact meets."""
-        return Situation(step.after, history)
+        return Situation(move.step.after, move.history)
 
-    @abstractmethod
     def template_of(self, situation: Situation) -> Situation:
         """Put a variable into each unbounded field, so that only finitely many templates exist."""
+        return situation
+
+    # -- concrete runs
+
+    def first_situation(self, ranks: int) -> Situation:
+        """Return the concrete situation in which a run with so many ranks starts."""
+        all_ranks = (1 << ranks) - 1
+        situation: Situation = filled(self.start, lambda _: all_ranks)
+        return situation
+
+    @abstractmethod
+    def healthy_run(self, ranks: int) -> Iterator[tuple[str, Any]]:
+        """Yield the facts and details of a run without faults."""
+
+    def is_small(self, situation: Situation) -> bool:
+        """Return whether the search for counterexamples should go on from a situation."""
+        return True
 
     @abstractmethod
     def describe(self, history: Any) -> str:
         """Describe the ranks of a concrete history, for a counterexample."""
+
+    def describe_state(self, state: Any) -> str:
+        """Name a concrete state, for a counterexample."""
+        return str(state[0])
+
+    def describe_wait(self, situation: Situation) -> str:
+        """Describe what is left in a concrete situation that a run never leaves."""
+        return f"it stays in {self.describe_state(situation.state)}"
+
+
+def comes(*facts: str) -> Callable[[Move], bool]:
+    """Build a test of whether a step takes one of these facts."""
+    return lambda move: move.step.fact in facts

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import rooms
-from kvpoll.proof.claims.claim import Assumption, Property, Situation
+from kvpoll.proof.claims.claim import Assumption, Move, Property, Situation, Size
 from kvpoll.proof.claims.rooms import CAUSE, INDEX, PROMISES, REQUIRED, Promise, is_subset
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
@@ -24,7 +24,7 @@ ASSUMPTIONS: Final = (
         "deaths-and-fences",
         "No byte arrives from a rank that is reported as dead or fenced. "
         "Decode ignores an ack while its own read, or the rank's predecessor, may be running.",
-        ("S1", "tests/verification/test_fence.py", "tests/verification/test_read_guards.py"),
+        ("S1",),
     ),
 )
 
@@ -38,6 +38,7 @@ class ReceiverHistory(NamedTuple):
     quiet: the ranks from which no byte can arrive any more.
     delivered: the ranks whose KV has arrived.
     is_published: prefill may know the pages' addresses.
+    is_given_up: the engine has aborted the request after Success, and will not decode from them.
     """
 
     writers: int
@@ -45,6 +46,7 @@ class ReceiverHistory(NamedTuple):
     delivered: int = 0
     has_pages: bool = False
     is_published: bool = False
+    is_given_up: bool = False
     is_cleared: bool = False
     releases: int = 0
 
@@ -76,10 +78,12 @@ class ReceiverClaim(rooms.RoomClaim):
     properties = rooms.PROPERTIES
     assumptions = (*rooms.ASSUMPTIONS, *ASSUMPTIONS)
     relies_on = (
-        (rooms.PAGE_LIFETIME, rooms.KEPT_PROMISES),
-        (rooms.COMPLETE_SUCCESS, rooms.KEPT_PROMISES),
+        (rooms.PAGE_LIFETIME, "sender", rooms.KEPT_PROMISES),
+        (rooms.COMPLETE_SUCCESS, "sender", rooms.KEPT_PROMISES),
     )
-    starts = (Situation(ABSENT, ReceiverHistory(**rooms.variables(writers=Mask))),)
+    start = Situation(ABSENT, ReceiverHistory(**rooms.variables(writers=Mask)))
+    # A prefill rank that is named and no writer is a dummy.
+    sizes = (Size(1, 1), Size(2, 2), Size(1, 2), Size(3, 3))
     lemmas = (
         lambda state, history: is_subset(state.drained & history.writers, history.quiet),
         lambda state, history: is_subset(state.arrived, history.writers & history.delivered),
@@ -92,21 +96,8 @@ class ReceiverClaim(rooms.RoomClaim):
         lambda state, history: is_subset(history.writers, history.delivered),
     )
 
-    def can_happen(self, history: ReceiverHistory, fact: str, detail: Any) -> bool:
-        if fact == "RoutesResolved":
-            contacted, required = detail
-            return is_subset(history.writers, contacted) and required == history.writers.bit_count()
-        if fact == "StatusReceived":
-            index, outcome, _cause = detail
-            if index < 0:
-                return False
-            return outcome == "Failed" or is_subset(1 << index, history.writers)
-        if fact == "AbortAcknowledged":
-            return bool(detail >= 0)
-        if fact == "WritesRefused":
-            # The table would take a fence of no ranks for one of all.
-            return detail is None or bool(detail)
-        return True
+    def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
+        return is_possible(situation.history.writers, fact, detail)
 
     def remember(self, history: ReceiverHistory, step: Step) -> ReceiverHistory:
         after: ReceiverHistory = super().remember(_with_fact(history, step), step)
@@ -116,17 +107,59 @@ class ReceiverClaim(rooms.RoomClaim):
             return after._replace(is_published=True)
         return after
 
-    def violations(self, history: ReceiverHistory, step: Step) -> Iterator[Property]:
-        yield from super().violations(history, step)
+    def violations(self, move: Move) -> Iterator[Property]:
+        _, step, history = move
+        yield from super().violations(move)
         is_unprotected = history.releases > 0 or step.after.poll in rooms.DISPOSABLE
         is_at_risk = is_unprotected and history.is_published
         if is_at_risk and not is_subset(history.writers, history.quiet):
             yield rooms.PAGE_LIFETIME
         if step.after.poll == "Success" and not is_subset(history.writers, history.delivered):
             yield rooms.COMPLETE_SUCCESS
+        has_succeeded = "Success" in (step.before.poll, step.after.poll)
+        if step.times("ReleasePages") > 0 and has_succeeded and not history.is_given_up:
+            yield rooms.ENGINE_KEEPS_PAGES
+
+    def healthy_run(self, ranks: int) -> Iterator[tuple[str, Any]]:
+        return healthy_run(ranks)
 
     def describe(self, history: ReceiverHistory) -> str:
-        return f"the writers are prefill ranks {rooms.ranks_in(history.writers)}"
+        return describe_writers(history.writers)
+
+
+def describe_writers(writers: int) -> str:
+    """Name the ranks of a concrete mask of writers."""
+    return f"the writers are prefill ranks {rooms.ranks_in(writers)}"
+
+
+def healthy_run(ranks: int) -> Iterator[tuple[str, Any]]:
+    """Yield the facts of a request whose writers all succeed."""
+    yield "RequestOpened", None
+    yield "RoutesResolved", ((1 << ranks) - 1, ranks)
+    yield "SetupFinished", None
+    yield "PagesReserved", None
+    yield "MetadataSent", None
+    for index in range(ranks):
+        yield "StatusReceived", (index, "Success", None)
+    yield "Cleared", None
+
+
+def is_possible(writers: int, fact: str, detail: Any) -> bool:
+    """Return whether the assumptions about a room's writers allow a fact."""
+    if fact == "RoutesResolved":
+        contacted, required = detail
+        return is_subset(writers, contacted) and required == writers.bit_count()
+    if fact == "StatusReceived":
+        index, outcome, _cause = detail
+        if index < 0:
+            return False
+        return outcome == "Failed" or is_subset(1 << index, writers)
+    if fact == "AbortAcknowledged":
+        return bool(detail >= 0)
+    if fact == "WritesRefused":
+        # The table would take a fence of no ranks for one of all.
+        return detail is None or bool(detail)
+    return True
 
 
 def _with_fact(history: ReceiverHistory, step: Step) -> ReceiverHistory:
@@ -134,6 +167,8 @@ def _with_fact(history: ReceiverHistory, step: Step) -> ReceiverHistory:
     if step.fact == "Cleared" and step.before.poll == "Success":
         # This commits the pages, if the room still has them. The engine will free them.
         return history._replace(releases=max(1, history.releases))
+    if step.fact == "AbortRequested" and step.before.poll == "Success":
+        return history._replace(is_given_up=True)
     if step.fact == "StatusReceived":
         index, outcome, _cause = step.detail
         return _with_promise(history, index, PROMISES[outcome])

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
-from kvpoll.proof.claims.claim import Assumption, Claim, Property, Situation
+from kvpoll.proof.claims.claim import Assumption, Claim, Move, Property, Situation
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
 from kvpoll.proof.symbolic.values import Count, Mask, Text, Unknown
-from kvpoll.spec.timers import NAMES as TIMERS
+from kvpoll.spec import timers
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 from kvpoll.statemachine.machine import ABSENT, UNOWNED
+from kvpoll.statemachine.ranks.rank import LIVE
+from kvpoll.statemachine.states import Local
 
 
 class Promise(NamedTuple):
@@ -33,23 +35,36 @@ PROMISES: Final = {
 """The sender is proved to keep these, and they are all that the receiver's proof assumes of it."""
 
 PAGE_LIFETIME: Final = Property(
-    "page-lifetime", "Pages are freed, or left without a room, only when no write can reach them."
+    "page-lifetime",
+    "Pages are freed, or left without a room, only when no write can reach them "
+    "and the engine does not use them.",
+    is_required=True,
 )
 FREED_ONCE: Final = Property(
-    "freed-once", "Pages are freed at most once, and only if the room has any."
+    "freed-once", "Pages are freed at most once, and only if the room has any.", is_required=True
 )
 COMPLETE_SUCCESS: Final = Property(
-    "complete-success", "Success means that every writer has delivered all of its KV."
+    "complete-success",
+    "Success means that every writer has delivered all of its KV.",
+    is_required=True,
 )
 POLL_ORDER: Final = Property(
-    "poll-order", "A poll never moves backwards, and stays final until the engine clears it."
+    "poll-order",
+    "A poll never moves backwards, and stays final until the engine clears it.",
+    is_required=True,
 )
 ONE_REQUEST: Final = Property(
-    "one-request", "A room rejects a second request, and is deleted only by expiry or eviction."
+    "one-request",
+    "A room rejects a second request, never its own, and is deleted only by expiry or eviction.",
+    is_required=True,
 )
 KEPT_PROMISES: Final = Property(
-    "kept-promises", "No write runs after a Success or an ack, and a Success follows all the KV."
+    "kept-promises",
+    "No write runs after a Success or an ack, and a Success follows all the KV.",
+    is_required=True,
 )
+ENGINE_KEEPS_PAGES: Final = PAGE_LIFETIME._replace(is_required=False)
+OWNER_KEEPS_ROOM: Final = ONE_REQUEST._replace(is_required=False)
 PROPERTIES: Final = (PAGE_LIFETIME, FREED_ONCE, COMPLETE_SUCCESS, POLL_ORDER, ONE_REQUEST)
 
 CONCRETE_STEPS: Final = "tests/unit/proof/test_concrete_steps.py"
@@ -65,13 +80,13 @@ ASSUMPTIONS: Final = (
         "no-reopening",
         "An incarnation never writes once its room is deleted or taken over, "
         "or its abort was acknowledged without a room.",
-        ("S1", "S4"),
+        ("S4",),
     ),
     Assumption(
         "obedience",
         "A rank writes, publishes, reports and frees only as its table allows. "
         "The engine frees committed pages once, and others only when all its ranks have.",
-        ("S1", "S5", "S8"),
+        ("S1", "S8"),
     ),
 )
 
@@ -84,7 +99,7 @@ SHARED_DETAILS: Final[Mapping[str, Sequence[Any]]] = {
     "PagesReserved": [None],
     "AbortRequested": [CAUSE],
     "PeerSuspected": [None],
-    "DeadlineReached": TIMERS,
+    "DeadlineReached": timers.NAMES,
     "LinkRestored": [None],
     "Cleared": [None],
 }
@@ -117,6 +132,7 @@ def ranks_in(mask: int) -> list[int]:
     return [index for index in range(mask.bit_length()) if mask & 1 << index]
 
 
+_KEPT_CAUSE: Final = Variable("cause", Text)
 _STATE_VARIABLES: Final = variables(
     expected=Count, outstanding=Count, arrived=Mask, contacted=Mask, drained=Mask, asked=Mask
 )
@@ -134,7 +150,7 @@ class RoomClaim(Claim):
     DETAILS: ClassVar[Mapping[str, Sequence[Any]]]
     HISTORY_VARIABLES: ClassVar[Mapping[str, Variable]]
 
-    def details(self, history: Any, fact: str) -> Sequence[Any]:
+    def details(self, fact: str) -> Sequence[Any]:
         return self.DETAILS[fact]
 
     def remember(self, history: Any, step: Step) -> Any:
@@ -146,7 +162,8 @@ class RoomClaim(Claim):
             releases=min(2, history.releases + step.times("ReleasePages")),
         )
 
-    def violations(self, history: Any, step: Step) -> Iterator[Property]:
+    def violations(self, move: Move) -> Iterator[Property]:
+        _, step, history = move
         frees_nothing = step.times("ReleasePages") > 0 and not history.has_pages
         if history.releases > 1 or frees_nothing:
             yield FREED_ONCE
@@ -154,22 +171,34 @@ class RoomClaim(Claim):
             yield POLL_ORDER
         if _admits_rival(step) or _deletes_early(step):
             yield ONE_REQUEST
+        if step.times("ReleasePages") > 0 and step.after.poll in LIVE:
+            yield ENGINE_KEEPS_PAGES
+        if _rejects_owner(step):
+            yield OWNER_KEEPS_ROOM
 
-    def next_situation(self, history: Any, step: Step) -> Situation | None:
-        if step.after.poll != "Absent":
-            return Situation(step.after, history)
-        if step.before.poll != "Absent":
-            return None  # See the assumption "no-reopening".
-        # A rank stores nothing for an absent room, whatever the row has updated.
-        return Situation(ABSENT, history)
+    def next_situation(self, move: Move) -> Situation | None:
+        return stored(move)
 
     def template_of(self, situation: Situation) -> Situation:
         state, history = situation
-        cause = None if state.cause is None else Variable("cause", Text)
-        return Situation(
-            state._replace(cause=cause, **_STATE_VARIABLES),
-            history._replace(**self.HISTORY_VARIABLES),
-        )
+        return Situation(state_template(state), history._replace(**self.HISTORY_VARIABLES))
+
+
+def stored(move: Move) -> Situation | None:
+    """Return what a rank keeps of a room after a step, or None if it has deleted the room."""
+    _, step, history = move
+    if step.after.poll != "Absent":
+        return Situation(step.after, history)
+    if step.before.poll != "Absent":
+        return None  # See the assumption "no-reopening".
+    # A rank stores nothing for an absent room, whatever the row has updated.
+    return Situation(ABSENT, history)
+
+
+def state_template(state: Local) -> Local:
+    """Put a variable into each unbounded field of a room."""
+    cause: Any = None if state.cause is None else _KEPT_CAUSE
+    return state._replace(cause=cause, **_STATE_VARIABLES)
 
 
 def _keeps_order(before: str, after: str, is_cleared: bool) -> bool:
@@ -189,8 +218,14 @@ def _admits_rival(step: Step) -> bool:
     return not only_rejects or step.after is not step.before
 
 
+def _rejects_owner(step: Step) -> bool:
+    """Return whether the engine is told of a rejection, and so never clears a room that it has."""
+    is_owned = step.before.poll in POLL_NUMBERS or step.after.poll in POLL_NUMBERS
+    return is_owned and step.fact != "RivalOpened" and step.times("RejectRequest") > 0
+
+
 def _deletes_early(step: Step) -> bool:
     if step.before.poll == "Absent" or step.after.poll != "Absent":
         return False
-    has_expired = step.fact == "DeadlineReached" and step.detail == "tombstone"
+    has_expired = step.fact == "DeadlineReached" and step.detail in timers.limiting("record")
     return not has_expired and step.fact != "RoomEvicted"

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import rooms
-from kvpoll.proof.claims.claim import Assumption, Property, Situation
+from kvpoll.proof.claims.claim import Assumption, Move, Property, Situation, Size
 from kvpoll.proof.claims.rooms import CAUSE, INDEX, PROMISES, REQUIRED, Promise, is_subset
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.values import Count, Mask
@@ -60,6 +60,11 @@ class SenderHistory(NamedTuple):
         """Return whether every destination has all the KV."""
         return self.has_posted_last and not self.has_gap and self.is_quiet
 
+    @property
+    def description(self) -> str:
+        """Name the ranks of a concrete history."""
+        return f"the destinations are decode ranks {rooms.ranks_in(self.destinations)}"
+
 
 def promises_in(actions: Actions) -> Iterator[Promise]:
     """Yield the promise of each message that these actions send."""
@@ -96,7 +101,9 @@ class SenderClaim(rooms.RoomClaim):
     role = "sender"
     properties = (*rooms.PROPERTIES, rooms.KEPT_PROMISES)
     assumptions = (*rooms.ASSUMPTIONS, *ASSUMPTIONS)
-    starts = (Situation(ABSENT, SenderHistory(**rooms.variables(destinations=Mask))),)
+    start = Situation(ABSENT, SenderHistory(**rooms.variables(destinations=Mask)))
+    # A dummy CP rank has no destination.
+    sizes = (Size(1, 1), Size(0, 1), Size(2, 2), Size(3, 3))
     lemmas = (
         lambda state, history: state.outstanding >= history.running + history.unsettled,
         lambda state, history: state.outstanding <= history.running + history.unsettled,
@@ -111,32 +118,18 @@ class SenderClaim(rooms.RoomClaim):
         lambda state, history: is_subset(history.destinations, history.registered),
     )
 
-    def can_happen(self, history: SenderHistory, fact: str, detail: Any) -> bool:
-        if fact in ("WriteCompleted", "WriteFailed"):
-            return history.running > 0
-        if fact == "WriteSettled":
-            return history.unsettled > 0
-        if fact == "RequestOpened":
-            # Until a destination has reported the number, the rank waits for one.
-            is_provisional = history.registered == 0 and detail == 1
-            return bool(is_provisional or detail == history.destinations.bit_count())
-        if fact == "DestinationRegistered":
-            index, required = detail
-            is_destination = index >= 0 and is_subset(1 << index, history.destinations)
-            return bool(is_destination and required == history.destinations.bit_count())
-        if fact == "PeerAborted":
-            index, _cause = detail
-            return bool(index >= 0)
-        return True
+    def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
+        return is_possible(situation.history, fact, detail)
 
     def remember(self, history: SenderHistory, step: Step) -> SenderHistory:
-        after: SenderHistory = super().remember(_with_fact(history, step), step)
+        after: SenderHistory = super().remember(with_fact(history, step), step)
         if any(promise.is_quiet for promise in promises_in(step.actions)):
             return after._replace(has_promised_quiet=True)
         return after
 
-    def violations(self, history: SenderHistory, step: Step) -> Iterator[Property]:
-        yield from super().violations(history, step)
+    def violations(self, move: Move) -> Iterator[Property]:
+        _, step, history = move
+        yield from super().violations(move)
         is_unprotected = history.releases > 0 or step.after.poll in rooms.DISPOSABLE
         if is_unprotected and not history.is_quiet:
             yield rooms.PAGE_LIFETIME
@@ -148,11 +141,47 @@ class SenderClaim(rooms.RoomClaim):
         if promises_delivery and not history.has_delivered:
             yield rooms.KEPT_PROMISES
 
+    def healthy_run(self, ranks: int) -> Iterator[tuple[str, Any]]:
+        return healthy_run(ranks)
+
     def describe(self, history: SenderHistory) -> str:
-        return f"the destinations are decode ranks {rooms.ranks_in(history.destinations)}"
+        return history.description
 
 
-def _with_fact(history: SenderHistory, step: Step) -> SenderHistory:
+def healthy_run(ranks: int) -> Iterator[tuple[str, Any]]:
+    """Yield the facts of a request that writes once to each destination."""
+    yield "RequestOpened", 1
+    for index in range(ranks):
+        yield "DestinationRegistered", (index, ranks)
+    yield "PagesReserved", None
+    for index in range(ranks):
+        yield "WritePosted", index == ranks - 1
+    for _ in range(ranks):
+        yield "WriteCompleted", None
+    yield "Cleared", None
+
+
+def is_possible(history: SenderHistory, fact: str, detail: Any) -> bool:
+    """Return whether the assumptions about writes and destinations allow a fact."""
+    if fact in ("WriteCompleted", "WriteFailed"):
+        return history.running > 0
+    if fact == "WriteSettled":
+        return history.unsettled > 0
+    if fact == "RequestOpened":
+        # Until a destination has reported the number, the rank waits for one.
+        is_provisional = history.registered == 0 and detail == 1
+        return bool(is_provisional or detail == history.destinations.bit_count())
+    if fact == "DestinationRegistered":
+        index, required = detail
+        is_destination = index >= 0 and is_subset(1 << index, history.destinations)
+        return bool(is_destination and required == history.destinations.bit_count())
+    if fact == "PeerAborted":
+        index, _cause = detail
+        return bool(index >= 0)
+    return True
+
+
+def with_fact(history: SenderHistory, step: Step) -> SenderHistory:
     """Apply a fact. The table can forbid a new write, but not the end of one."""
     if step.accepts("WritePosted"):
         reaches_all = is_subset(history.destinations, history.registered)

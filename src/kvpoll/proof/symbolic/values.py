@@ -80,6 +80,16 @@ def _comparison(compare: Callable[[Any, Any], Any]) -> Callable[[Any, object], b
     return method
 
 
+def _ordering(compare: Callable[[Any, Any], Any]) -> Callable[[Any, object], bool]:
+    """Build a comparison that also takes a float, which a profile's limits are."""
+
+    def method(left: Unknown, right: object) -> bool:
+        term = (z3.Q, *right.as_integer_ratio()) if type(right) is float else left.term_of(right)
+        return left.path.branch((compare, left.term, term))
+
+    return method
+
+
 class _Integer(Unknown):
     __eq__ = _comparison(operator.eq)
     __hash__ = Unknown.__hash__
@@ -97,10 +107,10 @@ class Count(_Integer):
 
     declare = z3.Int
 
-    __lt__ = _comparison(operator.lt)
-    __le__ = _comparison(operator.le)
-    __gt__ = _comparison(operator.gt)
-    __ge__ = _comparison(operator.ge)
+    __lt__ = _ordering(operator.lt)
+    __le__ = _ordering(operator.le)
+    __gt__ = _ordering(operator.gt)
+    __ge__ = _ordering(operator.ge)
 
     @staticmethod
     def _constant(value: int) -> Term:
@@ -111,6 +121,12 @@ class Count(_Integer):
 
     def __sub__(self, other: object) -> Count:
         return Count(self.path, (operator.sub, self.term, self.term_of(other)))
+
+    def __mod__(self, other: object) -> Count:
+        # Z3 and Python agree only for a positive divisor.
+        if not isinstance(other, int) or other <= 0:
+            self._refuse("a divisor that is not positive")
+        return Count(self.path, (operator.mod, self.term, self.term_of(other)))
 
     def __rlshift__(self, shifted: object) -> Mask:
         if shifted != 1 or self < 0:

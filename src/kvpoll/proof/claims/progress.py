@@ -1,0 +1,264 @@
+"""States that a room neither hangs nor leaks, as far as that means the same on both sides.
+
+The claims of safety let any fact come at any time. These claims know which timers run, and in which
+order a rank reports its engine's calls, because only then can they say what must still happen.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator, Sequence
+from typing import Any, ClassVar, Final, NamedTuple
+
+from kvpoll.proof.claims import rooms
+from kvpoll.proof.claims.claim import (
+    NO_ILLEGAL_FACT,
+    Assumption,
+    Claim,
+    Duty,
+    Move,
+    Property,
+    Situation,
+    comes,
+)
+from kvpoll.proof.steps import Step
+from kvpoll.spec.protocol import Profile
+from kvpoll.spec.timers import TIMERS
+from kvpoll.statemachine.ranks.rank import LIVE
+
+REQUEST_ENDS: Final = Property(
+    "request-ends",
+    "A request ends at once after an abort or a fault, and otherwise by a timeout of its own.",
+)
+SUCCEEDS: Final = Property(
+    "succeeds",
+    "Without an abort, a fault or a silent peer, a request moves on as soon as it can, to Success.",
+)
+NOTIFIES_PEER: Final = Property(
+    "notifies-peer",
+    "The other side is notified of an end, also if it comes late or its link is restored.",
+)
+PAGES_RETURN: Final = Property(
+    "pages-return", "The pages of a request that has ended go back to the engine."
+)
+ROOM_DELETED: Final = Property("room-deleted", "A room without a live request is deleted.")
+PROPERTIES: Final = (
+    REQUEST_ENDS,
+    SUCCEEDS,
+    NOTIFIES_PEER,
+    PAGES_RETURN,
+    ROOM_DELETED,
+    NO_ILLEGAL_FACT,
+)
+
+ASSUMPTIONS: Final = (
+    Assumption(
+        "timers",
+        "A timer runs from ArmDeadline until CancelDeadline, and fires unless it is restarted. "
+        "Decode extends a tombstone only for a limited time.",
+        ("L1", "R1", rooms.CONCRETE_STEPS),
+    ),
+    Assumption(
+        "renewals-end",
+        "A rank aborts a request after request_timeout_s, so its renewals end.",
+        ("L1",),
+    ),
+    Assumption(
+        "call-order",
+        "A rank opens a room once, and reports its routes once. It exposes pages in the call that "
+        "reserves them, only in the polls that allow it, and clears a room only after its end.",
+        (rooms.CONCRETE_STEPS,),
+    ),
+    Assumption(
+        "engine-releases",
+        "The engine releases each request that has ended.",
+        ("R1",),
+    ),
+)
+
+FINAL: Final = ("Success", "Failed")
+
+
+class RoomHistory(NamedTuple):
+    """Records what a rank has done for one incarnation, on either side.
+
+    timers: those that are running.
+    unrenewed: those of them that the last sign of life has not restarted.
+    is_exposing: the rank has reserved pages, and exposes them next.
+    holds_pages: the room has pages that the engine has not got back.
+    outcome: "Success" or "Failed" once the request has ended, and "" before.
+    """
+
+    timers: frozenset[str] = frozenset()
+    unrenewed: frozenset[str] = frozenset()
+    is_opened: bool = False
+    is_cleared: bool = False
+    is_exposing: bool = False
+    holds_pages: bool = False
+    outcome: str = ""
+
+
+class ProgressClaim(Claim):
+    """Checks a room's progress. Its history has a ``RoomHistory`` in the field ``room``.
+
+    SAFETY: the claim of the same table, whose facts have the same details.
+    EXPOSES: the fact by which a rank exposes its pages to the other side.
+    """
+
+    scope = rooms.RoomClaim.scope
+    goal = "Success"
+    SAFETY: ClassVar[type[rooms.RoomClaim]]
+    EXPOSES: ClassVar[str]
+    OWN_DUTIES: ClassVar[tuple[Duty, ...]]
+
+    def __init__(self, profile: Profile) -> None:
+        super().__init__(profile)
+        timer_duties = map(_timer_fires, TIMERS[self.role])
+        self.duties = (*timer_duties, _RENEWALS_END, _ENGINE_RELEASES, *self.OWN_DUTIES)
+
+    def details(self, fact: str) -> Sequence[Any]:
+        return self.SAFETY.DETAILS[fact]
+
+    def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
+        poll = situation.state.poll
+        room = situation.history.room
+        if room.is_exposing:
+            return fact == self.EXPOSES
+        if fact == "DeadlineReached":
+            # An attempt that has lost its room to a later one leaves its timers running.
+            return detail in room.timers or poll == "Absent"
+        if fact == "RequestOpened":
+            return not room.is_opened or poll == "Retired"
+        if fact == "Cleared":
+            return room.is_opened and not room.is_cleared and poll not in LIVE
+        return True
+
+    @abstractmethod
+    def is_sign_of_life(self, history: Any, step: Step) -> bool:
+        """Return whether a fact shows that the request should be given more time."""
+
+    @abstractmethod
+    def must_fail(self, move: Move) -> bool:
+        """Return whether a fact shows that a live request cannot succeed."""
+
+    def may_fail(self, move: Move) -> bool:
+        """Return whether a fact is a reason to fail a request."""
+        if move.step.fact == "DeadlineReached":
+            return move.step.detail not in move.earlier.room.unrenewed
+        return self.must_fail(move)
+
+    def room_after(self, history: Any, step: Step) -> RoomHistory:
+        """Return the history's ``room`` with a step added."""
+        room: RoomHistory = history.room
+        timers = _timers_after(room.timers, step)
+        unrenewed = timers if self.is_sign_of_life(history, step) else room.unrenewed & timers
+        opens = step.accepts("RequestOpened") and not step.times("RejectRequest")
+        has_pages = room.holds_pages or step.fact == "PagesReserved"
+        outcome = _outcome_in(step.after.poll, room.outcome)
+        return RoomHistory(
+            timers=timers,
+            unrenewed=frozenset() if outcome else unrenewed - _restarted(step),
+            is_opened=room.is_opened or opens,
+            is_cleared=room.is_cleared or step.fact == "Cleared",
+            is_exposing=step.fact == "PagesReserved" and step.after.poll == step.before.poll,
+            holds_pages=has_pages and not step.times("ReleasePages"),
+            outcome=outcome,
+        )
+
+    def violations(self, move: Move) -> Iterator[Property]:
+        step = move.step
+        room = move.history.room
+        if room.is_opened and step.after.poll in LIVE and self.must_fail(move):
+            yield REQUEST_ENDS
+        if has_just_ended(move) and room.outcome == "Failed" and not self.may_fail(move):
+            yield SUCCEEDS
+        is_first_request = step.fact == "RequestOpened" and step.before.poll != "Retired"
+        if is_first_request and step.after.poll in rooms.DISPOSABLE:
+            yield SUCCEEDS
+        if room.holds_pages and step.after.poll in rooms.DISPOSABLE:
+            yield PAGES_RETURN
+
+    def awaited(self, situation: Situation) -> Iterator[Property]:
+        poll = situation.state.poll
+        room = situation.history.room
+        if room.is_opened and poll in LIVE:
+            yield REQUEST_ENDS
+            return
+        if room.holds_pages:
+            yield PAGES_RETURN
+        if poll != "Absent":
+            yield ROOM_DELETED
+
+    def next_situation(self, move: Move) -> Situation | None:
+        return rooms.stored(move)
+
+    def describe_wait(self, situation: Situation) -> str:
+        state, history = situation
+        timers = ", ".join(sorted(history.room.timers)) or "none"
+        return f"the room stays {state.poll} with {state.lease}; running timers: {timers}"
+
+
+def has_just_ended(move: Move) -> bool:
+    """Return whether the request has ended in this step."""
+    return bool(move.history.room.outcome) and not move.earlier.room.outcome
+
+
+def _outcome_in(poll: str, earlier: str) -> str:
+    if poll in FINAL:
+        return poll
+    if poll == "Retired":
+        return earlier or "Failed"
+    return "" if poll in LIVE else earlier
+
+
+def _timers_after(timers: frozenset[str], step: Step) -> frozenset[str]:
+    if step.fact == "DeadlineReached":
+        timers -= {step.detail}
+    for action, name in step.actions:
+        if action == "ArmDeadline":
+            timers |= {name}
+        elif action == "CancelDeadline":
+            timers -= {name}
+    return timers
+
+
+def _restarted(step: Step) -> frozenset[str]:
+    return frozenset(step.arguments("ArmDeadline", "RenewDeadline"))
+
+
+def _timer_fires(name: str) -> Duty:
+    def is_interrupted(move: Move) -> bool:
+        return name not in move.history.room.timers or name in _restarted(move.step)
+
+    return Duty(
+        f"the timer {name} fires, or is stopped or restarted",
+        is_owed=lambda move: name in move.earlier.room.timers,
+        is_done=is_interrupted,
+    )
+
+
+def _is_renewal(move: Move) -> bool:
+    """Return whether a step puts a timeout off in a way that ``request_timeout_s`` limits.
+
+    That is this side's limit once the room is opened, and decode's before. A timer that only starts
+    itself again is a hang, which the overall limit would merely cut short.
+    """
+    step = move.step
+    if step.fact == "DeadlineReached" or not _restarted(step):
+        return False
+    if move.earlier.room.is_opened:
+        return step.before.poll in LIVE
+    return step.fact == "KeepAliveReceived" and step.before.poll == "Announced"
+
+
+_RENEWALS_END: Final = Duty("renewals end", is_owed=_is_renewal)
+
+
+def _awaits_release(move: Move) -> bool:
+    room = move.earlier.room
+    return room.is_opened and not room.is_cleared and move.step.before.poll not in LIVE
+
+
+_ENGINE_RELEASES: Final = Duty(
+    "the engine releases the request", is_owed=_awaits_release, is_done=comes("Cleared")
+)

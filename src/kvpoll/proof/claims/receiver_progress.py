@@ -1,0 +1,230 @@
+"""States that a decode rank's table neither hangs nor leaks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from kvpoll.proof.claims import progress, receiver, rooms
+from kvpoll.proof.claims.claim import Assumption, Duty, Move, Property, Situation, comes
+from kvpoll.proof.claims.progress import NOTIFIES_PEER, SUCCEEDS, RoomHistory, has_just_ended
+from kvpoll.proof.claims.receiver import ReceiverClaim
+from kvpoll.proof.claims.rooms import is_subset
+from kvpoll.proof.claims.sender_progress import ACKNOWLEDGES
+from kvpoll.proof.steps import Step
+from kvpoll.proof.symbolic.values import Mask
+from kvpoll.statemachine.machine import ABSENT
+from kvpoll.statemachine.ranks.rank import LIVE
+
+WRITERS_ANSWER: Final = Assumption(
+    "writers-answer",
+    "While pages are quarantined and the abort is repeated, each prefill rank acknowledges it in "
+    "the end, or decode learns of its exit, or fences it. Without a fence this can be false: the "
+    "pages stay quarantined for as long as a prefill that may write them is silent.",
+    ("R1",),
+)
+
+_IS_FAULT: Final = comes("AbortRequested", "PeerSuspected", "RouteUnavailable")
+_MASKS: Final = rooms.variables(writers=Mask, contacted=Mask, succeeded=Mask, gone=Mask)
+
+
+class ReceiverProgressHistory(NamedTuple):
+    """Records what a receiver has done, and what it has heard from prefill.
+
+    writers: the mask of the prefill ranks that have KV for it.
+    contacted: the ranks that its lookup has found, once it ``has_routes``.
+    succeeded: those that have reported Success since the pages were published.
+    gone: those that were reported as dead or fenced, which happens only once.
+    """
+
+    writers: int
+    room: RoomHistory = RoomHistory()
+    has_routes: bool = False
+    is_published: bool = False
+    contacted: int = 0
+    succeeded: int = 0
+    gone: int = 0
+
+
+def _silent(state: Any, history: ReceiverProgressHistory) -> int:
+    """Return the ranks that can still give a failed room proof that they have stopped."""
+    if not history.room.holds_pages or history.room.outcome != "Failed":
+        return 0
+    silent: int = history.contacted & ~(state.drained | history.gone)
+    return silent
+
+
+def _asks_silent_rank(move: Move) -> bool:
+    """Return whether a step repeats an abort for pages that a fence would free."""
+    earlier, step, _ = move
+    asks = step.times("NotifyPrefill") > 0 and step.after.lease == "Quarantined"
+    return asks and bool(_silent(step.before, earlier))
+
+
+def _hears_silent_rank(move: Move) -> bool:
+    earlier, step, _ = move
+    ranks = 1 << step.detail if step.fact == "AbortAcknowledged" else _ranks_gone(earlier, step)
+    return bool(ranks & _silent(step.before, earlier))
+
+
+def _silence_shrinks(move: Move) -> bool:
+    earlier, step, history = move
+    return not is_subset(_silent(step.before, earlier), _silent(step.after, history))
+
+
+def _silence_grows(move: Move) -> bool:
+    earlier, step, history = move
+    return not is_subset(_silent(step.after, history), _silent(step.before, earlier))
+
+
+class ReceiverProgressClaim(progress.ProgressClaim):
+    """Claims that a receiver ends its request, notifies prefill, and gets its pages back."""
+
+    SAFETY = ReceiverClaim
+    EXPOSES = "MetadataSent"
+    OWN_DUTIES = (
+        Duty("a rank that is asked answers", _asks_silent_rank, is_done=_hears_silent_rank),
+        Duty("a room has finitely many ranks", _silence_shrinks, is_done=_silence_grows),
+    )
+
+    role = "receiver"
+    properties = progress.PROPERTIES
+    assumptions = (*progress.ASSUMPTIONS, WRITERS_ANSWER)
+    relies_on = (
+        (progress.PAGES_RETURN, "sender", ACKNOWLEDGES),
+        (progress.ROOM_DELETED, "sender", ACKNOWLEDGES),
+    )
+    start = Situation(ABSENT, ReceiverProgressHistory(**rooms.variables(writers=Mask)))
+    sizes = ReceiverClaim.sizes
+    lemmas = (
+        lambda state, history: state.contacted == history.contacted,
+        lambda state, history: state.expected == history.writers.bit_count(),
+        lambda state, history: history.contacted == 0,
+        lambda state, history: history.contacted != 0,
+        lambda state, history: history.succeeded == 0,
+        lambda state, history: history.gone == 0,
+        lambda state, history: is_subset(state.arrived, history.writers),
+        lambda state, history: is_subset(history.succeeded, state.arrived),
+        lambda state, history: is_subset(history.gone, state.drained),
+        lambda state, history: is_subset(state.drained, history.gone),
+        lambda state, history: not is_subset(state.contacted, state.drained),
+    )
+
+    def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
+        poll = situation.state.poll
+        history = situation.history
+        if not super().can_happen(situation, fact, detail):
+            return False
+        if fact == "SetupFinished" and poll == "Bootstrapping":
+            return bool(history.has_routes)
+        if fact == "PagesReserved":
+            return bool(poll == "WaitingForInput")
+        if fact == "MetadataSent":
+            return bool(poll == "WaitingForInput" and history.room.holds_pages)
+        if fact in ("RoutesResolved", "RouteUnavailable") and history.has_routes:
+            return False
+        if fact == "RoutesResolved" and not detail[0]:
+            return False  # A lookup finds at least one rank.
+        if fact in ("PeerDied", "WritesRefused") and not history.has_routes:
+            return False
+        if fact == "WritesRefused" and poll in LIVE:
+            return False
+        return receiver.is_possible(history.writers, fact, detail)
+
+    def remember(self, history: ReceiverProgressHistory, step: Step) -> ReceiverProgressHistory:
+        room = self.room_after(history, step)
+        if step.fact == "Cleared" and step.before.poll == "Success":
+            room = room._replace(holds_pages=False)  # This commits them to the engine.
+        is_published = history.is_published or step.fact == "MetadataSent"
+        after = history._replace(
+            room=room,
+            is_published=is_published and not room.outcome,
+            gone=history.gone | _ranks_gone(history, step),
+        )
+        if step.fact == "RoutesResolved" and room.is_opened:
+            contacted, _required = step.detail
+            return after._replace(has_routes=True, contacted=contacted)
+        if _reports("Success", step) and after.is_published:
+            index, *_ = step.detail
+            return after._replace(succeeded=history.succeeded | 1 << index)
+        return after
+
+    def is_sign_of_life(self, history: ReceiverProgressHistory, step: Step) -> bool:
+        return step.fact == "KeepAliveReceived" and step.before.poll == "WaitingForInput"
+
+    def must_fail(self, move: Move) -> bool:
+        step = move.step
+        if step.fact == "PeerDied":
+            return bool(step.detail & move.earlier.writers & ~step.before.arrived)
+        # Prefill reports only to a decode rank that has found it.
+        return _IS_FAULT(move) or (_reports("Failed", step) and step.before.poll != "Bootstrapping")
+
+    def may_fail(self, move: Move) -> bool:
+        if move.step.fact == "PeerDied":
+            # A rank whose KV has arrived is no longer needed.
+            needs_nothing = is_subset(move.step.detail, move.earlier.succeeded)
+            return not needs_nothing or not move.step.detail
+        return _reports("Failed", move.step) or super().may_fail(move)
+
+    def violations(self, move: Move) -> Iterator[Property]:
+        yield from super().violations(move)
+        step = move.step
+        aborts_own_request = step.after.poll in LIVE and step.times("NotifyPrefill") > 0
+        if aborts_own_request or _waits_needlessly(move):
+            yield SUCCEEDS
+        if not step.times("NotifyPrefill") and _owes_abort(move):
+            yield NOTIFIES_PEER
+        if not step.times("SendMetadata") and _owes_metadata(move):
+            yield NOTIFIES_PEER
+
+    def template_of(self, situation: Situation) -> Situation:
+        state, history = situation
+        return Situation(rooms.state_template(state), history._replace(**_MASKS))
+
+    def healthy_run(self, ranks: int) -> Iterator[tuple[str, Any]]:
+        return receiver.healthy_run(ranks)
+
+    def describe(self, history: ReceiverProgressHistory) -> str:
+        return receiver.describe_writers(history.writers)
+
+
+def _reports(outcome: str, step: Step) -> bool:
+    if step.fact != "StatusReceived":
+        return False
+    _index, reported, _cause = step.detail
+    return bool(reported == outcome)
+
+
+def _ranks_gone(history: ReceiverProgressHistory, step: Step) -> int:
+    if step.fact not in ("PeerDied", "WritesRefused"):
+        return 0
+    return history.contacted if step.detail is None else step.detail
+
+
+def _waits_needlessly(move: Move) -> bool:
+    """Return whether a live room stays where it is, although all that it waited for has come."""
+    _, step, history = move
+    if step.fact == "SetupFinished":
+        return bool(history.has_routes and step.after.poll == "Bootstrapping")
+    is_last_word = _reports("Success", step) and history.is_published
+    return is_last_word and is_subset(history.writers, history.succeeded)
+
+
+def _owes_abort(move: Move) -> bool:
+    """Return whether some prefill rank may learn of the failure only from this step."""
+    _, step, history = move
+    if history.room.outcome != "Failed" or not history.has_routes:
+        return False
+    is_occasion = has_just_ended(move) or step.fact in ("RoutesResolved", "LinkRestored")
+    return is_occasion and not is_subset(history.contacted, history.gone)
+
+
+def _owes_metadata(move: Move) -> bool:
+    """Return whether some prefill rank may still wait for metadata that a broken link has lost."""
+    _, step, history = move
+    if step.fact != "LinkRestored":
+        return False
+    if history.room.outcome == "Success":
+        # Success has needed no answer from a rank that writes nothing.
+        return not is_subset(history.contacted, history.writers)
+    return bool(history.is_published)
