@@ -15,14 +15,15 @@ fair run of that graph awaits a property for ever (``fairness``), then no real o
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from kvpoll.proof.claims.claim import Claim, Lemma, Property, Situation, Transition
 from kvpoll.proof.fairness import Edge, fair_edges
 from kvpoll.proof.symbolic.paths import Path, every_path, formula_of
 from kvpoll.proof.symbolic.solver import Term, Undecided, substituted
-from kvpoll.proof.symbolic.templates import symbolic, terms_in
+from kvpoll.proof.symbolic.templates import Variable, symbolic, terms_in, variables_of
 from kvpoll.spec.rows import Row
 from kvpoll.spec.source import BadInput
 
@@ -64,11 +65,6 @@ class Induction:
                 rows = [row for edge in endless for row in edge.transition.step.rows if row.defect]
                 yield awaited, tuple(rows)
 
-    @property
-    def reaches_goal(self) -> bool:
-        """Return whether the invariant includes the claim's goal, which no real run need reach."""
-        return any(template.state[0] == self.claim.goal for template in self.invariant)
-
     def transitions(
         self, template: Situation, fact: str, detail: Any
     ) -> Iterator[tuple[Path, Transition]]:
@@ -77,6 +73,7 @@ class Induction:
         def advance(path: Path) -> Transition | None:
             return self.claim.advance(symbolic(template, path), fact, symbolic(detail, path))
 
+        _require_distinct(variables_of((template, detail)))
         known = _formulas(self.invariant[template], template)
         for path, transition in every_path(advance, known):
             if transition is not None:
@@ -123,6 +120,13 @@ class Induction:
         if len(self.invariant) > TEMPLATES_MAX:
             raise Undecided(f"there are more than {TEMPLATES_MAX} kinds of state")
         return self._numbers.setdefault(template, len(self._numbers))
+
+
+def _require_distinct(variables: Sequence[Variable]) -> None:
+    """Raise Undecided if two places share a variable, which would assume that they are equal."""
+    if len(set(variables)) < len(variables):
+        [(shared, _)] = Counter(variables).most_common(1)
+        raise Undecided(f"the claim uses the variable {shared.name} twice")
 
 
 @functools.cache

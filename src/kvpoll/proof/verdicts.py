@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from kvpoll.proof import counterexamples
@@ -13,6 +14,7 @@ from kvpoll.proof.results import PropertyResult, ReplayedFact, TableRow
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.solver import Undecided
 from kvpoll.spec.rows import Row
+from kvpoll.spec.source import BadInput
 
 
 class ClaimResult(NamedTuple):
@@ -31,19 +33,39 @@ def prove_claim(claim: Claim) -> ClaimResult:
         for doubted, rows in induction.doubts():
             doubts.setdefault(doubted, rows)
     except Undecided as error:
-        undecided = [not_proved(claim, wanted, str(error)) for wanted in claim.properties]
-        return ClaimResult(claim, tuple(undecided), reached=None)
+        return ClaimResult(claim, tuple(_without_induction(claim, str(error))), reached=None)
 
     found = counterexamples.find(claim, doubts)
     results = [_verdict(claim, wanted, doubts, found) for wanted in claim.properties]
     if not counterexamples.reaches_goal(claim):
-        reason = f"{claim.goal} is never reached, so a proof would mean nothing"
-        for index, wanted in enumerate(claim.properties):
-            if results[index].verdict == "proved":
-                # 0.8.0 was content with a goal that its invariant included.
-                is_required = wanted.is_required and not induction.reaches_goal
-                results[index] = not_proved(claim, wanted._replace(is_required=is_required), reason)
+        reason = f"{claim.goal} is never reached without faults, so a proof would mean nothing"
+        results = [
+            replace(result, verdict="not proved", reason=reason)
+            if result.verdict == "proved"
+            else result
+            for result in results
+        ]
     return ClaimResult(claim, tuple(results), frozenset(induction.reached))
+
+
+def _without_induction(claim: Claim, reason: str) -> Iterator[PropertyResult]:
+    """Yield the verdicts on a claim whose induction has given up.
+
+    A search may still refute it, which matters if no property would fail the proof otherwise.
+    """
+    found: Mapping[Property, Counterexample] = {}
+    if not any(wanted.is_required for wanted in claim.properties):
+        try:
+            found = counterexamples.find(claim, claim.properties)
+        except BadInput:
+            raise
+        except Exception as error:  # A guard or an update can raise anything.
+            reason = f"{reason}; a concrete step raises {error!r}"
+    for wanted in claim.properties:
+        if wanted in found:
+            yield _violated(claim, wanted, found[wanted])
+        else:
+            yield not_proved(claim, wanted, reason)
 
 
 def not_proved(

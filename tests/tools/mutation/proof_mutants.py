@@ -17,6 +17,7 @@ from unittest import mock
 
 from tools.mutation.table_switches import IGNORE
 
+from kvpoll.proof import counterexamples
 from kvpoll.proof.claims import claims_of
 from kvpoll.proof.results import TableRow
 from kvpoll.proof.verdicts import prove_claim
@@ -95,6 +96,15 @@ def proof_verdict(role: str, profile: Profile) -> tuple[str, str]:
     return ("undecided", ", ".join(undecided)) if undecided else ("accepted", "")
 
 
+def overlooked(role: str, profile: Profile) -> list[str]:
+    """Return the properties that the concrete search refutes, whatever the induction says."""
+    claims = [claim for claim in claims_of(profile) if claim.role == role]
+    for claim in claims:
+        claim.sizes = claim.sizes[:1]
+    found = [counterexamples.find(claim, claim.properties) for claim in claims]
+    return [violated.name for properties in found for violated in properties]
+
+
 @functools.cache
 def _scenarios() -> list[Scenario]:
     paths = [*map(find, BUNDLED), *map(Path(__file__).with_name, OWN)]
@@ -160,6 +170,8 @@ def main() -> int:
             counts[f"proof: {proved}"] += 1
             continue
         verdict, evidence = explorer_verdict(profile)
+        if names := overlooked(role, profile):
+            verdict, evidence = "broken", f"the concrete search refutes {names}"
         counts[verdict] += 1
         print(f"{counts.total()} {verdict}: {role} {row} ({change}) {evidence}", flush=True)
     print(f"{counts.total()} mutants: {dict(counts)}")

@@ -71,6 +71,12 @@ REJECTS_OWNER = "+ WaitingForInput if outcome_is_failed: RejectRequest"
         (SenderProgressClaim, "PeerAborted", "+ Retired ignored", "acknowledges"),
         (SenderProgressClaim, "KeepAliveReceived", "+ Bootstrapping ignored", "succeeds"),
         (ReceiverProgressClaim, "StatusReceived", "+ Success illegal", "no-illegal-fact"),
+        (
+            ReceiverProgressClaim,
+            "RoutesResolved",
+            "+ Failed: NotifyPrefill(Abort)",
+            "notifies-peer",
+        ),
         (RegistryClaim, "RouteRequested", "+ Partial: AnswerNotReady", "serves-routes"),
         (RegistryClaim, "RankUnregistered", "+ Ready: AnswerRoute", "lists-ranks"),
         (RegistrationClaim, "RegistrationFailed", "+ Registering: SendRegistration", "paced"),

@@ -21,8 +21,11 @@ from kvpoll.proof.claims.registry import RegistryClaim
 from kvpoll.proof.claims.rooms import PROMISES, Promise
 from kvpoll.proof.claims.sender import SenderClaim
 from kvpoll.proof.symbolic import solver
+from kvpoll.proof.symbolic.templates import Variable
+from kvpoll.proof.symbolic.values import Count
 from kvpoll.sim.outcomes.doubts import UncheckedWarning
 from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.words import GUARDS, UPDATES
 
 
@@ -184,6 +187,18 @@ def test_a_solver_that_gives_up_proves_nothing():
     finally:
         solver._SOLVER.set(rlimit=solver.RESOURCE_LIMIT)
     assert_nothing_is_proved(results.values(), "'unknown'")
+
+
+def test_a_claim_that_gives_two_fields_one_variable_proves_nothing(monkeypatch):
+    variables = {**SenderClaim.HISTORY_VARIABLES, "running": Variable("outstanding", Count)}
+    monkeypatch.setattr(SenderClaim, "HISTORY_VARIABLES", variables)
+    assert_nothing_is_proved(results_of(SenderClaim).values(), "outstanding twice")
+
+
+def test_a_row_that_needs_another_detail_is_bad_input_and_no_warning(tmp_path):
+    path = defect_file(tmp_path, "registry", RankUnregistered=["+ Ready: list_rank, AnswerRoute"])
+    with pytest.raises(BadInput, match="asks for what RankUnregistered does not tell"):
+        prove(defects=[path])
 
 
 def test_a_contradictory_assumption_proves_nothing(monkeypatch):

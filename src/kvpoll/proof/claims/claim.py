@@ -29,8 +29,8 @@ IDLE: Final = "NothingHappens"
 class Property(NamedTuple):
     """Names something that must hold in every run.
 
-    is_required: a proof fails even if this is merely undecided. Only what 0.8.0 has proved for any
-        size is, so that a change which it accepted fails only with a counterexample.
+    is_required: a proof fails even if this is merely undecided. That is not so for what is new
+        about a table that 0.8.0 proved, so a change that it accepted fails only with evidence.
 
     A claim may yield two properties of one name, which then get one verdict.
     """

@@ -32,11 +32,14 @@ from kvpoll.statemachine.ranks.client import RankConfig
 from kvpoll.statemachine.states import DpEntry, Resolution
 
 RIGHT_RANK: Final = Property(
-    "right-rank", "Decode looks for a request on the DP rank that runs it, or the request fails."
+    "right-rank",
+    "Decode looks for a request on the DP rank that runs it, or the request fails.",
+    is_required=True,
 )
 FINDS_RANK: Final = Property(
     "finds-rank",
     "A request that runs where the router says is not rejected, and decode learns its DP rank.",
+    is_required=True,
 )
 DP_LISTING: Final = Assumption(
     "dp-listing",

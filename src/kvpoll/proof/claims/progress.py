@@ -129,6 +129,8 @@ class ProgressClaim(Claim):
             return detail in room.timers or poll == "Absent"
         if fact == "RequestOpened":
             return not room.is_opened or poll == "Retired"
+        if fact == "RivalOpened":
+            return poll not in rooms.DISPOSABLE
         if fact == "Cleared":
             return room.is_opened and not room.is_cleared and poll not in LIVE
         return True

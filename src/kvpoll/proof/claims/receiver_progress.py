@@ -25,14 +25,14 @@ WRITERS_ANSWER: Final = Assumption(
 )
 
 _IS_FAULT: Final = comes("AbortRequested", "PeerSuspected", "RouteUnavailable")
-_MASKS: Final = rooms.variables(writers=Mask, contacted=Mask, succeeded=Mask, gone=Mask)
+_MASKS: Final = rooms.variables(writers=Mask, routes=Mask, succeeded=Mask, gone=Mask)
 
 
 class ReceiverProgressHistory(NamedTuple):
     """Records what a receiver has done, and what it has heard from prefill.
 
     writers: the mask of the prefill ranks that have KV for it.
-    contacted: the ranks that its lookup has found, once it ``has_routes``.
+    routes: the ranks that its lookup has found, once it ``has_routes``.
     succeeded: those that have reported Success since the pages were published.
     gone: those that were reported as dead or fenced, which happens only once.
     """
@@ -41,7 +41,7 @@ class ReceiverProgressHistory(NamedTuple):
     room: RoomHistory = RoomHistory()
     has_routes: bool = False
     is_published: bool = False
-    contacted: int = 0
+    routes: int = 0
     succeeded: int = 0
     gone: int = 0
 
@@ -50,7 +50,7 @@ def _silent(state: Any, history: ReceiverProgressHistory) -> int:
     """Return the ranks that can still give a failed room proof that they have stopped."""
     if not history.room.holds_pages or history.room.outcome != "Failed":
         return 0
-    silent: int = history.contacted & ~(state.drained | history.gone)
+    silent: int = history.routes & ~(state.drained | history.gone)
     return silent
 
 
@@ -97,10 +97,10 @@ class ReceiverProgressClaim(progress.ProgressClaim):
     start = Situation(ABSENT, ReceiverProgressHistory(**rooms.variables(writers=Mask)))
     sizes = ReceiverClaim.sizes
     lemmas = (
-        lambda state, history: state.contacted == history.contacted,
+        lambda state, history: state.contacted == history.routes,
         lambda state, history: state.expected == history.writers.bit_count(),
-        lambda state, history: history.contacted == 0,
-        lambda state, history: history.contacted != 0,
+        lambda state, history: history.routes == 0,
+        lambda state, history: history.routes != 0,
         lambda state, history: history.succeeded == 0,
         lambda state, history: history.gone == 0,
         lambda state, history: is_subset(state.arrived, history.writers),
@@ -142,8 +142,8 @@ class ReceiverProgressClaim(progress.ProgressClaim):
             gone=history.gone | _ranks_gone(history, step),
         )
         if step.fact == "RoutesResolved" and room.is_opened:
-            contacted, _required = step.detail
-            return after._replace(has_routes=True, contacted=contacted)
+            routes, _required = step.detail
+            return after._replace(has_routes=True, routes=routes)
         if _reports("Success", step) and after.is_published:
             index, *_ = step.detail
             return after._replace(succeeded=history.succeeded | 1 << index)
@@ -156,8 +156,7 @@ class ReceiverProgressClaim(progress.ProgressClaim):
         step = move.step
         if step.fact == "PeerDied":
             return bool(step.detail & move.earlier.writers & ~step.before.arrived)
-        # Prefill reports only to a decode rank that has found it.
-        return _IS_FAULT(move) or (_reports("Failed", step) and step.before.poll != "Bootstrapping")
+        return _IS_FAULT(move) or (_reports("Failed", step) and not _is_unsolicited(step))
 
     def may_fail(self, move: Move) -> bool:
         if move.step.fact == "PeerDied":
@@ -195,10 +194,15 @@ def _reports(outcome: str, step: Step) -> bool:
     return bool(reported == outcome)
 
 
+def _is_unsolicited(step: Step) -> bool:
+    """Return whether prefill reports to a decode rank that has not found it, which none does."""
+    return step.fact == "StatusReceived" and step.before.poll == "Bootstrapping"
+
+
 def _ranks_gone(history: ReceiverProgressHistory, step: Step) -> int:
     if step.fact not in ("PeerDied", "WritesRefused"):
         return 0
-    return history.contacted if step.detail is None else step.detail
+    return history.routes if step.detail is None else step.detail
 
 
 def _waits_needlessly(move: Move) -> bool:
@@ -213,10 +217,10 @@ def _waits_needlessly(move: Move) -> bool:
 def _owes_abort(move: Move) -> bool:
     """Return whether some prefill rank may learn of the failure only from this step."""
     _, step, history = move
-    if history.room.outcome != "Failed" or not history.has_routes:
+    if history.room.outcome != "Failed" or not history.has_routes or _is_unsolicited(step):
         return False
     is_occasion = has_just_ended(move) or step.fact in ("RoutesResolved", "LinkRestored")
-    return is_occasion and not is_subset(history.contacted, history.gone)
+    return is_occasion and not is_subset(history.routes, history.gone)
 
 
 def _owes_metadata(move: Move) -> bool:
@@ -226,5 +230,5 @@ def _owes_metadata(move: Move) -> bool:
         return False
     if history.room.outcome == "Success":
         # Success has needed no answer from a rank that writes nothing.
-        return not is_subset(history.contacted, history.writers)
+        return not is_subset(history.routes, history.writers)
     return bool(history.is_published)

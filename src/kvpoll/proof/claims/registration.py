@@ -24,16 +24,23 @@ from kvpoll.proof.symbolic.values import Count
 from kvpoll.statemachine.decisions import watches_server
 from kvpoll.statemachine.states import Registration
 
-RETRIES: Final = Property("retries", "A rank whose first registration fails tries again.")
+RETRIES: Final = Property(
+    "retries", "A rank whose first registration fails tries again.", is_required=True
+)
 REGISTERS: Final = Property(
     "registers",
     "A rank ends up registered, however late the server starts and however often it restarts.",
+    is_required=True,
 )
 PACED: Final = Property(
-    "paced", "At most one registration or retry is under way, and a pause follows a failure."
+    "paced",
+    "At most one registration or retry is under way, and a pause follows a failure.",
+    is_required=True,
 )
 UNREGISTERS: Final = Property(
-    "unregisters", "A rank that leaves unregisters after its last registration, and then has left."
+    "unregisters",
+    "A rank that leaves unregisters after its last registration, and then has left.",
+    is_required=True,
 )
 SERVER_RECOVERS: Final = Assumption(
     "server-recovers",

@@ -12,7 +12,7 @@ from kvpoll.proof.claims.rooms import is_subset
 from kvpoll.proof.claims.sender import SenderClaim, SenderHistory
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.values import Mask
-from kvpoll.statemachine.machine import ABSENT
+from kvpoll.statemachine.machine import ABSENT, UNOWNED
 from kvpoll.statemachine.prefill.chunks import SENDING
 from kvpoll.statemachine.prefill.sender import outcome_of
 from kvpoll.statemachine.ranks.rank import LIVE
@@ -94,6 +94,8 @@ class SenderProgressClaim(progress.ProgressClaim):
             return False
         if fact == "PagesReserved":
             return history.room.is_opened and poll in SENDING
+        if fact == "RoomEvicted":
+            return poll in UNOWNED
         if fact == "LinkRestored":
             return bool(poll != "Retired")
         if fact == "WritePosted":
