@@ -61,5 +61,5 @@ def _rows_of_user(profile: Profile, table: str) -> Iterator[Row]:
             is_new = not set(line.states).isdisjoint([*new_states, *new_leases])
             is_needed = is_new or line.states[0] in role.leases
             only_completes = is_needed and line.row.end and not line.row.guards
-            if line.row in in_effect and not only_completes:
+            if line.row.defect and line.row in in_effect and not only_completes:
                 yield line.row
