@@ -15,6 +15,7 @@ from kvpoll.harness.cluster.lag import Lags
 from kvpoll.harness.cluster.launcher import Launcher, ServerNode
 from kvpoll.harness.cluster.server import FaultyBootstrapServer
 from kvpoll.sim.inputs.scenario import find
+from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.outcomes.results import deviations
 from kvpoll.spec.source import BadInput
 
@@ -131,3 +132,44 @@ def test_neither_a_short_lag_nor_an_injected_pause_counts():
     lags.add("P0", due_t=30, late_s=3)
     assert not lags.any_before(29)
     assert lags.any_before(31)
+
+
+def lags_with_rest():
+    """A run at speed 1, whose idle phase begins at 10 s and has speed 50."""
+    lags = Lags(tolerance_s=2)
+    lags.begin_rest(10, speedup=50, tolerance_s=25)
+    return lags
+
+
+def test_a_lag_of_the_idle_phase_is_given_in_wall_time_and_asks_for_no_lower_speed():
+    lags = lags_with_rest()
+    lags.add("launcher", due_t=500, late_s=100)
+    assert lags.advice(speed=1, tolerance_s=2) == []
+    (advice,) = lags.advice_at_rest(speed=1)
+    assert "launcher was blocked for 2.0 s of wall time" in advice
+    assert lags.any_before(600)
+
+
+def test_a_lag_that_reaches_into_the_idle_phase_counts_only_up_to_it():
+    lags = lags_with_rest()
+    lags.add("P0", due_t=6, late_s=4 + 100)
+    (advice,) = lags.advice(speed=1, tolerance_s=2)
+    assert "P0 fell 4.0 s behind" in advice
+
+
+@pytest.mark.slow
+def test_a_late_request_leaks_nothing_on_real_processes(tmp_path, capsys):
+    requests = [{"at_s": at_s, "input_tokens": 512, "output_tokens": 2} for at_s in (1, 100)]
+    scenario = {
+        "format": 3,
+        "title": "a late request",
+        "workload": {"kind": "requests", "requests": requests},
+        "timing": {"hostile_s": 2, "grace_s": 1, "probes": 0, "quiet_s": 170},
+    }
+    path = tmp_path / "late.toml"
+    path.write_text(write(scenario))
+    main(["run", str(path), "--real", "--json"])
+    result = json.loads(capsys.readouterr().out)
+    assert result["violations"] == []
+    assert result["requests"] == 2
+    assert result["simulated_s"] >= 100 + 170

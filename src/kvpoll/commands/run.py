@@ -418,7 +418,7 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbo
         missed = with_names(", ".join(outcome.inconclusive))
         screen.prose(
             f"inconclusive: the machine fell behind, and then the time bounds of {missed} were "
-            "missed; repeat with a lower --speed"
+            "missed; the warning below says how to repeat the run"
         )
     elif expectation is not None and not outcome.interrupted:
         surprises = deviations(outcome, expectation)

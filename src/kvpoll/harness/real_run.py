@@ -123,6 +123,7 @@ class Phases:
                 self._load(arrivals)
                 self._heal()
                 self._probe()
+                self._serve_late_requests(arrivals)
                 self._wait_for_expiry()
                 self.launcher.survey()
             except KeyboardInterrupt:
@@ -162,18 +163,32 @@ class Phases:
             self.launcher.router.submit(f"probe{number}", *PROBE)
             self._run_phase(Phase.PROBES, self.launcher.now + PROBE_GAP_S)
 
+    @property
+    def _quiet_s(self) -> float:
+        """The time from the last request to the check for leaks."""
+        launcher = self.launcher
+        quiet_s = quiet_time_s(self.timing, launcher.protocol, launcher.profile)
+        if not launcher.plan.lengths.counts_attempts:
+            quiet_s += expiry_s(launcher.profile)
+        return quiet_s
+
+    def _serve_late_requests(self, arrivals: Sequence[Arrival]) -> None:
+        """Keep the run's speed until each request that would fall into the quiet time has come."""
+        for due_t in sorted(arrival.t for arrival in arrivals if not isinstance(arrival, Turn)):
+            if due_t < self.launcher.now + self._quiet_s:
+                self._run_phase(Phase.QUIET, due_t, lambda: self.is_ending)
+
     def _wait_for_expiry(self) -> None:
         """Wait without traffic until every request has ended, and its tombstones have expired."""
         launcher = self.launcher
-        until_t = launcher.now + quiet_time_s(self.timing, launcher.protocol, launcher.profile)
-        if not launcher.plan.lengths.counts_attempts:
-            until_t += expiry_s(launcher.profile)
+        until_t = launcher.now + self._quiet_s
         patience_t = launcher.now + PATIENCE_S * launcher.loop.speed
         self._run_phase(Phase.QUIET, min(until_t, patience_t), self._is_idle)
 
         # Only tombstones remain, so the delays of a faster clock do no harm.
-        launcher.change_speed(max(REST_SPEED, launcher.loop.speed))
-        launcher.lags.tolerance_s = CORE_WAIT_S * launcher.loop.speed
+        speed = max(REST_SPEED, launcher.loop.speed)
+        launcher.lags.begin_rest(launcher.now, speed / launcher.loop.speed, CORE_WAIT_S * speed)
+        launcher.change_speed(speed)
         self._run_phase(Phase.QUIET, until_t)
 
     def _at(self, t: float, function: Callable[..., Any], *arguments: Any) -> None:
@@ -357,6 +372,8 @@ class RealRun(Run):
             else:
                 violations[name] = first
         lag_advice = lags.advice(self.speed, self.profile.number("heartbeat_interval_s"))
+        if inconclusive and not lag_advice:
+            lag_advice = lags.advice_at_rest(self.speed)
 
         return Outcome(
             scenario=self.scenario.name,
