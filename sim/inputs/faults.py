@@ -80,6 +80,7 @@ TARGETS: Final = {
         ("prefill", "decode", "router", "*"), "an engine, a rank or the router (P0, D0, R)"
     ),
     "prefill_engine": TargetClass(("prefill", "router"), "a prefill node (P0)"),
+    "prefill_process": TargetClass(("prefill",), "a prefill node (P0)"),
     "prefill_rank": TargetClass(("prefill", "*"), "a prefill node (P0)"),
     "decode_node": TargetClass(("decode", "*"), "a decode node (D0)"),
 }

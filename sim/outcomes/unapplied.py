@@ -102,9 +102,6 @@ READ_UNDER_PULL: Final = (
 )  # fmt: skip
 """The pull protocol's own settings, and those of the router and the transport that it shares."""
 
-AT_THE_ROUTER: Final = ("abort_requests", "reject_legs", "override_dp", "reuse_rooms")
-"""The effects of faults that choose among all requests, whatever their target is."""
-
 
 def unapplied(prepared: Prepared, tool: Tool) -> list[str]:
     """Return one warning for each group of settings that this tool leaves out."""
@@ -238,11 +235,11 @@ def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
     """Warn of a fault that ignores a part of its target, or that cannot have an effect."""
     name = fault.kind.name
     effect = fault.kind.effect
-    if effect in AT_THE_ROUTER and _spares_ranks(fault.target, prepared.scenario.topology):
+    # A request gets its room before it gets its replicas.
+    if effect == "reuse_rooms" and _spares_ranks(fault.target, prepared.scenario.topology):
         yield f"{name} hits requests on all ranks, not only {fault.target}; leave out target"
 
-    names_whole_engine = fault.target == NodeName.parse(fault.target).engine
-    if effect == "stage_abort" and not names_whole_engine:
+    if effect == "stage_abort" and not _names_whole_stage(fault):
         yield f"{name} ignores the rank in {fault.target}; name the engine, and set `stage`"
 
     compares_clocks = prepared.profile["lease_check"] == "holder_clock"
@@ -251,6 +248,12 @@ def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
             f"{name} changes nothing here; "
             "the pull protocol reads a wall clock only with lease_check=holder_clock"
         )
+
+
+def _names_whole_stage(fault: Fault) -> bool:
+    """Return whether a fault's target includes every rank of its ``stage`` in some replica."""
+    within_replica = NodeName.parse(fault.target).position_in_replica
+    return within_replica in ("", f"pp{fault.parameters['stage']}")
 
 
 def _spares_ranks(target: str, topology: Topology) -> bool:

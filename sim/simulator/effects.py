@@ -49,6 +49,22 @@ def _targeted_workers(cluster: Cluster, fault: Fault) -> list[Worker]:
     return [worker for worker in workers if covers(fault.target, worker.node)]
 
 
+def _is_aimed_at(fault: Fault, request: Request) -> bool:
+    """Return whether a request runs on the replica, engine or bootstrap server that a fault names.
+
+    Every request passes the router, and uses all ranks of its two replicas.
+    """
+    target = NodeName.parse(fault.target)
+    if target.number is None:
+        return True
+    if target.is_decode:
+        engine, dp = request.decode, request.decode_dp
+    else:
+        engine, dp = request.prefill, request.prefill_dp
+    names_replica = target.position.startswith("dp")
+    return target.number == engine and (target.dp == dp or not names_replica)
+
+
 def consulted(injection: Injection[FaultCluster], fault: Fault) -> Iterator[None]:
     """No-op: an optional mechanism checks whether the fault is active."""
     yield
@@ -296,7 +312,7 @@ def _abort_requests(injection: Injection[FaultCluster], fault: Fault) -> Iterato
     side = fault.parameters["side"]
 
     def give_up(request: Request) -> None:
-        if request.rid not in router.active:
+        if request.rid not in router.active or not _is_aimed_at(fault, request):
             return
         if side in ("client", "both") or router.is_leg_open(request, side):
             injection.fired(fault)
@@ -313,7 +329,7 @@ def _reject_legs(injection: Injection[RoutedCluster], fault: Fault) -> Iterator[
     world = injection.world
 
     def hook(request: Request) -> None:
-        if injection.rng.random() < fault.parameters["share"]:
+        if injection.rng.random() < fault.parameters["share"] and _is_aimed_at(fault, request):
             injection.fired(fault)
             router.withhold_from_prefill(request, fault.kind.name)
             world.after(
@@ -334,9 +350,7 @@ def _stage_abort(injection: Injection[RoutedCluster], fault: Fault) -> Iterator[
 
     def give_up(request: Request) -> None:
         engine = injection.cluster.prefill[request.prefill]
-        target = NodeName.parse(fault.target)
-        targets_other_engine = target.is_prefill and target.engine != engine.name
-        if not engine.up or targets_other_engine:
+        if not engine.up or not _is_aimed_at(fault, request):
             return
         for node in engine.groups[request.prefill_dp, int(fault.parameters["stage"])]:
             injection.await_hit(fault, fault.kind.effect, node)
@@ -379,6 +393,9 @@ def _override_dp(injection: Injection[FaultCluster], fault: Fault) -> Iterator[N
         if injection.rng.random() >= fault.parameters["share"]:
             return None
         chosen = (request.prefill_dp + int(fault.parameters["shift"])) % dp
+        # The target is where a misrouted request goes, because that is where it fails.
+        if not _is_aimed_at(fault, request._replace(prefill_dp=chosen)):
+            return None
         if chosen != request.prefill_dp:
             injection.fired(fault)
         return chosen

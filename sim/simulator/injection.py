@@ -11,7 +11,7 @@ from kvpoll.sim.simulator.fault_targets import (
     FaultCluster,
 )
 from kvpoll.spec.invariants.monitor import SCHEDULER_PAUSE
-from kvpoll.spec.trace import FaultEnded
+from kvpoll.spec.trace import FaultEnded, engine_of
 
 Cluster_co = TypeVar("Cluster_co", bound=FaultCluster, covariant=True)
 
@@ -19,6 +19,17 @@ Cluster_co = TypeVar("Cluster_co", bound=FaultCluster, covariant=True)
 def traced_kind(fault: Fault) -> str:
     """Return a fault's kind in the trace, where a paused scheduler has a single name."""
     return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
+
+
+def traced_node(fault: Fault) -> str:
+    """Return the node on which a fault appears in the trace.
+
+    The invariants excuse only the requests that use this node or one that the fault severs. So a
+    fault that hits a whole engine and severs nothing must appear on that engine.
+    """
+    if "whole_engine" in fault.kind.traits and not fault.kind.severs:
+        return engine_of(fault.target)
+    return fault.target
 
 
 class Injection(Generic[Cluster_co]):
@@ -46,10 +57,9 @@ class Injection(Generic[Cluster_co]):
         if fault.id in self.active:
             _, effect = self.active.pop(fault.id)
             next(effect, None)
+            node = traced_node(fault)
             self.world.emit(
-                FaultEnded(
-                    t=self.world.now, node=fault.target, fault=fault.id, kind=traced_kind(fault)
-                )
+                FaultEnded(t=self.world.now, node=node, fault=fault.id, kind=traced_kind(fault))
             )
 
     def fired(self, fault: Fault) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from kvpoll.sim.inputs.faults import CONSULTED, FOR_EVER_S, Fault
 from kvpoll.sim.simulator.effects import EFFECTS, consulted
-from kvpoll.sim.simulator.injection import Cluster_co, Injection, traced_kind
+from kvpoll.sim.simulator.injection import Cluster_co, Injection, traced_kind, traced_node
 from kvpoll.spec.trace import EVENTS, FaultBegan, engine_of
 
 ROUNDING_S: Final = 1e-6
@@ -68,7 +68,7 @@ class Injector(Injection[Cluster_co]):
         world.emit(
             FaultBegan(
                 t=world.now,
-                node=fault.target,
+                node=traced_node(fault),
                 fault=fault.id,
                 kind=traced_kind(fault),
                 severs=severs,

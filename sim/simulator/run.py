@@ -423,10 +423,15 @@ def run_healed_phase(
     for number in range(timing.probes):
         cluster.router.submit(f"probe{number}", *PROBE)
         advance(world.now + PROBE_GAP_S)
-    _wait_until_quiet(world, timing, advance)
-    # A renewal may have moved L1's deadline past this time.
-    if cluster.router.active and not world.watch.violations:
-        advance(world.now + world.bounds.end_s)
+    while True:
+        admitted = cluster.router.admitted
+        _wait_until_quiet(world, timing, advance)
+        # A renewal may have moved L1's deadline past this time.
+        if cluster.router.active and not world.watch.violations:
+            advance(world.now + world.bounds.end_s)
+        # A request that has arrived meanwhile needs a quiet time of its own.
+        if cluster.router.admitted == admitted:
+            break
     cluster.survey()
     world.watch.finish(world.now)
 
@@ -437,8 +442,13 @@ def count_unsent(arrivals: list[Arrival], end_s: float) -> int:
 
 
 def quiet_time_s(timing: Timing, protocol: Protocol, profile: Profile) -> float:
-    """Return the scenario's quiet time, and more where the profile has raised its timeouts."""
-    return timing.quiet_s + protocol.bounds_of(profile).end_s - protocol.bounds.end_s
+    """Return the scenario's quiet time, and more where the profile has raised its timeouts.
+
+    It always outlasts a tombstone, which the check for leaks would otherwise report.
+    """
+    raised_s = protocol.bounds_of(profile).end_s - protocol.bounds.end_s
+    least_s = profile.number("tombstone_timeout_s") + protocol.bounds.stall_s
+    return max(timing.quiet_s + raised_s, least_s)
 
 
 def expiry_s(profile: Profile) -> float:

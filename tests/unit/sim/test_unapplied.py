@@ -41,7 +41,11 @@ LEFT_OUT = {
     "set staging_slots": scenario(profile="reference+staging_release=on_success"),
     "ignores decode.tokens_per_s": scenario(topology={"decode": {"tokens_per_s": 10}}),
     "ignores mapped": scenario(topology={"mapped": "*"}),
-    "not only D1": scenario(topology={"decode": {"count": 2}}, fault=[ABORT | {"target": "D1"}]),
+    "not only D1": scenario(
+        [REQUEST, REQUEST],
+        topology={"decode": {"count": 2}},
+        fault=[{"kind": "room_reuse", "target": "D1", "share": 1.0}],
+    ),
     "`after_s`": scenario(topology={"prefill": {"pp": 2}}, fault=[{"kind": "pp_abort"}]),
     "clock_offset changes nothing": scenario(
         profile="vllm-0.32", fault=[{"kind": "clock_offset", "target": "P0", "offset_s": 400}]
