@@ -1,7 +1,7 @@
 """The interactive HTML page of ``kvpoll view``.
 
-wording: each event in words. leads: the events that lead to a violation. page: a `Timeline` as
-data, packed into one file with the assets beside this module.
+wording: each event in words. leads: the events that lead to a violation. tally: how the requests
+ended. page: a `Timeline` as data, packed into one file with the assets beside this module.
 In the browser, model.js selects and matches events, lanes.js paints them, detail.js explains the
 selected one, pane.js scrolls one run, overview.js sums it up, and main.js connects the controls.
 They are plain scripts with no build step.

@@ -33,6 +33,12 @@ function describe(run, event, invariants) {
   return [element("h3", "", heading), element("div", "where", where.join(" · ")), list];
 }
 
+/** The defects behind a run's main violation. */
+function describeCause({name, cause: {heading, items, remarks}}) {
+  const list = element("ul", "", ...items.map(item => element("li", "", item)));
+  return element("div", "cause", element("b", "", `${name}. ${heading}:`), list, ...remarks.map(remark => element("div", "remark", remark)));
+}
+
 function leadLine({event, part}) {
   return element("div", "", `${event.t.toFixed(4)} s, ${event.node.name}: ${event.note.label} (${part})`);
 }

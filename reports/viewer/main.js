@@ -30,7 +30,7 @@ class Viewer {
     return this.panes.filter(pane => !pane.root.hidden);
   }
 
-  /** Starts at the event in the address, else at the first violation. */
+  /** Starts at the event in the address, else at the main violation. */
   open(request) {
     const [, run, number] = location.hash.match(/^#run=(\d)&event=(\d+)$/) ?? [];
     const linked = this.panes[run - 1]?.run.events[number - 1];
@@ -153,6 +153,7 @@ class Viewer {
     byId("ranks").firstElementChild.textContent = this.hiddenLanes.size ? `Ranks (${this.hiddenLanes.size} hidden)` : "Ranks";
     document.querySelector("main").classList.toggle("comparing", isComparing);
     for (const pane of this.panes) pane.root.hidden = !isComparing && pane !== this.active;
+    byId("causes").replaceChildren(...this.shown.map(pane => pane.run).filter(run => run.cause).map(describeCause));
     this.showOverview();
     for (const pane of this.shown) pane.filter(filters, isComparing);
     this.activate(this.active);

@@ -27,14 +27,15 @@ function groupBy(items, keyOf) {
   return groups;
 }
 
-/** Was this table row added by a defect that can break the violated invariant? One that lists none may break any. */
-function canBreak([, , , defect, breaks], violation) {
-  return Boolean(defect) && (!breaks.length || breaks.includes(violation.note.invariant));
+/** Was this table row added by a defect that is to blame for the violation, or may be? */
+function canBreak([, , , , blamedFor], violation) {
+  return blamedFor.includes(violation.note.invariant);
 }
 
 class Run {
   constructor(data) {
     Object.assign(this, {name: data.name, notices: data.notices, first: data.first, headline: data.headline, focus: data.focus, opening: data.opening});
+    Object.assign(this, {losses: data.losses, cause: data.cause});
     this.lanes = data.lanes.map(([name, role]) => ({name, role}));
     this.requests = data.requests.map(([name, room, attempt, related]) => ({name, room, attempt, related}));
     const nodes = data.nodes.map(([name, lanes]) => ({name, lanes}));

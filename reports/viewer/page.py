@@ -14,6 +14,7 @@ import json
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from html import escape
 from pathlib import Path
 from string import Template
@@ -23,8 +24,13 @@ from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
 from kvpoll.reports.viewer.leads import leads_of
+from kvpoll.reports.viewer.tally import Tally, tally_of
+from kvpoll.sim.campaigns.causes import Cause
+from kvpoll.sim.outcomes.cause_text import Paragraph, paragraph_of
+from kvpoll.sim.outcomes.results import by_importance
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec import trace
+from kvpoll.spec.defects import Defect
 from kvpoll.spec.evidence.rendering import Remark
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.protocol import Profile
@@ -59,6 +65,9 @@ class Shown:
     that a step took, or why there are none.
     is_shrunk: every request plays a part in the violation, so all are shown at first, unless
     ``leaked`` names the rooms of a leak.
+    about: the invariants that the scenario is about, the most important first.
+    causes: what experiments have shown about the violations.
+    tally: how the requests have ended, if the timeline may have only a part of them.
     """
 
     name: str
@@ -70,19 +79,79 @@ class Shown:
     invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS)
     is_shrunk: bool = False
     leaked: Sequence[object] = ()
+    about: Sequence[str] = ()
+    causes: Sequence[Cause] = ()
+    tally: Tally | None = None
+
+    @cached_property
+    def first_violations(self) -> dict[str, int]:
+        """Maps each broken invariant to the index of its first violation, in order of time."""
+        first: dict[str, int] = {}
+        for index, event in enumerate(self.timeline.events):
+            if isinstance(event, trace.Violated):
+                first.setdefault(event.invariant, index)
+        return first
+
+    @cached_property
+    def main_violation(self) -> int | None:
+        """The index of the violation at which the page opens, if there is any."""
+        ranked = by_importance(list(self.first_violations), self.about)
+        return self.first_violations[ranked[0]] if ranked else None
+
+    @property
+    def focus(self) -> Pair | None:
+        """The request of the main violation, or else the one that the timeline suggests."""
+        blamed = None if self.main_violation is None else self.timeline.blamed[self.main_violation]
+        return blamed or self.timeline.focus
+
+    def blamed_for(self, defect: Defect) -> tuple[str, ...]:
+        """Return the broken invariants that a defect has caused, or may have.
+
+        An experiment overrules what the defect declares. One that declares nothing may break any.
+        """
+        culprits = {cause.invariant: cause.culprits for cause in self.causes}
+        blamed = []
+        for invariant in self.first_violations:
+            if invariant in culprits:
+                is_blamed = defect.name in culprits[invariant]
+            else:
+                is_blamed = invariant in defect.breaks or not defect.breaks
+            if is_blamed:
+                blamed.append(invariant)
+        return tuple(blamed)
+
+    @property
+    def main_cause(self) -> Paragraph | None:
+        """The cause of the main violation in words, if it is known."""
+        if self.main_violation is None:
+            return None
+        return self.cause_of(self.timeline.events[self.main_violation].invariant)
+
+    def cause_of(self, invariant: str) -> Paragraph | None:
+        """Return the cause of an invariant's violation in words, if it is known."""
+        for cause in self.causes:
+            if cause.invariant == invariant:
+                return paragraph_of(cause)
+        return None
+
+    @property
+    def losses(self) -> str:
+        """A sentence on how many requests failed, or "" if the headline tells that."""
+        if self.headline()[0] is None:
+            return ""
+        return (self.tally or tally_of(self.timeline.events)).sentence()
 
     def headline(self) -> tuple[int | None, str]:
-        """The index of the first violation, else of the first unexplained step, else None; and a
+        """The index of the main violation, else of the first unexplained step, else None; and a
         sentence about it.
         """
         events = self.timeline.events
-        for index, event in enumerate(events):
-            if isinstance(event, trace.Violated):
-                what = symptom(event.invariant, self.invariants)
-                return (
-                    index,
-                    f"{what[0].upper()}{what[1:]} on {event.node}: {self.evidence(event)}.",
-                )
+        if self.main_violation is not None:
+            event = events[self.main_violation]
+            what = symptom(event.invariant, self.invariants)
+            where = "" if event.node == "R" else f" on {event.node}"
+            sentence = f"{what[0].upper()}{what[1:]}{where}: {self.evidence(event)}."
+            return self.main_violation, sentence
         for index, why in self.unexplained.items():
             return (
                 index,
@@ -131,9 +200,7 @@ def html(
         json.dumps(data, separators=(",", ":")).encode(), compresslevel=6, mtime=0
     )
     script = "\n".join(['"use strict";', *map(_asset, SCRIPTS)])
-    summary = [
-        f"{shown.name}: {line}" for shown in runs for line in (shown.headline()[1], *shown.notices)
-    ]
+    summary = [f"{shown.name}: {line}" for shown in runs for line in _summary(shown)]
     return Template(_asset("page.html")).substitute(
         title=escape(title),
         summary="".join(f"<p>{escape(line)}</p>" for line in summary),
@@ -142,6 +209,14 @@ def html(
         script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
         data=base64.b64encode(packed).decode(),
     )
+
+
+def _summary(shown: Shown) -> list[str]:
+    """Return what a reader without JavaScript sees of a run."""
+    lines = [shown.headline()[1], shown.losses]
+    if cause := shown.main_cause:
+        lines += [f"{cause.heading}:", *cause.items, *cause.remarks]
+    return [line for line in (*lines, *shown.notices) if line]
 
 
 def _common_defects(runs: Sequence[Shown]) -> set[str]:
@@ -205,7 +280,9 @@ def _run(shown: Shown, common_defects: set[str]) -> dict[str, Any]:
         "notices": list(shown.notices),
         "first": first,
         "headline": sentence,
-        "focus": request.get(timeline.focus, -1),
+        "losses": shown.losses,
+        "cause": cause._asdict() if (cause := shown.main_cause) else None,
+        "focus": request.get(shown.focus, -1),
         "lanes": list(timeline.roles.items()),
         "blamed": {index: request.get(pair, -1) for index, pair in timeline.blamed.items()},
         "leads": leads_of(timeline),
@@ -345,31 +422,46 @@ def _detail(shown: Shown, index: int, common_defects: set[str]) -> Hashable:
             unknown if rows is None else "none: the event is for another attempt or epoch"
         )
     elif isinstance(event, trace.Violated) and shown.profile:
-        facts = _suspects(shown.profile, event.invariant, common_defects)
+        if cause := shown.cause_of(event.invariant):
+            facts = _cause_facts(cause, is_main=index == shown.main_violation)
+        else:
+            facts = _suspects(shown.profile, event.invariant, common_defects)
     effective = [(key, row) for key, row in rows or () if row.end != IGNORED] or rows or ()
-    return tuple(facts.items()), tuple(
-        _row(shown.profile, event, key, row) for key, row in effective
-    )
+    return tuple(facts.items()), tuple(_row(shown, event, key, row) for key, row in effective)
+
+
+def _cause_facts(cause: Paragraph, *, is_main: bool) -> dict[str, str]:
+    """Return a violation's cause, of which the main one is above the timeline already."""
+    facts = {}
+    if not is_main:
+        facts["Cause"] = "\n".join([*cause.items, *cause.remarks]) or cause.heading
+    if cause.command:
+        facts["With only the cause"] = cause.command
+    return facts
 
 
 def _suspects(profile: Profile, invariant: str, common_defects: set[str]) -> dict[str, str]:
-    """Return the defects that can break an invariant, first those that the other run lacks."""
+    """Return the defects that can break an invariant, first those that the other run lacks.
+
+    This is for a violation without experiments, such as one in a recorded trace.
+    """
     own: list[str] = []
     common: list[str] = []
     for defect in profile.defects:
         if invariant in defect.breaks:
             lines = common if defect.name in common_defects else own
             lines.append(f"{defect.name}: {defect.title}")
-    groups = {"Defects that can break it": common}
+    groups = {"Untested suspects": common}
     if own:
-        groups = {"Defects only in this run": own, "Defects in both runs": common}
+        groups = {"Untested suspects, only in this run": own, "In both runs": common}
     return {heading: "\n".join(lines) for heading, lines in groups.items() if lines}
 
 
-def _row(profile: Profile | None, event: Any, key: Key, row: Row) -> Hashable:
-    """(the row as in its file, its comment, file name and line, the defect that added it, what that
-    defect breaks).
+def _row(shown: Shown, event: Any, key: Key, row: Row) -> Hashable:
+    """(the row as in its file, its comment, file name and line, the defect that added it, the
+    invariants for which that defect is blamed).
     """
+    profile = shown.profile
     is_pair = profile is not None and key[1] in profile.roles[event.role].leases
     text = f"{key[0]} with {key[1]}{row}" if is_pair else f"{key[1]}: {key[0]}{row}"
     defect = (
@@ -377,5 +469,5 @@ def _row(profile: Profile | None, event: Any, key: Key, row: Row) -> Hashable:
         if profile
         else None
     )
-    about = (f"{defect.name}: {defect.title}", defect.breaks) if defect else ("", ())
+    about = (f"{defect.name}: {defect.title}", shown.blamed_for(defect)) if defect else ("", ())
     return text, row.why, Path(row.place).name, *about

@@ -4,6 +4,7 @@ const ROW_HEIGHT = 20, LABEL_HEIGHT = 14, MARGIN = 16;
 const PAUSE_S = 1; // a gap is left where at least this much time passes between two rows
 const ROWS_PER_DECADE = 2; // such a gap grows with the logarithm of its duration
 const NAME_LENGTH_MAX = 16; // longer node names are left to the lane's head
+const ROLE_WIDTHS = {bootstrap: 50, decode: 38}, SHORT_ROLES = {bootstrap: "boot", decode: "dec"}; // a narrower lane has the short name
 const SHEET_HEIGHT_MAX = 16e6; // browsers cannot lay out much taller elements
 
 class Pane {
@@ -15,6 +16,7 @@ class Pane {
     this.root.classList.toggle("broken", run.first !== null);
     this.root.querySelector("h2").textContent = run.name;
     this.root.querySelector(".notices").append(...run.notices.map(notice => element("li", "", notice)));
+    this.root.querySelector(".losses").textContent = run.losses;
     Object.assign(this.headline, {textContent: run.headline, disabled: run.first === null});
     this.scroller.setAttribute("aria-label", `Events of ${run.name}`);
     this.scroller.addEventListener("scroll", () => this.draw());
@@ -160,7 +162,7 @@ class Pane {
     const heads = this.lanes.map(lane => {
       const {name, role} = this.run.lanes[lane];
       const parts = name.split(/(?=[/:])/).flatMap(part => [part, element("wbr")]);
-      const word = role === "bootstrap" && this.laneWidth < 50 ? "boot" : role;
+      const word = this.laneWidth < (ROLE_WIDTHS[role] ?? 0) ? SHORT_ROLES[role] : role;
       const head = element("div", "head lane", element("b", "", ...parts), element("small", "", word), chip(lane, "poll"), chip(lane, "lease"));
       if (this.run.isUnreleased(request, lane)) head.prepend(element("div", "unreleased", "never released"));
       return sized(Object.assign(head, {title: `${name} (${role})`}), this.laneWidth);

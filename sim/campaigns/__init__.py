@@ -7,6 +7,7 @@ Read ``plan`` first: every other file starts from its ``Plan`` or ``Prepared``.
   up their results. ``seed_store`` is the format of the file that keeps them, and ``seed_file``
   locks and writes it.
 * ``shrink``, ``shrink_edits``: the smallest run that still fails.
+* ``causes``: the fewest defects of a profile with which it still fails.
 * ``replay``: a recorded run, compared with its trace.
 * ``races``: each known race, with and without its defect.
 * ``mutants``, ``mutant_code``, ``mutant_scenarios``: a deliberate bug for each invariant to catch.

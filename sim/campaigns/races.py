@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from kvpoll.sim.campaigns.causes import Cause
 from kvpoll.sim.campaigns.plan import Plan, Prepared, prepare_with_listed_hooks
 from kvpoll.sim.inputs.scenario import Expectation, find, load_scenario, names_available
-from kvpoll.sim.outcomes.results import deviations
+from kvpoll.sim.outcomes.results import deviations, unlisted
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.source import BadInput, nearest
@@ -22,6 +23,8 @@ class Row(NamedTuple):
 
     * expectation: what the scenario expects of that profile.
     * simulated: for a run on real processes, the invariants that its simulation violates.
+    * untested: what the run was meant to test and did not, one sentence each.
+    * causes: the defects behind the violations that the race is about, if they were searched for.
     """
 
     race: str
@@ -29,11 +32,18 @@ class Row(NamedTuple):
     outcome: Outcome
     simulated: list[str] | None = None
     title: str = ""
+    untested: Sequence[str] = ()
+    causes: Sequence[Cause] = ()
 
     @property
     def deviations(self) -> list[str]:
         """How the outcome differs from the expectation."""
         return deviations(self.outcome, self.expectation)
+
+    @property
+    def unlisted(self) -> list[str]:
+        """The broken invariants that the expectation tolerates without listing them."""
+        return unlisted(self.outcome, self.expectation)
 
 
 def race_names(protocol: Protocol) -> list[str]:

@@ -8,6 +8,7 @@ scenario.
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import Final
 
 from kvpoll.sim.inputs.migration import FORMAT
@@ -49,25 +50,30 @@ TITLES: Final = {
 LATER_ANALOGUES: Final = ("sglang-31966", "trtllm-12640", "trtllm-15363")
 """The bundled scenarios that were released without their key ``analogue``."""
 
+_LISTED_FOLLOWS: Final = re.compile(r'(?m)^follows = \[.+, "\*"\]')
+"""Matches a list that was released as ``["*"]`` alone."""
+
 
 def as_recorded(scenario: Scenario, digest: object) -> Scenario:
     """Return the released version of a scenario that has the recorded digest, or else the scenario.
 
-    Only the title, a missing ``format`` and a missing ``analogue`` are restored, so any other edit
-    still shows as a difference.
+    Only the title, a missing ``format``, a missing ``analogue`` and ``follows = ["*"]`` are
+    restored, so any other edit still shows as a difference.
     """
     if digest == scenario.digest:
         return scenario
     title = TITLES.get(scenario.name, scenario.title)
-    retitled = scenario.source.text.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
+    unlisted = _LISTED_FOLLOWS.sub('follows = ["*"]', scenario.source.text)
+    retitled = unlisted.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
     without_later_keys = retitled.replace(f"format = {FORMAT}\n", "", 1)
     if scenario.name in LATER_ANALOGUES:
         without_later_keys = without_later_keys.replace(
             f'analogue = "{scenario.analogue}"\n', "", 1
         )
-    for text in (retitled, without_later_keys):
+    versions = [(scenario.title, unlisted), (title, retitled), (title, without_later_keys)]
+    for released_title, text in versions:
         source = Source(scenario.source.name, text)
-        released = dataclasses.replace(scenario, title=title, source=source)
+        released = dataclasses.replace(scenario, title=released_title, source=source)
         if released.digest == digest:
             return released
     return scenario

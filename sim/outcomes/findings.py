@@ -16,7 +16,7 @@ from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.doubts import unfired_in, untested_in_run, untested_in_search
-from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations
+from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations, unlisted
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
 from kvpoll.sim.outcomes.steps import steps_of
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
@@ -153,6 +153,11 @@ class RunResult:
         """How the run differs from the scenario's ``[[expect]]`` for its profile, if it has one."""
         expected = self.prepared.expectation
         return [] if expected is None else deviations(self.outcome, expected)
+
+    @property
+    def unlisted(self) -> list[str]:
+        """The broken invariants that the scenario's ``[[expect]]`` tolerates without listing."""
+        return unlisted(self.outcome, self.prepared.expectation)
 
     @property
     def repeat(self) -> str:

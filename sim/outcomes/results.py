@@ -33,6 +33,28 @@ def deviations(outcome: Outcome, expected: Expectation) -> list[str]:
     ]
 
 
+def unlisted(outcome: Outcome, expected: Expectation | None) -> list[str]:
+    """Return the broken invariants that an expectation tolerates without listing them.
+
+    They are no deviation, so that a stored scenario keeps its verdict when a monitor improves.
+    """
+    if expected is None:
+        return []
+    broken = [name for name, _ in by_first_violation(outcome.violations)]
+    return [name for name in broken if expected.allows(name) and name not in expected.violates]
+
+
+def unlisted_messages(outcome: Outcome, expected: Expectation | None) -> list[str]:
+    """Return a sentence about the ``unlisted`` invariants, if there are any."""
+    names = unlisted(outcome, expected)
+    if not names:
+        return []
+    return [
+        f"{outcome.scenario} under {outcome.profile} also broke {', '.join(names)}, which its "
+        "[[expect]] does not list; add that to `follows` if it is a consequence of the race"
+    ]
+
+
 def percentile(values: Sequence[float], share: float) -> float | None:
     """Return the smallest value that this share of all values does not exceed, or None if empty."""
     if not values:
@@ -62,12 +84,25 @@ def in_order(outcome: Outcome, expected: Expectation | None) -> tuple[list[str],
     return primary, secondary
 
 
+def by_importance(broken: Sequence[str], about: Sequence[str]) -> list[str]:
+    """Rank broken invariants, which are given in order of time.
+
+    Those that the scenario is ``about`` come first. A false gauge or health check (O1, O2) comes
+    last, because it only accompanies what has gone wrong with the requests.
+    """
+    primary = [name for name in about if name in broken]
+    others = [name for name in broken if name not in about]
+    return primary + sorted(others, key=lambda name: name in ("O1", "O2"))
+
+
 def as_object(outcome: Outcome, expected: Expectation | None) -> dict[str, Any]:
     """Return an outcome as JSON. But for wall-clock times, the same seed gives the same object."""
-    comparison = {}
+    comparison: dict[str, Any] = {}
     if expected is not None:
         differences = deviations(outcome, expected)
         comparison = {"as_expected": not differences, "deviations": differences}
+    if names := unlisted(outcome, expected):
+        comparison["unlisted"] = names
     hooks = {"uncalled_hooks": outcome.uncalled} if outcome.uncalled else {}
     return {
         "scenario": outcome.scenario,

@@ -242,7 +242,11 @@ def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
     if effect == "stage_abort" and not _names_whole_stage(fault):
         yield f"{name} ignores the rank in {fault.target}; name the engine, and set `stage`"
 
-    compares_clocks = prepared.profile["lease_check"] == "holder_clock"
+    # An expected run may be the control of another, in which the offset does matter.
+    profiles = [prepared.profile]
+    if prepared.expectation is not None:
+        profiles += [expected.profile for expected in prepared.scenario.expectations]
+    compares_clocks = any(profile["lease_check"] == "holder_clock" for profile in profiles)
     if effect == "jump_clock" and prepared.pulls and not compares_clocks:
         yield (
             f"{name} changes nothing here; "

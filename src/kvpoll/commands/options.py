@@ -144,7 +144,8 @@ def add_checks(parser: argparse.ArgumentParser) -> None:
 
 REQUIRE_CHECKED_HELP: Final = (
     "exit with status 1 if there is nothing to check, a fault never fires, a search is "
-    "incomplete, or an invariant from --check is never called (default: warn)"
+    "incomplete, an invariant from --check is never called, or one breaks that "
+    "[[expect]] does not list (default: warn)"
 )
 
 

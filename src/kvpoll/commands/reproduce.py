@@ -6,6 +6,7 @@ import argparse
 import re
 import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from kvpoll.commands.options import (
     add_hooks,
     add_profile,
     add_real,
+    add_require_checked,
     add_seed,
     add_verbose,
     check_dependent_options,
@@ -30,12 +32,14 @@ from kvpoll.commands.screen import (
     plural,
     seconds,
 )
-from kvpoll.commands.verdict import show_reason, show_violations
+from kvpoll.commands.verdict import report_untested, show_causes, show_reason, show_violations
 from kvpoll.moved import forward
+from kvpoll.sim.campaigns.causes import find_causes
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.races import Row, choose, race_names
 from kvpoll.sim.hooks.loading import load_hooks
-from kvpoll.sim.outcomes.results import as_object, in_order
+from kvpoll.sim.outcomes.doubts import untested_in_run
+from kvpoll.sim.outcomes.results import as_object, in_order, unlisted_messages
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
@@ -57,6 +61,7 @@ def add(parser: Parser) -> None:
     add_profile(parser, None, "run only this profile")
     add_hooks(parser, "load the classes of hooks that the scenarios' defects list")
     add_seed(parser)
+    add_require_checked(parser)
     add_verbose(
         parser, "also show a table of all runs, and every broken invariant with its evidence"
     )
@@ -69,15 +74,16 @@ def add(parser: Parser) -> None:
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the races, print the results, and return the exit status."""
     check_dependent_options(arguments)
-    rows = play(arguments, screen)
+    rows = play(arguments, screen, with_causes=True)
     line = _repeat_command(arguments)
     if arguments.json:
         screen.json({"rows": [as_row(row) for row in rows], "repeat": line})
     else:
         show(rows, screen, arguments.verbose)
         screen.command(line)
-    screen.warn(*dict.fromkeys(caveat for row in rows for caveat in row.outcome.caveats))
-    return status(rows)
+    untested = list(dict.fromkeys(text for row in rows for text in row.untested))
+    untested_status = report_untested(untested, screen, is_error=arguments.require_checked)
+    return status(rows) or untested_status
 
 
 def status(rows: Sequence[Row]) -> int:
@@ -93,8 +99,11 @@ def status(rows: Sequence[Row]) -> int:
 # -------------------------------------------------------------------------------------- what to run
 
 
-def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
-    """Run the selected scenarios in sequence. After Ctrl-C, the last row is the interrupted run."""
+def play(arguments: argparse.Namespace, screen: Screen, *, with_causes: bool = False) -> list[Row]:
+    """Run the selected scenarios in sequence. After Ctrl-C, the last row is the interrupted run.
+
+    with_causes: also find the defects behind each race, which takes many more runs.
+    """
     runs = _select(arguments)
     hook_files = getattr(arguments, "hooks", ())
     loaded = {hook.__name__ for file in hook_files for hook in load_hooks(file)}
@@ -107,7 +116,8 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
         for number, (prepared, run) in enumerate(runs):
             advance(number, len(runs))
             row = _play_one(prepared, run, arguments)
-            screen.warn(*prepared.hook_warnings(row.outcome.uncalled))
+            if with_causes:
+                row = _with_causes(row, prepared, arguments.seed)
             rows.append(row)
             if row.outcome.interrupted:
                 break
@@ -144,7 +154,21 @@ def _play_one(prepared: Prepared, run: Run, arguments: argparse.Namespace) -> Ro
         with open_to_write(Path(folder, f"{stem}.jsonl")) as run.trace:
             outcome = run()
     race = scenario.race or scenario.name
-    return Row(race, prepared.expectation, outcome, simulated, scenario.title)
+    untested = untested_in_run(prepared, outcome, "real" if arguments.real else "run")
+    untested += prepared.hook_warnings(outcome.uncalled)
+    untested += unlisted_messages(outcome, prepared.expectation)
+    return Row(race, prepared.expectation, outcome, simulated, scenario.title, untested)
+
+
+def _with_causes(row: Row, prepared: Prepared, seed: int) -> Row:
+    """Add the causes of the violations that the race is about. They are found in the simulator."""
+    if row.outcome.holds or row.outcome.interrupted:
+        return row
+    try:
+        simulated = row.outcome if row.simulated is None else prepared.run(seed)()
+        return row._replace(causes=find_causes(prepared, simulated, headline(row)))
+    except KeyboardInterrupt:
+        return row._replace(outcome=replace(row.outcome, interrupted=True))
 
 
 # ------------------------------------------------------------------------------------- what to show
@@ -201,11 +225,13 @@ def _show_broken_run(row: Row, verbose: bool, screen: Screen) -> None:
     if verbose:
         show_violations(outcome.violations, outcome.counts, screen, 4)
     else:
-        names = headline(row)
+        # An unlisted violation may be a second bug, so it is not just counted.
+        names = list(dict.fromkeys([*headline(row), *row.unlisted]))
         for name in names:
             show_reason(name, outcome, screen, pulls=profile["transfer"] == "pull", indent=4)
         if more := len(outcome.violations) - len(names):
             screen.wrap(f"- {plural(more, 'other invariant')} also broke; see --verbose", 4, 6)
+    show_causes(row.causes, screen, indent=4)
     screen.say(f"    {outcome.line}")
 
 
@@ -220,14 +246,20 @@ def show_table(rows: Sequence[Row], screen: Screen) -> None:
 def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
     """Print how runs differ from what their scenarios expect, and the total."""
     surprises = [row for row in rows if row.deviations]
-    for row in surprises:
+    inexact = [row for row in rows if row.unlisted]
+    for row in rows:
         run = f"{row.outcome.scenario} under {row.expectation.profile.name}"
         for deviation in row.deviations:
             screen.wrap(f"{run}: {with_names(deviation)}", 0, 2)
+        for name in row.unlisted:
+            screen.wrap(f"{run}: {with_names(name)} broke, and is tolerated but not listed", 0, 2)
     if rows and rows[-1].outcome.interrupted:
         screen.say("interrupted: the last run is incomplete, and the remaining ones were skipped")
     elif surprises:
         screen.say(f"{len(surprises)} of {plural(len(rows), 'run')} not as expected", "bold red")
+    elif inexact:
+        total = f"all {plural(len(rows), 'run')} as expected"
+        screen.say(f"{total}, but {len(inexact)} with unlisted violations", "yellow")
     else:
         screen.say(f"all {plural(len(rows), 'run')} exactly as expected", "green")
 
@@ -245,19 +277,27 @@ def _cells(row: Row) -> dict[str, str]:
         "verdict": outcome.verdict,
         "invariants": " ".join(names) or "-",
         "first at": seconds(first_t),
-        "expected": "NO" if row.deviations else "yes",
+        "expected": _as_expected(row),
         "command": outcome.line,
     }
+
+
+def _as_expected(row: Row) -> str:
+    if row.deviations:
+        return "NO"
+    return f"yes, but for {' '.join(row.unlisted)}" if row.unlisted else "yes"
 
 
 def as_row(row: Row) -> dict[str, Any]:
     """One row as a JSON object."""
     simulated = {} if row.simulated is None else {"simulated": row.simulated}
+    causes = {"causes": [cause.as_json() for cause in row.causes]} if row.causes else {}
     return {
         "race": row.race,
         "label": row.expectation.label or row.expectation.profile.name,
         **simulated,
         **as_object(row.outcome, row.expectation),
+        **causes,
     }
 
 

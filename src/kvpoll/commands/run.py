@@ -48,7 +48,14 @@ from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.outcomes.doubts import untested_in_run
-from kvpoll.sim.outcomes.results import by_count, by_time, deviations, in_order
+from kvpoll.sim.outcomes.results import (
+    by_count,
+    by_time,
+    deviations,
+    in_order,
+    unlisted,
+    unlisted_messages,
+)
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.source import BadInput
@@ -185,6 +192,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         show(prepared, outcome, record, screen, verbose=arguments.verbose)
     untested = untested_in_run(prepared, outcome, "real" if arguments.real else "run")
     untested += prepared.hook_warnings(outcome.uncalled)
+    untested += unlisted_messages(outcome, prepared.expectation)
     untested_status = report_untested(untested, screen, is_error=arguments.require_checked)
     return max(status(outcome), untested_status)
 
@@ -387,7 +395,7 @@ def _show_reasons(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
     expected = prepared.expectation
     known = prepared.protocol.invariants
     central, others = in_order(outcome, expected)
-    unexpected = [name for name in others if expected is None or not expected.allows(name)]
+    unexpected = [name for name in others if expected is None or name not in expected.violates]
     described = ((central + unexpected) or others)[:LISTED]
     # The user's own invariants are always described.
     described += [name for name in others if known[name].origin and name not in described]
@@ -424,5 +432,8 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbo
         surprises = deviations(outcome, expectation)
         if surprises:
             screen.prose(with_names(f"NOT as expected: {'; '.join(surprises)}"))
+        elif names := unlisted(outcome, expectation):
+            also = with_names(", ".join(names))
+            screen.prose(f"as {outcome.scenario} expects, but it does not list {also}")
         else:
             screen.prose(f"exactly as {outcome.scenario} expects")

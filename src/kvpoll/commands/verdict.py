@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, plural, seconds
 from kvpoll.moved import forward
+from kvpoll.sim.campaigns.causes import Cause
+from kvpoll.sim.outcomes.cause_text import describe
 from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
 from kvpoll.sim.outcomes.symptoms import in_words, symptom
 from kvpoll.sim.simulator.run import Outcome
@@ -52,6 +54,18 @@ def show_reason(
     screen.wrap(
         f"at {seconds(violation.t)}{request}, {violation.node}: {evidence}", indent + 4, indent + 4
     )
+
+
+def show_causes(causes: Sequence[Cause], screen: Screen, indent: int = 0) -> None:
+    """Print the defects behind each violation, with their sources."""
+    for paragraph in describe(causes):
+        screen.wrap(f"{paragraph.heading}:", indent, indent + 2, "bold")
+        for line in paragraph.items:
+            screen.wrap(f"* {line}", indent + 2, indent + 4)
+        for line in paragraph.remarks:
+            screen.wrap(line, indent + 2, indent + 4)
+        if paragraph.command:
+            screen.say(f"{' ' * indent}  with only that: {paragraph.command}")
 
 
 def show_checked(

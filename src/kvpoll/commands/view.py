@@ -12,8 +12,10 @@ from kvpoll.commands import view_input
 from kvpoll.commands.options import Parser, open_to_write, repeated
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.commands.verdict import show_causes
 from kvpoll.commands.view_input import Subject
-from kvpoll.reports.viewer import html
+from kvpoll.reports.viewer import Shown, html
+from kvpoll.sim.campaigns.causes import source_of
 from kvpoll.sim.campaigns.plan import SWARM
 from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput, nearest
@@ -62,7 +64,7 @@ def add(parser: Parser) -> None:
     parser.add_argument(
         "--request",
         metavar="ID",
-        help="the request to show, by id or room number (default: that of the first violation)",
+        help="the request to show, by id or room number (default: that of the main violation)",
     )
     parser.add_argument(
         "--spacing",
@@ -152,16 +154,25 @@ def _request(subject: Subject, given: str | None) -> str | None:
 def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> None:
     from kvpoll.reports.drawing.spacetime import Panel, draw
 
-    first = subject.runs[0].timeline
+    first = subject.runs[0]
     if not request and first.focus:
-        request = first.names.get(first.focus)
+        request = first.timeline.names.get(first.focus)
     panels = []
     for shown in subject.runs:
         pair = next((pair for pair, name in shown.timeline.names.items() if name == request), None)
-        subtitle = " ".join([f"Shows {request}." if pair else "", *shown.notices])
+        subtitle = " ".join([f"Shows {request}." if pair else "", *_cause(shown), *shown.notices])
         panels.append(Panel(shown.name, subtitle, list(shown.timeline.events), pair))
     open_to_write(out).close()
     draw(panels, out, subject.title, by_order=by_order)
+
+
+def _cause(shown: Shown) -> list[str]:
+    """Name the defects behind the main violation in one sentence, if they are known."""
+    if not shown.causes or not shown.causes[0].is_minimal or not shown.causes[0].defects:
+        return []
+    cause = shown.causes[0]
+    named = [f"{defect.name} ({source_of(defect)})" for defect in cause.defects]
+    return [f"Cause of {cause.invariant}: {', '.join(named)}."]
 
 
 def _export(subject: Subject, out: Path) -> Path:
@@ -194,6 +205,7 @@ def _report(
                 "events": len(shown.timeline.events),
                 "summary": shown.headline()[1],
                 "notices": list(shown.notices),
+                "causes": [cause.as_json() for cause in shown.causes],
             }
             for shown in subject.runs
         ]
@@ -202,6 +214,9 @@ def _report(
     for shown in subject.runs:
         first, sentence = shown.headline()
         screen.wrap(f"{shown.name}: {sentence}", 0, 2, "green" if first is None else "red")
+        if shown.losses:
+            screen.wrap(shown.losses, 2, 4)
+        show_causes(shown.causes[:1], screen, indent=2)
         for notice in shown.notices:
             screen.wrap(f"note: {notice}", 2, 4)
     for path in written:

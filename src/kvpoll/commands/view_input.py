@@ -15,6 +15,8 @@ from kvpoll.judge.excerpt import Excerpt, Salvaged
 from kvpoll.judge.rows_taken import rows_taken
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import Shown
+from kvpoll.reports.viewer.tally import Tally
+from kvpoll.sim.campaigns.causes import find_causes
 from kvpoll.sim.campaigns.plan import (
     Prepared,
     chosen_profile,
@@ -23,6 +25,7 @@ from kvpoll.sim.campaigns.plan import (
     recorded_profile,
 )
 from kvpoll.sim.outcomes.doubts import untested_in_run
+from kvpoll.sim.outcomes.results import by_first_violation, by_importance, unlisted_messages
 from kvpoll.sim.simulator.ordered import Missing
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
@@ -113,6 +116,7 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
     excerpt = Excerpt()
     run = prepared.run(seed, listen=lambda stream: stream.subscribe_all(excerpt.append))
     notices = []
+    outcome = None
     label = f"{prepared.scenario.name}, {prepared.profile.name}"
     with screen.progress(label, " simulated s") as run.progress:
         try:
@@ -127,7 +131,32 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
                 raise KeyboardInterrupt
             screen.warn(*prepared.hook_warnings(outcome.uncalled))
             screen.warn(*untested_in_run(prepared, outcome))
-    return _shown(prepared.profile.name, excerpt, notices, prepared.protocol, prepared.profile)
+            screen.warn(*unlisted_messages(outcome, prepared.expectation))
+    shown = _shown(prepared.profile.name, excerpt, notices, prepared.protocol, prepared.profile)
+    if outcome is None:
+        return shown
+
+    about = _about(prepared)
+    broken = [name for name, _ in by_first_violation(outcome.violations)]
+    ranked = by_importance(broken, about)
+    with screen.status(f"{label}: finding the cause") as set_label:
+        causes = find_causes(
+            prepared,
+            outcome,
+            ranked[:1],
+            further=ranked[1:],
+            progress=lambda trials: set_label(f"{label}: finding the cause, trial {trials}"),
+        )
+    tally = Tally(outcome.requests, outcome.succeeded, outcome.causes)
+    return replace(shown, about=about, causes=causes, tally=tally)
+
+
+def _about(prepared: Prepared) -> list[str]:
+    """Return the invariants that a scenario is meant to show, first those for the run's profile."""
+    expectations = list(prepared.scenario.expectations)
+    if prepared.expectation is not None:
+        expectations.insert(0, prepared.expectation)
+    return list(dict.fromkeys(name for expected in expectations for name in expected.shows))
 
 
 def recorded(paths: list[str], arguments: argparse.Namespace, screen: Screen) -> Subject:

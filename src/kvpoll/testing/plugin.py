@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import pytest
 
@@ -20,6 +20,7 @@ from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.inputs.own_invariants import load_invariants
 from kvpoll.sim.outcomes.doubts import UncheckedWarning
+from kvpoll.sim.outcomes.results import unlisted_messages
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -29,6 +30,8 @@ LoadedT = TypeVar("LoadedT")
 
 _INVARIANTS = pytest.StashKey[list[Invariant]]()
 _HOOKS = pytest.StashKey[list[type[Hooks]]]()
+_UNLISTED: Final = "kvpoll_unlisted"
+"""The name of a test's user property that reports a violation which its scenario does not list."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -60,8 +63,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--kvpoll-require-checked",
         action="store_true",
         help=(
-            "fail a test if a fault never fires, "
-            "no request arrives or your invariant is never called"
+            "fail a test if a fault never fires, no request arrives, your invariant is never "
+            "called, or an invariant breaks that [[expect]] does not list"
         ),
     )
 
@@ -98,6 +101,23 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
     if not is_wanted or ".kvpoll" in file_path.parts:
         return None
     return ScenarioFile.from_parent(parent, path=file_path)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print the violations that passing scenarios do not list.
+
+    They are no Python warnings, which would fail a stored scenario under ``-W error``.
+    """
+    messages = [
+        str(value)
+        for report in terminalreporter.stats.get("passed", ())
+        for name, value in report.user_properties
+        if name == _UNLISTED
+    ]
+    if messages:
+        terminalreporter.section("kvpoll: unlisted violations", yellow=True)
+    for message in dict.fromkeys(messages):
+        terminalreporter.line(message)
 
 
 class ScenarioFile(pytest.File):
@@ -157,6 +177,10 @@ class ScenarioTest(pytest.Item):
                 "\n".join([*result.deviations, "to repeat it:", f"  {result.repeat}"]),
                 pytrace=False,
             )
+        for message in unlisted_messages(result.outcome, expectation):
+            if self.config.getoption("kvpoll_require_checked"):
+                pytest.fail(f"{message}\nto repeat it:\n  {result.repeat}", pytrace=False)
+            self.user_properties.append((_UNLISTED, message))
 
     def reportinfo(self) -> tuple[Path, int, str]:
         """The file, line and title that pytest shows."""
