@@ -23,11 +23,14 @@ class Tally(NamedTuple):
             return ""
         failed = sum(self.causes.values())
         noun = "request" if self.requests == 1 else "requests"
+        unanswered = self.requests - self.succeeded - failed
+        if unanswered and not failed:
+            return f"{unanswered:,} of {self.requests:,} {noun} got no answer."
         text = f"{failed:,} of {self.requests:,} {noun} failed"
         if self.causes:
             mostly = "mostly " if len(self.causes) > 1 else ""
             text += f" ({mostly}{next(iter(by_count(self.causes)))})"
-        if unanswered := self.requests - self.succeeded - failed:
+        if unanswered:
             text += f", and {unanswered:,} got no answer"
         return f"{text}."
 

@@ -25,6 +25,7 @@ from kvpoll.sim.inputs.scenario import (
     Expectation,
     Scenario,
     find,
+    is_toml,
     parse_scenario,
     with_defect_files,
 )
@@ -428,7 +429,7 @@ def chosen_profile(
                 f"--set {change}: expected NAME=VALUE; "
                 "`kvpoll list decisions numbers` shows the names"
             )
-    files = [defect for defect in defects if defect.endswith(".toml")]
+    files = [defect for defect in defects if is_toml(defect)]
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])
     protocol = with_defect_files(protocol.with_files(files), [label], folder)

@@ -293,13 +293,18 @@ class Scenario:
 # -- finding a file
 
 
+def is_toml(name: str) -> bool:
+    """Return whether a name ends as that of a TOML file does, in any letter case."""
+    return name.lower().endswith(".toml")
+
+
 def find(name: str) -> Path:
     """Return the path of a scenario. Raises BadInput for an unknown name.
 
     name: a path, the name of a bundled scenario, or the number of a race's issue or fix.
     """
     path = Path(name)
-    if path.suffix == ".toml" or path.is_file():
+    if is_toml(name) or path.is_file():
         return path
     bundled = {file.stem: file for file in SCENARIOS.rglob("*.toml")}
     dashed = name.replace("#", "-")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.campaigns.races import race_names
@@ -11,6 +11,9 @@ from kvpoll.sim.inputs.race_numbers import numbered
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.outcomes.symptoms import in_words
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
+
+SINGLE_FAULTS: Final = ("bootstrap-crash", "late-start", "pp-abort")
+"""The scenarios of one basic fault each. They have no upstream report, so they are no races."""
 
 
 class Race(NamedTuple):
@@ -40,7 +43,8 @@ class Race(NamedTuple):
 
     def as_json(self) -> dict[str, object]:
         """Return its fields, the link to its report, and its command."""
-        return {**self._asdict(), "link": link(self.upstream), "command": self.command}
+        address = link(self.upstream) if self.upstream else None
+        return {**self._asdict(), "link": address, "command": self.command}
 
     def matches(self, words: Sequence[str]) -> bool:
         """Return whether each word is in its texts, or names one of its invariants or issues."""
@@ -66,8 +70,20 @@ def known_races(protocol: Protocol) -> list[Race]:
 
 def races_of(profile: Profile, protocol: Protocol) -> list[Race]:
     """Return the known races that a profile still has, sorted by name."""
+    return _shown_by(profile, _scenarios(protocol), protocol)
+
+
+def single_faults(profile: Profile, protocol: Protocol) -> list[Race]:
+    """Return the scenarios of ``SINGLE_FAULTS`` that a profile breaks; all for the reference."""
+    scenarios = [load_scenario(find(name), protocol) for name in SINGLE_FAULTS]
+    if profile.name == REFERENCE:
+        return sorted(map(_race_of, scenarios))
+    return _shown_by(profile, scenarios, protocol)
+
+
+def _shown_by(profile: Profile, scenarios: Sequence[Scenario], protocol: Protocol) -> list[Race]:
     races = []
-    for scenario in _scenarios(protocol):
+    for scenario in scenarios:
         showing = [expected for expected in scenario.expectations if expected.shows]
         if any(_has_race(profile, scenario, expected, protocol) for expected in showing):
             races.append(_race_of(scenario))

@@ -58,8 +58,10 @@ def _finding(cause: Cause) -> str:
     count = len(cause.defects)
     if not cause.is_minimal:
         return f"narrowed down to {count} of the profile's {cause.among} defects"
+    if cause.settings and not cause.defects:
+        return "found by experiment (none of the profile's defects)"
     if not cause.defects:
-        return "found by experiment; it needs no defect, and the reference breaks it too"
+        return "found by experiment (none of the profile's defects; the reference breaks it too)"
     if cause.among == 1:
         return "found by experiment"
     together = ", together" if count > 1 else ""

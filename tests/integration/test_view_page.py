@@ -3,12 +3,15 @@
 import json
 import re
 import shutil
+import tomllib
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from kvpoll.cli import main
+from kvpoll.sim.inputs.scenario import find
+from kvpoll.sim.inputs.scenario_text import write
 
 playwright = pytest.importorskip("playwright.sync_api")
 expect = playwright.expect
@@ -195,8 +198,12 @@ def test_a_late_write_is_shown_with_both_requests(view):
     )
 
 
-def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view):
-    page = view("main", "--seed", "7", "--profile", "sglang-0.5.23", "--minutes", "3")
+def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view, tmp_path):
+    scenario = tmp_path / "health.toml"
+    about_health = '[[expect]]\nprofile = "sglang-0.5.23"\nshows = ["O2"]\n'
+    scenario.write_text(f"{find('main').read_text()}\n{about_health}")
+    options = ("--faults", "all", "--seed", "7", "--profile", "sglang-0.5.23", "--minutes", "3")
+    page = view(scenario, *options)
     expect(page.locator(SELECTED)).to_contain_text("O2 violated")
     expect(page.locator("#request option:checked")).to_contain_text("node P0")
     expect(page.get_by_text("PUT /route: refused").first).to_be_in_viewport()
@@ -215,6 +222,33 @@ def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view):
     expect(page.locator(SELECTED)).to_have_text("L1 violated")
 
 
+@pytest.mark.parametrize(
+    ("name", "invariant", "culprit", "failed"),
+    [
+        ("bootstrap-crash", "L4", "server-restart-is-unnoticed", "5 of 5 requests failed"),
+        ("late-start", "L4", "serves-unregistered", "5 of 5 requests failed"),
+        ("pp-abort", "L2", "prefill-failures-stay-on-prefill", "1 of 5 requests failed"),
+    ],
+)
+def test_a_single_fault_in_a_large_cluster_opens_on_its_cause(
+    view, tmp_path, name, invariant, culprit, failed
+):
+    document = tomllib.loads(find(name).read_text())
+    prefill = document.get("topology", {}).get("prefill", {}) | {"tp": 2, "pp": 2, "dp": 2}
+    document["topology"] = {"prefill": prefill, "decode": {"tp": 4}}
+    scenario = tmp_path / "large.toml"
+    scenario.write_text(write(document))
+    page = view(scenario)
+    broken, _ = panes(page)
+    expect(broken.locator(SELECTED)).to_have_text(f"{invariant} violated")
+    expect(page.locator("#causes li").first).to_contain_text(culprit)
+    expect(page.locator("#causes .cause")).to_be_in_viewport(ratio=1)
+    expect(broken.locator(".losses")).to_contain_text(failed)
+    expect(broken.locator(".lane", has_text="D0/tp3")).to_be_in_viewport()
+    for blamed in broken.locator(".table-row.defect .source").all_inner_texts():
+        assert culprit in blamed
+
+
 def test_a_disagreement_opens_on_its_ranks_and_its_request(view):
     page = view("sglang-21299")
     before, after = panes(page)
@@ -222,7 +256,7 @@ def test_a_disagreement_opens_on_its_ranks_and_its_request(view):
     expect(page.locator("#request option:checked")).to_contain_text("r6 ")
     expect(before.locator(".lane b")).to_have_text(["R", "B0", *(f"D0/tp{n}" for n in range(4))])
     expect(before.locator(".lead", has_text="enters collective")).to_have_count(4)
-    expect(before.locator(".detail")).to_contain_text("only in this runqueued-after-lookup")
+    expect(page.locator("#causes li")).to_have_text([re.compile("^queued-after-lookup: ")])
     expect(before.locator(".unreleased")).to_have_count(4)
     expect(after.locator(".unreleased")).to_have_count(0)
 

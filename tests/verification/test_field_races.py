@@ -11,13 +11,14 @@ from builders import race_list
 from kvpoll.cli import main
 from kvpoll.sim.campaigns.races import FIELD, choose
 from kvpoll.sim.inputs.scenario import names_available
-from kvpoll.sim.outcomes.results import deviations
+from kvpoll.sim.outcomes.results import deviations, unlisted
 
 
 @pytest.mark.parametrize("name", names_available(FIELD))
 def test_a_race_breaks_under_its_defect_and_holds_under_the_reference(name):
     runs = {each.profile.name: (each.run(0)(), each.expectation) for each in choose([name], None)}
     assert {label: deviations(*run) for label, run in runs.items()} == {label: [] for label in runs}
+    assert {label: unlisted(*run) for label, run in runs.items()} == {label: [] for label in runs}
     assert runs["reference"][0].holds and any(said.shows for _, said in runs.values())
 
 

@@ -35,10 +35,11 @@ ORIGINAL: Final = ("sglang-24772", "sglang-26912", "sglang-22901", "sglang-25125
 
 NEXT: Final = """
 Next steps
-  kvpoll demo --verbose      every broken invariant, every fault, and timings
-  kvpoll reproduce NAME      one race; to write your own, copy a file from sim/scenarios
-  kvpoll run --seeds 200     the long run with 200 different fault schedules
-  kvpoll list                scenarios, profiles, defects, timeouts, invariants and faults
+  kvpoll demo --verbose         every broken invariant, every fault, and timings
+  kvpoll reproduce NAME         one race, and the defects that cause it
+  kvpoll list scenarios NAME    its file, to copy for a scenario of your own
+  kvpoll run --seeds 200        the long run with 200 different fault schedules
+  kvpoll list                   what else there is: races, profiles, timeouts, faults and more
 """
 
 
@@ -56,20 +57,23 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     seed = ("--seed", str(arguments.seed))
     races = read(["reproduce", *seed])
     main = read([*RUN, *seed])
-    rows = reproduce.play(races, screen)
-    if not arguments.json:
+    with screen.step("step 1 of 4, the known races"):
+        rows = reproduce.play(races, screen)
+    if reproduce.status(rows) == INTERRUPTED and not arguments.json:
         _show_races(rows, arguments.verbose, screen)
-        if reproduce.status(rows) == INTERRUPTED:
-            return INTERRUPTED
-        screen.say(
-            "\n3. The reference protocol: ten simulated minutes on 2P2D, with random faults\n",
-            "bold",
-        )
-    prepared = prepare(plan_of(main))
-    outcome = run.play(prepared.run(arguments.seed), None, screen)
-    as_adapters = {} if outcome.interrupted else _play_as_adapters(arguments.seed, screen)
+        return INTERRUPTED
+    with screen.step("step 2 of 4, traffic with faults"):
+        prepared = prepare(plan_of(main))
+        outcome = run.play(prepared.run(arguments.seed), None, screen)
+    as_adapters = {}
+    if not outcome.interrupted:
+        with screen.step("step 3 of 4, the adapters' settings"):
+            as_adapters = _play_as_adapters(arguments.seed, screen)
     outcomes = [outcome, *chain.from_iterable(as_adapters.values())]
-    proof = None if outcomes[-1].interrupted else _prove(screen)
+    proof = None
+    if not outcomes[-1].interrupted:
+        with screen.step("step 4 of 4, the proof"):
+            proof = _prove(screen)
     if arguments.json:
         long_run = as_object(outcome, prepared.expectation)
         adapters = {
@@ -85,6 +89,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             }
         )
     else:
+        _show_result(rows, outcomes, proof, screen)
+        _show_races(rows, arguments.verbose, screen)
+        screen.say(
+            "\n3. The reference protocol: ten simulated minutes on 2P2D, with random faults\n",
+            "bold",
+        )
         if arguments.verbose:
             run.show(prepared, outcome, None, screen)
         else:
@@ -125,6 +135,40 @@ def _play_as_adapters(seed: int, screen: Screen) -> dict[str, list[Outcome]]:
             if outcome.interrupted:
                 return by_adapter
     return by_adapter
+
+
+def _show_result(
+    rows: Sequence[Row], outcomes: Sequence[Outcome], proof: ProofResult | None, screen: Screen
+) -> None:
+    """Print what the whole demo has found. ``outcomes`` begins with the long run."""
+    races = reproduce.by_scenario(rows).values()
+    reproduced = sum(_is_reproduced(race) for race in races)
+    of_reference = [row.outcome for row in rows if row.outcome.profile == REFERENCE]
+    runs = [*of_reference, *outcomes]
+    broken = sum(not each.holds for each in runs)
+    if outcomes[-1].interrupted:
+        verdict = "was interrupted"
+    elif broken:
+        verdict = f"BREAKS in {broken} of {len(runs)} runs"
+    else:
+        verdict = f"holds in all {len(runs)} runs"
+    if proof is None:
+        proved = "the proof did not run"
+    else:
+        proved = "its tables are proved" if proof.is_proved else "its tables are NOT proved"
+
+    is_good = reproduced == len(races) and not broken and (proof is None or proof.is_proved)
+    for line in (
+        f"Result: models of the engines reproduce {reproduced} of the {len(races)} races below.",
+        f"kvpoll's reference protocol {verdict}, and {proved}.",
+    ):
+        screen.wrap(line, style="bold green" if is_good else "bold red")
+    screen.say()
+
+
+def _is_reproduced(race: Sequence[Row]) -> bool:
+    """Return whether some profile breaks in a scenario, and each run is as that expects."""
+    return any(row.outcome.violations for row in race) and not any(row.deviations for row in race)
 
 
 def _show_adapters(by_adapter: dict[str, list[Outcome]], screen: Screen) -> None:

@@ -17,23 +17,27 @@ from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.event_list import summary_of
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled, load
-from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.source import BadInput, Source, nearest
 from kvpoll.spec.trace import EVENTS
 
 if TYPE_CHECKING:
     from kvpoll.sim.outcomes.catalogue import Race
     from kvpoll.sim.outcomes.race_search import Ranking
 
-SECTIONS: Final = (
-    "scenarios",
-    "profiles",
-    "defects",
-    "decisions",
-    "numbers",
-    "invariants",
-    "faults",
-    "events",
-)
+TOPICS: Final = {
+    "races": "known races; add words, an error or log files to search them",
+    "scenarios": "bundled scenarios; add a name to print that file, to copy it",
+    "profiles": "variants of the protocol, for --profile",
+    "defects": "engines' bugs, for --defect",
+    "decisions": "behaviours that --set can switch",
+    "numbers": "timeouts and limits, for --set",
+    "invariants": "what every run must keep",
+    "faults": "what a scenario can inject",
+    "events": "what a trace contains",
+}
+
+SECTIONS: Final = tuple(topic for topic in TOPICS if topic != "races")
+"""The topics that are plain tables."""
 
 HEADINGS: Final = {
     "for": "subcommand", "says": "description", "asks": "question", "answers": "choices",
@@ -51,8 +55,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         nargs="*",
         metavar="SECTION",
         help=(
-            f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, with search words, "
-            "an error or log files"
+            f"any of {', '.join(SECTIONS)}; `scenarios NAME`, which prints that file; or `races`, "
+            "with search words, an error or log files (default: the topics; with --json, all "
+            "sections)"
         ),
     )
     add_profile(
@@ -69,6 +74,14 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Print the sections that were asked for."""
+    match arguments.sections:
+        case [] if not arguments.json:
+            _profile(load(), arguments)  # A mistake in the options is an error here too.
+            _show_topics(screen)
+            return HOLDS
+        case ["scenarios", name] if name not in TOPICS:
+            _print_scenario(name, arguments.json, screen)
+            return HOLDS
     is_races = arguments.sections[:1] == ["races"]
     if not is_races:
         _check_sections(arguments.sections)
@@ -88,6 +101,24 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.say()
     screen.say(shlex.join(["kvpoll", "list", *arguments.sections, "--profile", profile.name]))
     return HOLDS
+
+
+def _show_topics(screen: Screen) -> None:
+    screen.table(["topic", "lists"], list(TOPICS.items()))
+    screen.say()
+    screen.command("kvpoll list scenarios", "to list one")
+
+
+def _print_scenario(name: str, as_json: bool, screen: Screen) -> None:
+    """Print a scenario's file and nothing else, so that the output can be saved as a copy."""
+    from kvpoll.sim.inputs.scenario import find
+
+    path = find(name)
+    text = Source(path).text
+    if as_json:
+        screen.json({"name": path.stem, "text": text})
+    else:
+        print(text, end="", flush=True)
 
 
 def _check_sections(names: list[str]) -> None:
@@ -123,7 +154,7 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     """
     from kvpoll.commands import list_logs
     from kvpoll.sim.logs.diagnosis import Diagnosis
-    from kvpoll.sim.outcomes.catalogue import known_races, races_of
+    from kvpoll.sim.outcomes.catalogue import known_races, races_of, single_faults
     from kvpoll.sim.outcomes.race_search import ANSWERS_MIN, Ranking, literal_matches, search
 
     races = known_races(load()) if profile.name == REFERENCE else races_of(profile, load())
@@ -135,7 +166,9 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     if (literal and logs.is_empty) or list_logs.is_description(" ".join(words), logs):
         ranking = search(races, words)
 
+    faults = []
     if logs.is_empty:
+        faults = _fitting(single_faults(profile, load()), races, words)
         answer = {"races": [race.as_json() for race in ranking.matches]}
         nearest_races = ranking.nearest
     else:
@@ -146,19 +179,37 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     if as_json:
         answer["nearest"] = [race.as_json() for race in nearest_races]
         answer["likely"] = [race.as_json() for race in ranking.likely]
+        answer["scenarios"] = [fault.as_json() for fault in faults]
         screen.json(answer)
     elif logs.is_empty:
         # A few words that match are a search. Anything longer may be a pasted log.
-        is_found = ranking.matches or ranking.likely
+        is_found = ranking.matches or ranking.likely or faults
         is_search = is_found and len(" ".join(words)) <= SEARCH_CHARACTERS_MAX
         if words and not literal and not is_search:
             screen.say("Found no log file and no known transfer error in these words.")
         _show_ranking(ranking, words, screen)
+        _show_single_faults(faults, screen, with_cause=bool(words))
         _show_total(len(ranking.matches), len(races), words, profile, screen)
     else:
         list_logs.show(logs, races, screen)
         _show_nearest(nearest_races, ranking, screen)
     return HOLDS
+
+
+def _fitting(faults: list[Race], races: list[Race], words: list[str]) -> list[Race]:
+    """Return the single faults that the words would find if they were among the races."""
+    from kvpoll.sim.outcomes.race_search import search
+
+    ranking = search([*races, *faults], words)
+    found = dict.fromkeys([*ranking.matches, *ranking.likely])
+    return [race for race in found if race in faults]
+
+
+def _show_single_faults(faults: list[Race], screen: Screen, *, with_cause: bool) -> None:
+    if faults:
+        screen.say("\nScenarios of a single fault, which have no upstream report:\n")
+    for fault in faults:
+        _show_race(fault, screen, with_cause=with_cause)
 
 
 def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
@@ -192,7 +243,9 @@ def _show_race(race: Race, screen: Screen, *, with_cause: bool) -> None:
         analogue = f" An analogue: {race.analogue}." if race.analogue else ""
         screen.wrap(race.cause + analogue, 4, 4)
         fixed = f" (fixed in {race.fixed_in})" if race.fixed_in else ""
-        screen.say(f"    {link(race.upstream)}{fixed}\n    {race.command}\n")
+        if race.upstream:
+            screen.say(f"    {link(race.upstream)}{fixed}")
+        screen.say(f"    {race.command}\n")
 
 
 def _show_total(found: int, known: int, words: list[str], profile: Profile, screen: Screen) -> None:

@@ -1,7 +1,7 @@
 """Prints tables and sentences on standard output, and progress on standard error.
 
 On a terminal rich draws them, if it is installed. Anywhere else the same tables are plain columns,
-and there is no progress.
+and only the steps of long work are named.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ class Screen:
         self.out = _console(sys.stdout)
         self.err = _console(sys.stderr)
         self.drawing = False
+        self._step = ""
 
     def say(self, text: str = "", style: str | None = None) -> None:
         """Print one line without wrapping it, so that it can be copied."""
@@ -155,6 +156,17 @@ class Screen:
             self.wrap(f"{name}{GAP}{' | '.join(fields)}", 0, 4)
 
     @contextlib.contextmanager
+    def step(self, label: str) -> Iterator[None]:
+        """Name one step of long work: before each spinner's label, or else in a line of its own."""
+        if self.err is None:
+            print(label, file=sys.stderr, flush=True)
+        self._step = f"{label}: "
+        try:
+            yield
+        finally:
+            self._step = ""
+
+    @contextlib.contextmanager
     def status(self, label: str, in_logs: bool = False) -> Iterator[Callable[[str], None]]:
         """Show a spinner with a label on a terminal's standard error.
 
@@ -174,10 +186,10 @@ class Screen:
             yield log
             return
         spinner_name = "line" if self.err.options.ascii_only else "dots"
-        with self.err.status(label, spinner=spinner_name) as spinner:
+        with self.err.status(self._step + label, spinner=spinner_name) as spinner:
             self.drawing = True
             try:
-                yield spinner.update
+                yield lambda text: spinner.update(self._step + text)
             finally:
                 self.drawing = False
 

@@ -77,7 +77,7 @@ def _check_output(out: str | None, prepared: Prepared) -> None:
     """Raise BadInput now if the result could not be written after the work."""
     path = Path(out or "shrunk.toml")
     is_input = bool(out) and path.resolve() == Path(prepared.scenario.source.name).resolve()
-    if path.suffix != ".toml" or is_input:
+    if path.suffix.lower() != ".toml" or is_input:
         raise BadInput(f"--out {path}: must end in .toml and differ from the input file")
     if not path.exists():
         open_to_write(path).close()

@@ -126,7 +126,7 @@ def _command(arguments: argparse.Namespace, profile: Profile) -> str:
     """Return the command for these traces and this profile, whose label names bundled defects."""
     words = ["kvpoll", "validate", *arguments.traces, "--profile", profile.name]
     for defect in arguments.defects:
-        if defect.endswith(".toml"):
+        if defect.lower().endswith(".toml"):
             words += ["--defect", defect]
     return shlex.join(words)
 

@@ -94,6 +94,7 @@ EXAMPLES: Final = {
     "view": ("kvpoll view sglang-24772 --out race.html", "kvpoll view sglang-24772 --out race.png"),
     "list": (
         "kvpoll list numbers --profile sglang-0.5.23",
+        "kvpoll list scenarios pp-abort",
         "kvpoll list races 'KV checksum mismatch'",
     ),
     "up": ("kvpoll up --kill decode0 --at 5 --for 3",),

@@ -15,6 +15,7 @@ from builders import command_reference
 
 from kvpoll.cli import main
 from kvpoll.commands import demo, reproduce
+from kvpoll.commands.list import SECTIONS
 from kvpoll.commands.screen import Screen
 from kvpoll.commands.verbs import EXAMPLES, VERBS, parser_of, read
 from kvpoll.sim.campaigns.plan import MAIN, Plan
@@ -58,7 +59,9 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 100
     assert out.count("\n  proved: ") == 3
-    races = out.split("\n\n")[1:6]
+    assert re.match(r"Result: models of the engines reproduce (\d+) of the \1 races", out)
+    assert re.search(r"holds in all \d+ runs, and its tables are proved", out.splitlines()[1])
+    races = out.split("\n\n")[2:7]
     assert [race.partition(":")[0] for race in races] == [
         f"sglang#{n}" for n in (24772, 26912, 22901, 25125, 21299)
     ]
@@ -114,6 +117,7 @@ def test_help_is_plain_and_its_examples_parse(name: str) -> None:
 
 def test_the_lists_are_plain(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list"]) == 0
+    assert main(["list", *SECTIONS]) == 0
     assert PRIVATE_WORDS.findall(capsys.readouterr().out.replace("health-says-alive", "")) == []
 
 

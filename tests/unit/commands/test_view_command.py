@@ -56,7 +56,22 @@ def test_a_race_is_shown_before_and_after_its_fix_in_a_small_file_that_repeats()
 
 def test_a_recorded_run_shows_the_same_as_its_simulation():
     Path("race.jsonl.gz").write_bytes(gzip.compress(recorded()))
-    assert runs_of("race.jsonl") == runs_of("race.jsonl.gz") == runs_of(*BUGGY)
+    (from_trace,) = runs_of("race.jsonl")
+    assert runs_of("race.jsonl.gz") == [from_trace]
+    # Only a simulation can be repeated to find the cause, which the details of events also show.
+    (simulated,) = runs_of(*BUGGY)
+    assert from_trace["cause"] is None
+    assert "Untested suspects" in str(from_trace["details"])
+    assert from_trace | {key: simulated[key] for key in ("cause", "details")} == simulated
+
+
+def test_the_cause_of_another_violation_names_no_innocent_defect():
+    broken, _ = runs_of("bootstrap-crash")
+    causes = [dict(facts)["Cause"] for facts, _ in broken["details"] if "Cause" in dict(facts)]
+    assert causes
+    for cause in causes:
+        assert "server-restart-is-unnoticed" in cause or "only-the-server-is-probed" in cause
+    assert "suspects" not in str(broken["details"])
 
 
 def test_a_step_that_the_profile_forbids_is_marked():
