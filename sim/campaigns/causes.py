@@ -138,7 +138,10 @@ class _Spent(Exception):
 
 
 class _Trials:
-    """Repeats one run with some parts of its profile, and remembers what each set has broken."""
+    """Repeats one run with some parts of its profile, and remembers what each set has broken.
+
+    impossible: the sets that could not be run. They break nothing, but they do not hold either.
+    """
 
     def __init__(
         self, prepared: Prepared, seed: int, until_s: float | None, progress: Callable[[int], None]
@@ -148,6 +151,7 @@ class _Trials:
         self.until_s = until_s
         self.defects = {defect.name: defect for defect in prepared.profile.defects}
         self.settings = tuple(f"{name}={value}" for name, value in prepared.profile.chosen.items())
+        self.impossible: set[Parts] = set()
         self._protocol = prepared.protocol.with_defects(self.defects.values())
         self._progress = progress
         self._broken: defaultdict[Parts, set[str]] = defaultdict(set)
@@ -164,9 +168,11 @@ class _Trials:
             if self.is_spent:
                 raise _Spent
             self._progress(len(self._broken))
-            # A defect may patch another's rows, and an `order` may need one for its steps.
-            with contextlib.suppress(BadInput, Missing):
+            try:
                 self._broken[parts] |= self._play(self._run_with(parts), invariant)
+            except (BadInput, Missing):
+                # A defect may patch another's rows, and an `order` may need one for its steps.
+                self.impossible.add(parts)
             if invariant not in self._broken[parts]:
                 self._completed.add(parts)
         return invariant in self._broken[parts]
@@ -275,7 +281,7 @@ class _Search:
             rest = _without(everything, [defect])
             if self._breaks(rest):
                 self.found.append(self._reduce(rest))
-            else:
+            elif rest not in self.trials.impossible:
                 self.needed.append(defect)
         # The other defects may hide one that is enough by itself.
         if len(self._defects_in(min(self.found, key=self._size))) > 1:

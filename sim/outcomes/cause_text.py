@@ -45,7 +45,8 @@ def paragraph_of(cause: Cause, invariants: Sequence[str] = ()) -> Paragraph:
     remarks = []
     if cause.needed and cause.among > 1:
         fixed = " or ".join(defect.name for defect in cause.defects if defect.name in cause.needed)
-        remarks.append(f"Fixing just {fixed} makes {broken} hold in this run.")
+        scope = "this run" if cause.until_s is None else f"the first {cause.until_s:.0f} s"
+        remarks.append(f"Fixing just {fixed} makes {broken} hold in {scope}.")
     remarks += [_alternative(cause, defects) for defects in cause.alternatives]
     if cause.until_s is not None:
         remarks.append(f"The run is long, so each trial ended after about {cause.until_s:.0f} s.")

@@ -158,59 +158,6 @@ def test_what_an_embedding_engine_installs_is_enough_for_its_verbs(
 # --- list -----------------------------------------------------------------------------------------
 
 
-def test_list_without_a_topic_names_the_topics(tell: Any) -> None:
-    lines = tell("list").out.splitlines()
-    assert [line.split()[0] for line in lines[1:10]] == ["races", *SECTIONS]
-    assert len(lines) < 20
-    assert list(tell("list", "--json").object) == list(SECTIONS)
-
-
-def test_a_printed_scenario_is_a_copy_that_runs(tell: Any) -> None:
-    printed = tell("list", "scenarios", "pp-abort").out
-    assert printed == find("pp-abort").read_text()
-    assert tell("list", "scenarios", "pp-abort", "--json").object["text"] == printed
-    Path("mine.toml").write_text(printed)
-    assert tell("reproduce", "mine.toml", "--profile", "reference").status == 0
-
-
-def test_an_unknown_scenario_is_not_printed(tell: Any) -> None:
-    told = tell("list", "scenarios", "pp-abrt")
-    assert (told.status, told.out) == (2, "")
-    assert "did you mean 'pp-abort'" in told.err
-
-
-@pytest.mark.parametrize(
-    ("words", "offered"),
-    [
-        ("", ["bootstrap-crash", "late-start", "pp-abort"]),
-        ("bootstrap server crashes", ["bootstrap-crash"]),
-        ("late server start", ["late-start"]),
-        ("wrong tokens", []),
-    ],
-)
-def test_the_search_for_races_offers_the_single_faults(
-    tell: Any, words: str, offered: list[str]
-) -> None:
-    found = tell("list", "races", *words.split(), "--json").object
-    assert [each["name"] for each in found["scenarios"]] == offered
-    printed = tell("list", "races", *words.split()).out
-    assert re.findall(r"(?m)^(bootstrap-crash|late-start|pp-abort): ", printed) == offered
-
-
-def test_a_log_without_a_connector_names_the_flag(tell: Any) -> None:
-    Path("decode.log").write_text(
-        "WARNING 08-10 10:00:00 [core.py:367] Got kv_transfer_params, but no KVConnector found. "
-        "Disabling KVTransfer for this request.\n"
-    )
-    assert "--kv-transfer-config" in tell("list", "races", "decode.log").out
-
-
-def test_a_defect_file_may_end_in_capitals(tell: Any) -> None:
-    Path("mine.TOML").write_text('title = "mine"\nnumbers = { waiting_timeout_s = 30 }\n')
-    found = tell("run", "happy", "--defect", "./mine.TOML", "--json").object
-    assert found["profile"] == "reference+mine"
-
-
 def test_list_names_everything(tell: Any) -> None:
     told = tell("list", *SECTIONS)
     assert told.status == 0

@@ -10,6 +10,7 @@ from kvpoll.cli import main
 from kvpoll.sim.campaigns import causes
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.outcomes.cause_text import paragraph_of
+from kvpoll.sim.simulator.ordered import Missing
 
 FOUNDING = [
     ("bootstrap-crash", "sglang-1.0.1", "L4", "server-restart-is-unnoticed"),
@@ -80,6 +81,20 @@ def test_the_trials_of_a_long_run_end_soon_after_its_violation(monkeypatch):
     (cause,) = causes_of(Plan("late-start", "sglang-1.0.1"), "L4", "L1")
     assert names_of(cause.defects) == ["serves-unregistered"]
     assert cause.until_s == pytest.approx(135 + causes.AFTER_VIOLATION_S)
+    assert "hold in the first 195 s" in paragraph_of(cause).remarks[0]
+
+
+def test_no_fix_is_promised_by_a_trial_that_could_not_run(monkeypatch):
+    run_with = causes._Trials._run_with
+
+    def refuse_without_the_culprit(trials, parts):
+        if "serves-unregistered" not in parts:
+            raise Missing("the order names a step that cannot happen")
+        return run_with(trials, parts)
+
+    monkeypatch.setattr(causes._Trials, "_run_with", refuse_without_the_culprit)
+    (cause,) = causes_of(Plan("late-start", "sglang-1.0.1"), "L4")
+    assert cause.needed == ()
 
 
 def test_the_command_of_a_cause_breaks_the_invariant_with_a_defect_from_a_file(tmp_path, capsys):
