@@ -74,8 +74,8 @@ def _alternative(cause: Cause, defects: Sequence[Defect]) -> str:
     added = " together with ".join(_line_of(each) for each in defects if each not in cause.defects)
     replaced = [each.name for each in cause.defects if each not in defects]
     if len(replaced) == len(cause.defects):
-        return f"A second cause, which is also enough: {added}"
-    return f"In place of {' and '.join(replaced)}, this does it too: {added}"
+        return f"A second cause, which needs a fix of its own: {added}"
+    return f"It also breaks with this defect in place of {' and '.join(replaced)}: {added}"
 
 
 def _line_of(defect: Defect) -> str:
