@@ -17,20 +17,18 @@ CALLS_AT_ONCE_MAX: Final = 500_000
 
 @contextlib.contextmanager
 def blaming_rows(profile: Profile) -> Iterator[None]:
-    """Turn an endless recursion, an unhandled illegal fact or a missing record into BadInput.
+    """Turn an endless recursion, or an illegal fact that no rank handles, into BadInput.
 
-    Without rows of a user, these are bugs of kvpoll and pass through.
+    Without rows of a user, both are bugs of kvpoll and pass through.
     """
     try:
         yield
-    except (RecursionError, IllegalFact, KeyError) as error:
+    except (RecursionError, IllegalFact) as error:
         places = _places_of_rows(profile)
         if not places:
             raise
         if isinstance(error, RecursionError):
             problem = "a fact causes itself without end; remove the action that repeats it"
-        elif isinstance(error, KeyError):
-            problem = f"a rank needs a record that is gone ({error!r}); keep a room until it ends"
         else:
             problem = f"a fact comes where no row allows it: {error}; add a row for it"
         raise BadInput(f"{', '.join(places)}: with these rows, {problem}") from error

@@ -445,7 +445,8 @@ class Receiver(Rank):
 
     def send_metadata(self, own: Incarnation) -> None:
         """Action: send a request's pages to its prefill ranks. The first one fills the aux row."""
-        if self.rooms[own.room].local.poll in ("Success", "Retired"):
+        room = self.rooms.get(own.room)
+        if room is None or room.local.poll in ("Success", "Retired"):
             self._remind_dummies(own)
             return
         entry = self.entries.get(own.pair)

@@ -187,7 +187,9 @@ class Sender(Rank):
             self._list_dp_rank(own)
             return
         self.host.mark(self.node, "dp_conflict")
-        self.deliver("DpConflictFound", own, conflict.cause)
+        # A request that has met its own tombstone is rejected already.
+        if self.poll(entry) != "Retired":
+            self.deliver("DpConflictFound", own, conflict.cause)
         is_first_rank = self.unique_index == 0
         if is_first_rank and self.endings.step_requests("ListConflict", "ConflictFound", own):
             self.registrar.register_dp_rank(own, Placement(conflict.dp, is_conflict=True))

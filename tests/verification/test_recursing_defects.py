@@ -42,10 +42,9 @@ def test_an_illegal_abort_breaks_containment_in_a_search(tmp_path, role):
     assert [each.violation.invariant for each in result.counterexamples] == ["S10"]
 
 
-def test_a_row_that_deletes_a_room_in_use_is_bad_input(tmp_path):
+def test_a_row_that_deletes_a_room_in_use_gives_a_verdict(tmp_path):
     defects = defect_file(tmp_path, "receiver", "MetadataSent", "WaitingForInput -> Absent")
-    with pytest.raises(BadInput, match=r"mine\.toml:2: .* a record that is gone"):
-        sim.run(ONE_ABORT, defects=defects)
+    assert not sim.run(ONE_ABORT, defects=defects).holds
 
 
 def test_an_illegal_abort_leaves_an_endpoint_serving(tmp_path, monkeypatch):

@@ -101,7 +101,9 @@ def _show_headline(result: ProofResult, screen: Screen) -> None:
     elif not result.is_proved:
         screen.wrap("not proved, and no counterexample was found", style=STYLES["not proved"])
     elif verdicts == {"proved"}:
-        text = f"proved: {result.profile} is safe, and neither hangs nor leaks"
+        text = (
+            f"proved, given the assumptions: {result.profile} is safe, and neither hangs nor leaks"
+        )
         screen.wrap(text, style=STYLES["proved"])
     else:
         text = f"partly proved: some properties of {result.profile} are undecided"

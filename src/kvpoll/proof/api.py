@@ -102,15 +102,18 @@ def _without_premises(
 ) -> dict[Name, PropertyResult]:
     """Take back each proof that relies on a property which is not proved."""
     claim = result.claim
-    withdrawn = {}
+    withdrawn: dict[Name, PropertyResult] = {}
     for dependent, role, premise in claim.relies_on:
         name = claim.role, dependent.name
-        needed = verdicts[role, premise.name]
-        is_accepted = verdicts[name].verdict == "proved" or verdicts[name].is_warning
+        current = {**verdicts, **withdrawn}
+        needed = current[role, premise.name]
+        is_accepted = current[name].verdict == "proved" or current[name].is_warning
         if is_accepted and needed.verdict != "proved":
-            is_required = dependent.is_required and not needed.is_warning
+            fails_if_undecided = dependent.fails_if_undecided and not needed.is_warning
             reason = f"it relies on {premise.name} of the {role}"
-            withdrawn[name] = not_proved(claim, dependent._replace(is_required=is_required), reason)
+            withdrawn[name] = not_proved(
+                claim, dependent._replace(fails_if_undecided=fails_if_undecided), reason
+            )
     return withdrawn
 
 

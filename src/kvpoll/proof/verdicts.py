@@ -54,7 +54,7 @@ def _without_induction(claim: Claim, reason: str) -> Iterator[PropertyResult]:
     A search may still refute it, which matters if no property would fail the proof otherwise.
     """
     found: Mapping[Property, Counterexample] = {}
-    if not any(wanted.is_required for wanted in claim.properties):
+    if not any(wanted.fails_if_undecided for wanted in claim.properties):
         try:
             found = counterexamples.find(claim, claim.properties)
         except BadInput:
@@ -79,7 +79,7 @@ def not_proved(
         verdict="not proved",
         reason=reason,
         rows=quoted(claim, rows),
-        is_warning=not wanted.is_required,
+        is_warning=not wanted.fails_if_undecided,
     )
 
 
@@ -106,7 +106,7 @@ def _verdict(
     doubted = [part for part in doubts if part.name == wanted.name]
     if not doubted:
         return PropertyResult(claim.role, wanted.name, wanted.sentence, "proved")
-    worst = max(doubted, key=lambda part: part.is_required)
+    worst = max(doubted, key=lambda part: part.fails_if_undecided)
     reason = "the induction fails, but no counterexample was found"
     return not_proved(claim, worst, reason, doubts[worst])
 

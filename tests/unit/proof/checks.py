@@ -29,7 +29,10 @@ def check_run(scenario, **options):
 
 
 def check_list_of_ranks(ranks=24, steps=200):
-    """Walk a real list of ranks through registrations, restarts, departures and lookups."""
+    """Walk a real list of ranks through registrations, restarts, departures and lookups.
+
+    Returns the sizes that it has had.
+    """
     rng = random.Random(0)
     situation = RegistryClaim(REFERENCE).first_situation(ranks)
     inputs = [("RankRegistered", (rank, 1, ranks)) for rank in rng.sample(range(ranks), ranks)]
@@ -42,12 +45,19 @@ def check_list_of_ranks(ranks=24, steps=200):
             ("RouteRequested", rank),
         ]
         inputs.append(rng.choice(choices))
+    sizes = set()
     for fact, detail in inputs:
         situation = checked_registry_step(situation, fact, detail)
+        sizes.add(situation.state.size())
+    return sizes
 
 
 def check_merges(ranks=40):
-    """Compare both merges with their folds, for one odd rank in each place of a large group."""
+    """Compare both merges with their folds, for one odd rank in each place of a large group.
+
+    Returns the merged verdicts.
+    """
+    merged = set()
     merge_verdicts = functools.partial(Verdicts().merge, REFERENCE)
     for place in range(ranks):
         for usual in VERDICTS:
@@ -55,6 +65,8 @@ def check_merges(ranks=40):
                 verdicts = [odd if rank == place else usual for rank in range(ranks)]
                 _assert_is_fold(merge_verdicts, verdicts)
                 _assert_is_fold(agreement.merge_by_request, list(map(_polls, verdicts)))
+                merged.add(merge_verdicts(verdicts))
+    return merged
 
 
 def _polls(verdict):

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from unit.proof.checks import check_list_of_ranks, check_merges, check_run
 from unit.proof.concrete import checked_step, induction_of
 
+from kvpoll.proof.claims.group import VERDICTS
 from kvpoll.proof.claims.lookup import LookupClaim
 from kvpoll.proof.claims.receiver import ReceiverClaim
 from kvpoll.proof.claims.receiver_progress import ReceiverProgressClaim
@@ -54,11 +55,11 @@ def test_a_simulated_bootstrap_server_and_its_ranks_stay_within_the_proof(scenar
 
 
 def test_a_long_list_of_ranks_acts_like_the_set_in_the_proof():
-    check_list_of_ranks()
+    assert max(check_list_of_ranks(ranks=24)) == 24
 
 
 def test_a_merge_of_many_ranks_adds_them_one_by_one():
-    check_merges()
+    assert check_merges() == set(VERDICTS)
 
 
 def test_a_guard_that_recognizes_symbolic_values_is_exposed(monkeypatch):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from support.markers import quick
-from unit.proof.verdicts import assert_replays, defect_file, results_of
+from unit.proof.verdicts import REFERENCE, assert_replays, defect_file, results_of
 
 from kvpoll.proof.api import prove_profile
 from kvpoll.proof.claims.group import GroupClaim
@@ -77,6 +77,16 @@ REJECTS_OWNER = "+ WaitingForInput if outcome_is_failed: RejectRequest"
             "+ Failed: NotifyPrefill(Abort)",
             "notifies-peer",
         ),
+        (ReceiverClaim, "LinkRestored", "+ Failed if has_routes: SendMetadata", "page-lifetime"),
+        (ReceiverClaim, "StatusReceived", "+ Retired: RejectRequest", "one-request"),
+        (ReceiverProgressClaim, "RequestOpened", "+ Retired ignored", "request-ends"),
+        (ReceiverProgressClaim, "LinkRestored", "+ Success: NotifyPrefill(Abort)", "succeeds"),
+        (
+            SenderProgressClaim,
+            "KeepAliveReceived",
+            "+ Failed: NotifyDecode(Failed)",
+            "notifies-peer",
+        ),
         (RegistryClaim, "RouteRequested", "+ Partial: AnswerNotReady", "serves-routes"),
         (RegistryClaim, "RankUnregistered", "+ Ready: AnswerRoute", "lists-ranks"),
         (RegistrationClaim, "RegistrationFailed", "+ Registering: SendRegistration", "paced"),
@@ -88,6 +98,48 @@ def test_a_harmful_row_breaks_its_property(kind, fact, row, name, tmp_path):
     result = results_of(kind, profile)[name]
     assert result.verdict == "violated"
     assert_replays(result, profile)
+
+
+UNREGISTERS_FIRST = {
+    "Started": ["+ Unregistered -> Registering: SendUnregistration, SendRegistration"],
+    "UnregistrationAnswered": ["+ Registering, Registered, Exhausted ignored"],
+}
+NEVER_FENCES = {
+    "pairs": ["+ Failed with Exposed if not all_have_drained -> Draining: ArmDeadline(admission)"],
+    "DeadlineReached": [
+        "+ Draining, Quarantined if timer_is_admission -> Quarantined:",
+        "    NotifyPrefill(Abort), ArmDeadline(admission)",
+    ],
+}
+FAILS_BY_DRAIN_TIMER = {
+    "MetadataSent": ["+ WaitingForInput: CancelDeadline(admission), ArmDeadline(drain)"],
+    "KeepAliveReceived": ["+ WaitingForInput if memory_is_exposed: ArmDeadline(drain)"],
+    "DeadlineReached": [
+        "+ WaitingForInput if timer_is_drain -> Failed because waiting_timeout:",
+        "    NotifyPrefill(Abort)",
+    ],
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "rows", "name"),
+    [
+        (RegistrationClaim, UNREGISTERS_FIRST, "registers"),
+        (ReceiverProgressClaim, NEVER_FENCES, "pages-return"),
+        (ReceiverProgressClaim, FAILS_BY_DRAIN_TIMER, "succeeds"),
+    ],
+)
+def test_rows_that_are_harmful_together_break_their_property(kind, rows, name, tmp_path):
+    profile = with_defect(defect_file(tmp_path, kind.role, **rows))
+    assert results_of(kind, profile)[name].verdict == "violated"
+
+
+def test_a_receiver_that_leaves_the_poll_in_which_it_publishes_does_not_succeed(tmp_path):
+    rows = {fact: ["+ Transferring ignored"] for fact in REFERENCE.roles["receiver"].facts}
+    rows["KeepAliveReceived"].append("+ WaitingForInput if not memory_is_exposed -> Transferring")
+    profile = with_defect(defect_file(tmp_path, "receiver", states=["Transferring"], **rows))
+    result = results_of(ReceiverProgressClaim, profile)["succeeds"]
+    assert result.counterexample[-1].fact == "KeepAliveReceived"
 
 
 @pytest.mark.parametrize(

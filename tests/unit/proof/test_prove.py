@@ -50,7 +50,7 @@ def test_the_reference_is_proved(adapter, capsys):
 def test_the_verdict_comes_first_and_details_need_verbose(capsys):
     assert main(["prove", "--require-checked"]) == 0
     short = capsys.readouterr().out
-    assert short.startswith("proved: reference")
+    assert short.startswith("proved, given the assumptions: reference")
     assert len(short.splitlines()) < 25
     assert "never reached" not in short
     assert "without a fence" in short
@@ -241,6 +241,8 @@ def test_a_row_that_never_fires_is_a_warning_that_can_be_required(rows, tmp_path
     ("role", "rows"),
     [
         ("receiver", {"KeepAliveReceived": ["+ Failed if has_routes: NotifyPrefill(Abort)"]}),
+        ("receiver", {"LinkRestored": ["+ Failed if has_routes, all_have_drained ignored"]}),
+        ("sender", {"LinkRestored": ["+ Failed if abort_was_asked ignored"]}),
         ("sender", {"PeerDied": ["+ Success: CancelDeadline(transfer)"]}),
         (
             "registration",

@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 from support.lone_rank import OWN, PAGES, Prefill, profile_with
 
+from kvpoll.spec.trace import IllegalFactRaised
 from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
@@ -438,3 +439,12 @@ def test_a_conflict_is_not_relayed_for_a_room_that_was_evicted_during_the_query(
     prefill.rank.deliver("RoomEvicted", OWN)
     prefill.answer(200, {key: 0})
     assert prefill.take_sent() == []
+
+
+def test_a_misrouted_request_that_meets_its_own_tombstone_is_only_rejected():
+    prefill = Prefill(sizes=Sizes(dp=2), dp=0, follows_room=True)
+    prefill.admit(room=7, attempt=0)
+    prefill.rank.release((7, 0))
+    again = prefill.admit(room=7, attempt=0)
+    assert again.rejected == "room_in_use"
+    assert prefill.emitted(IllegalFactRaised) == []

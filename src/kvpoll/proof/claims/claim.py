@@ -29,15 +29,18 @@ IDLE: Final = "NothingHappens"
 class Property(NamedTuple):
     """Names something that must hold in every run.
 
-    is_required: a proof fails even if this is merely undecided. That is not so for what is new
-        about a table that 0.8.0 proved, so a change that it accepted fails only with evidence.
-
-    A claim may yield two properties of one name, which then get one verdict.
+    fails_if_undecided: otherwise that is only a warning, so that a change which an earlier release
+        has proved fails only with a counterexample.
     """
 
     name: str
     sentence: str
-    is_required: bool = False
+    fails_if_undecided: bool = False
+
+    @property
+    def lenient(self) -> Property:
+        """Return a part of this property that only warns if undecided. Both get one verdict."""
+        return self._replace(fails_if_undecided=False)
 
 
 NO_ILLEGAL_FACT: Final = Property(
@@ -71,15 +74,25 @@ class Move(NamedTuple):
     history: Any
 
 
-class Duty(NamedTuple):
-    """States a fairness assumption: a run that owes this again and again also does it.
+Test = Callable[[Move], bool]
 
-    A duty that is never done stands for what happens only finitely often, such as a fault.
-    """
+
+class Duty(NamedTuple):
+    """States a fairness assumption: a run that owes this again and again also does it."""
 
     name: str
-    is_owed: Callable[[Move], bool]
-    is_done: Callable[[Move], bool] = lambda move: False
+    is_owed: Test
+    is_done: Test
+
+
+def eventually(name: str, *, happens: Test, once: Test) -> Duty:
+    """Assume that something happens in the end, if the condition ``once`` keeps holding."""
+    return Duty(name, is_owed=once, is_done=happens)
+
+
+def finitely_often(name: str, happens: Test, *, unless: Test = lambda move: False) -> Duty:
+    """Assume that something stops happening, unless something else goes on for ever too."""
+    return Duty(name, is_owed=happens, is_done=unless)
 
 
 class Size(NamedTuple):
@@ -236,6 +249,6 @@ class Claim(ABC):
         return f"it stays in {self.describe_state(situation.state)}"
 
 
-def comes(*facts: str) -> Callable[[Move], bool]:
+def comes(*facts: str) -> Test:
     """Build a test of whether a step takes one of these facts."""
     return lambda move: move.step.fact in facts

@@ -12,12 +12,13 @@ from kvpoll.proof.claims.claim import (
     NO_ILLEGAL_FACT,
     Assumption,
     Claim,
-    Duty,
     Move,
     Property,
     Situation,
     Size,
     comes,
+    eventually,
+    finitely_often,
 )
 from kvpoll.proof.claims.rooms import variables
 from kvpoll.proof.steps import Step
@@ -34,12 +35,12 @@ from kvpoll.statemachine.states import DpEntry, Resolution
 RIGHT_RANK: Final = Property(
     "right-rank",
     "Decode looks for a request on the DP rank that runs it, or the request fails.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 FINDS_RANK: Final = Property(
     "finds-rank",
     "A request that runs where the router says is not rejected, and decode learns its DP rank.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 DP_LISTING: Final = Assumption(
     "dp-listing",
@@ -138,17 +139,17 @@ class LookupClaim(Claim):
         lambda state, history: _is_right(state.resolution.rank, history),
     )
     duties = (
-        Duty(
+        eventually(
             "prefill's call arrives",
-            is_owed=lambda move: move.step.before.is_registering,
-            is_done=comes("DpRankRegistered"),
+            happens=comes("DpRankRegistered"),
+            once=lambda move: move.step.before.is_registering,
         ),
-        Duty(
+        eventually(
             "decode's query or pause ends",
-            is_owed=lambda move: move.step.before.stage in ("Querying", "Pausing"),
-            is_done=comes("QueryAnswered", "RetryDue"),
+            happens=comes("QueryAnswered", "RetryDue"),
+            once=lambda move: move.step.before.stage in ("Querying", "Pausing"),
         ),
-        Duty("the server stays up", is_owed=comes("DpRankLost", "QueryFailed")),
+        finitely_often("faults of the server", comes("DpRankLost", "QueryFailed")),
     )
 
     @classmethod

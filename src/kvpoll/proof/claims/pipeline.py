@@ -3,16 +3,29 @@
 It follows one request on stage 0 and on *this rank*, which is any rank of any stage. All *other
 ranks* appear as their merged report. That is one of ``VERDICTS`` and advances in their order,
 because each rank's own report is proved to, and the group's claim says what a merge is.
+
+    this rank  --- reports --->  stage 0  <--- merged report ---  other ranks
+               <--- turns -----
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvpoll.proof.claims.claim import Assumption, Claim, Duty, Move, Property, Situation, comes
+from kvpoll.proof.claims.claim import (
+    Assumption,
+    Claim,
+    Duty,
+    Move,
+    Property,
+    Situation,
+    comes,
+    eventually,
+)
 from kvpoll.proof.claims.group import ALL_FREE, LEAST_POLL, REQUEST, VERDICTS
 from kvpoll.proof.claims.progress import PAGES_RETURN
+from kvpoll.proof.claims.rooms import POLL_ORDER
 from kvpoll.proof.steps import Step
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 from kvpoll.statemachine.agreement import FAILED, SUCCESS, Report, decide_transfer, stage0_decisions
@@ -21,12 +34,12 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, Verdicts
 ONE_DECISION: Final = Property(
     "one-decision",
     "All stages admit, conclude or drop a request alike, and only as every rank's state allows.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 NO_ORPHAN: Final = Property(
     "no-orphan",
     "No stage keeps a request that has failed on some rank, or succeeded on all.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 STAGE_MESSAGES: Final = Assumption(
     "stage-messages",
@@ -59,9 +72,10 @@ class Stage(NamedTuple):
 class Pipeline(NamedTuple):
     """Holds one request on stage 0, on this rank, and on the way between them.
 
-    status: that of stage 0.
-    reported: this rank's last report. ``reports`` are under way, and stage 0 has ``received`` one.
-    turns: stage 0's changes that are under way, each with the status that they gave it.
+    On stage 0: ``status``, ``first``, and the last reports that it has, ``received`` from this rank
+    and from the ``others``.
+    On this rank: ``own``, its ``poll``, ``holds_pages``, and what it has last ``reported``.
+    Under way: its ``reports``, and the ``turns``, which pair stage 0's changes with its new status.
     """
 
     status: str = QUEUED
@@ -137,8 +151,10 @@ def status_after(status: str, report: Report) -> str:
     return status if decision is None else decision.outcome
 
 
-def _owes(condition: Any, fact: str) -> Duty:
-    return Duty(fact, is_owed=lambda move: bool(condition(move.step.before)), is_done=comes(fact))
+def _comes_once(fact: str, condition: Callable[[Pipeline], object]) -> Duty:
+    return eventually(
+        fact, happens=comes(fact), once=lambda move: bool(condition(move.step.before))
+    )
 
 
 def _others_get_quiet(state: Pipeline) -> bool:
@@ -167,20 +183,22 @@ class PipelineClaim(Claim):
     properties = (ONE_DECISION, NO_ORPHAN)
     assumptions = (STAGE_MESSAGES,)
     relies_on = (
+        (ONE_DECISION, "sender", POLL_ORDER),
+        (ONE_DECISION, "receiver", POLL_ORDER),
         (ONE_DECISION, "group", LEAST_POLL),
         (ONE_DECISION, "group", ALL_FREE),
-        (NO_ORPHAN, "group", LEAST_POLL),
         (NO_ORPHAN, "sender", PAGES_RETURN),
         (NO_ORPHAN, "receiver", PAGES_RETURN),
+        (NO_ORPHAN, role, ONE_DECISION),
     )
     start = Situation(Pipeline(), PipelineHistory())
     duties = (
-        _owes(lambda state: state.has_news, "ReportSent"),
-        _owes(lambda state: state.reports, "ReportReceived"),
-        _owes(lambda state: state.first.is_open, "Stage0Turned"),
-        _owes(lambda state: state.turns, "StageFollowed"),
-        _owes(lambda state: state.holds_pages and state.own.is_given_up, "PagesFreed"),
-        _owes(_others_get_quiet, "OthersReported"),
+        _comes_once("ReportSent", lambda state: state.has_news),
+        _comes_once("ReportReceived", lambda state: state.reports),
+        _comes_once("Stage0Turned", lambda state: state.first.is_open),
+        _comes_once("StageFollowed", lambda state: state.turns),
+        _comes_once("PagesFreed", lambda state: state.holds_pages and state.own.is_given_up),
+        _comes_once("OthersReported", _others_get_quiet),
     )
 
     @classmethod

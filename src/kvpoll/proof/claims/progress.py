@@ -7,7 +7,7 @@ order a rank reports its engine's calls, because only then can they say what mus
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import rooms
@@ -20,10 +20,12 @@ from kvpoll.proof.claims.claim import (
     Property,
     Situation,
     comes,
+    eventually,
+    finitely_often,
 )
 from kvpoll.proof.steps import Step
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.timers import TIMERS
+from kvpoll.spec.timers import TIMERS, limiting
 from kvpoll.statemachine.ranks.rank import LIVE
 
 REQUEST_ENDS: Final = Property(
@@ -77,13 +79,15 @@ ASSUMPTIONS: Final = (
 )
 
 FINAL: Final = ("Success", "Failed")
+_TIMEOUTS: Final = limiting("request") | limiting("announcement")
 
 
 class RoomHistory(NamedTuple):
     """Records what a rank has done for one incarnation, on either side.
 
     timers: those that are running.
-    unrenewed: those of them that the last sign of life has not restarted.
+    unrenewed: those of them that the last sign of life has not restarted. A timeout is justified
+        only if every sign of life has restarted its timer.
     is_exposing: the rank has reserved pages, and exposes them next.
     holds_pages: the room has pages that the engine has not got back.
     outcome: "Success" or "Failed" once the request has ended, and "" before.
@@ -98,6 +102,28 @@ class RoomHistory(NamedTuple):
     outcome: str = ""
 
 
+CallOrder = Mapping[str, Callable[[str, Any], bool]]
+"""Spells out the assumption "call-order": in which poll and history a rank delivers a fact."""
+
+
+def has_room(poll: str, history: Any) -> bool:
+    """Return whether the rank has a room, without which it never delivers some facts."""
+    return poll != "Absent"
+
+
+CALL_ORDER: Final[CallOrder] = {
+    "RequestOpened": lambda poll, history: not history.room.is_opened or poll == "Retired",
+    "RivalOpened": lambda poll, history: poll not in rooms.DISPOSABLE,
+    "Cleared": lambda poll, history: _can_be_cleared(poll, history.room),
+    "PeerSuspected": has_room,
+    "LinkRestored": has_room,
+}
+
+
+def _can_be_cleared(poll: str, room: RoomHistory) -> bool:
+    return room.is_opened and not room.is_cleared and poll not in LIVE
+
+
 class ProgressClaim(Claim):
     """Checks a room's progress. Its history has a ``RoomHistory`` in the field ``room``.
 
@@ -109,6 +135,7 @@ class ProgressClaim(Claim):
     goal = "Success"
     SAFETY: ClassVar[type[rooms.RoomClaim]]
     EXPOSES: ClassVar[str]
+    CALL_ORDER: ClassVar[CallOrder]
     OWN_DUTIES: ClassVar[tuple[Duty, ...]]
 
     def __init__(self, profile: Profile) -> None:
@@ -127,13 +154,7 @@ class ProgressClaim(Claim):
         if fact == "DeadlineReached":
             # An attempt that has lost its room to a later one leaves its timers running.
             return detail in room.timers or poll == "Absent"
-        if fact == "RequestOpened":
-            return not room.is_opened or poll == "Retired"
-        if fact == "RivalOpened":
-            return poll not in rooms.DISPOSABLE
-        if fact == "Cleared":
-            return room.is_opened and not room.is_cleared and poll not in LIVE
-        return True
+        return fact not in self.CALL_ORDER or self.CALL_ORDER[fact](poll, situation.history)
 
     @abstractmethod
     def is_sign_of_life(self, history: Any, step: Step) -> bool:
@@ -146,7 +167,7 @@ class ProgressClaim(Claim):
     def may_fail(self, move: Move) -> bool:
         """Return whether a fact is a reason to fail a request."""
         if move.step.fact == "DeadlineReached":
-            return move.step.detail not in move.earlier.room.unrenewed
+            return move.step.detail in _TIMEOUTS - move.earlier.room.unrenewed
         return self.must_fail(move)
 
     def room_after(self, history: Any, step: Step) -> RoomHistory:
@@ -174,9 +195,11 @@ class ProgressClaim(Claim):
             yield REQUEST_ENDS
         if has_just_ended(move) and room.outcome == "Failed" and not self.may_fail(move):
             yield SUCCEEDS
-        is_first_request = step.fact == "RequestOpened" and step.before.poll != "Retired"
-        if is_first_request and step.after.poll in rooms.DISPOSABLE:
-            yield SUCCEEDS
+        if step.fact == "RequestOpened" and step.after.poll in rooms.DISPOSABLE:
+            if step.before.poll != "Retired":
+                yield SUCCEEDS
+            elif not step.times("RejectRequest"):
+                yield REQUEST_ENDS
         if room.holds_pages and step.after.poll in rooms.DISPOSABLE:
             yield PAGES_RETURN
 
@@ -232,10 +255,10 @@ def _timer_fires(name: str) -> Duty:
     def is_interrupted(move: Move) -> bool:
         return name not in move.history.room.timers or name in _restarted(move.step)
 
-    return Duty(
+    return eventually(
         f"the timer {name} fires, or is stopped or restarted",
-        is_owed=lambda move: name in move.earlier.room.timers,
-        is_done=is_interrupted,
+        happens=is_interrupted,
+        once=lambda move: name in move.earlier.room.timers,
     )
 
 
@@ -253,14 +276,9 @@ def _is_renewal(move: Move) -> bool:
     return step.fact == "KeepAliveReceived" and step.before.poll == "Announced"
 
 
-_RENEWALS_END: Final = Duty("renewals end", is_owed=_is_renewal)
-
-
-def _awaits_release(move: Move) -> bool:
-    room = move.earlier.room
-    return room.is_opened and not room.is_cleared and move.step.before.poll not in LIVE
-
-
-_ENGINE_RELEASES: Final = Duty(
-    "the engine releases the request", is_owed=_awaits_release, is_done=comes("Cleared")
+_RENEWALS_END: Final = finitely_often("renewals", _is_renewal)
+_ENGINE_RELEASES: Final = eventually(
+    "the engine releases the request",
+    happens=comes("Cleared"),
+    once=lambda move: _can_be_cleared(move.step.before.poll, move.earlier.room),
 )

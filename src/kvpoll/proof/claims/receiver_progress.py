@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import progress, receiver, rooms
-from kvpoll.proof.claims.claim import Assumption, Duty, Move, Property, Situation, comes
+from kvpoll.proof.claims.claim import (
+    Assumption,
+    Move,
+    Property,
+    Situation,
+    comes,
+    eventually,
+    finitely_often,
+)
 from kvpoll.proof.claims.progress import NOTIFIES_PEER, SUCCEEDS, RoomHistory, has_just_ended
 from kvpoll.proof.claims.receiver import ReceiverClaim
 from kvpoll.proof.claims.rooms import is_subset
 from kvpoll.proof.claims.sender_progress import ACKNOWLEDGES
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.values import Mask
+from kvpoll.spec.timers import limiting
 from kvpoll.statemachine.machine import ABSENT
 from kvpoll.statemachine.ranks.rank import LIVE
 
@@ -55,9 +64,10 @@ def _silent(state: Any, history: ReceiverProgressHistory) -> int:
 
 
 def _asks_silent_rank(move: Move) -> bool:
-    """Return whether a step repeats an abort for pages that a fence would free."""
+    """Return whether a step repeats an abort, at a time when a rank also tries to fence."""
     earlier, step, _ = move
-    asks = step.times("NotifyPrefill") > 0 and step.after.lease == "Quarantined"
+    is_overdue = step.fact == "DeadlineReached" and step.detail in limiting("writers")
+    asks = is_overdue and step.after.lease == "Quarantined" and step.times("NotifyPrefill") > 0
     return asks and bool(_silent(step.before, earlier))
 
 
@@ -82,9 +92,19 @@ class ReceiverProgressClaim(progress.ProgressClaim):
 
     SAFETY = ReceiverClaim
     EXPOSES = "MetadataSent"
+    CALL_ORDER: ClassVar = {
+        **progress.CALL_ORDER,
+        "RoutesResolved": lambda poll, history: not history.has_routes,
+        "RouteUnavailable": lambda poll, history: not history.has_routes,
+        "SetupFinished": lambda poll, history: history.has_routes or poll != "Bootstrapping",
+        "PagesReserved": lambda poll, history: poll == "WaitingForInput",
+        "MetadataSent": lambda poll, history: history.room.is_exposing,
+        "PeerDied": lambda poll, history: history.has_routes,
+        "WritesRefused": lambda poll, history: history.has_routes and poll not in LIVE,
+    }
     OWN_DUTIES = (
-        Duty("a rank that is asked answers", _asks_silent_rank, is_done=_hears_silent_rank),
-        Duty("a room has finitely many ranks", _silence_shrinks, is_done=_silence_grows),
+        eventually("a silent rank answers", happens=_hears_silent_rank, once=_asks_silent_rank),
+        finitely_often("fewer ranks are silent", _silence_shrinks, unless=_silence_grows),
     )
 
     role = "receiver"
@@ -106,30 +126,14 @@ class ReceiverProgressClaim(progress.ProgressClaim):
         lambda state, history: is_subset(state.arrived, history.writers),
         lambda state, history: is_subset(history.succeeded, state.arrived),
         lambda state, history: is_subset(history.gone, state.drained),
-        lambda state, history: is_subset(state.drained, history.gone),
         lambda state, history: not is_subset(state.contacted, state.drained),
     )
 
     def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
-        poll = situation.state.poll
-        history = situation.history
-        if not super().can_happen(situation, fact, detail):
-            return False
-        if fact == "SetupFinished" and poll == "Bootstrapping":
-            return bool(history.has_routes)
-        if fact == "PagesReserved":
-            return bool(poll == "WaitingForInput")
-        if fact == "MetadataSent":
-            return bool(poll == "WaitingForInput" and history.room.holds_pages)
-        if fact in ("RoutesResolved", "RouteUnavailable") and history.has_routes:
-            return False
         if fact == "RoutesResolved" and not detail[0]:
             return False  # A lookup finds at least one rank.
-        if fact in ("PeerDied", "WritesRefused") and not history.has_routes:
-            return False
-        if fact == "WritesRefused" and poll in LIVE:
-            return False
-        return receiver.is_possible(history.writers, fact, detail)
+        is_in_order = super().can_happen(situation, fact, detail)
+        return is_in_order and receiver.is_possible(situation.history.writers, fact, detail)
 
     def remember(self, history: ReceiverProgressHistory, step: Step) -> ReceiverProgressHistory:
         room = self.room_after(history, step)
@@ -150,7 +154,7 @@ class ReceiverProgressClaim(progress.ProgressClaim):
         return after
 
     def is_sign_of_life(self, history: ReceiverProgressHistory, step: Step) -> bool:
-        return step.fact == "KeepAliveReceived" and step.before.poll == "WaitingForInput"
+        return step.fact == "KeepAliveReceived" and step.before.poll in LIVE - {"Bootstrapping"}
 
     def must_fail(self, move: Move) -> bool:
         step = move.step
@@ -168,7 +172,9 @@ class ReceiverProgressClaim(progress.ProgressClaim):
     def violations(self, move: Move) -> Iterator[Property]:
         yield from super().violations(move)
         step = move.step
-        aborts_own_request = step.after.poll in LIVE and step.times("NotifyPrefill") > 0
+        # After Success too, prefill may still serve the other ranks of this group.
+        is_wanted = step.after.poll in (*LIVE, "Success") and step.fact != "AbortRequested"
+        aborts_own_request = is_wanted and step.times("NotifyPrefill") > 0
         if aborts_own_request or _waits_needlessly(move):
             yield SUCCEEDS
         if not step.times("NotifyPrefill") and _owes_abort(move):
@@ -208,6 +214,8 @@ def _ranks_gone(history: ReceiverProgressHistory, step: Step) -> int:
 def _waits_needlessly(move: Move) -> bool:
     """Return whether a live room stays where it is, although all that it waited for has come."""
     _, step, history = move
+    if step.after.poll == "Transferring" and not history.is_published:
+        return True  # A rank publishes only in WaitingForInput.
     if step.fact == "SetupFinished":
         return bool(history.has_routes and step.after.poll == "Bootstrapping")
     is_last_word = _reports("Success", step) and history.is_published
@@ -220,7 +228,7 @@ def _owes_abort(move: Move) -> bool:
     if history.room.outcome != "Failed" or not history.has_routes or _is_unsolicited(step):
         return False
     is_occasion = has_just_ended(move) or step.fact in ("RoutesResolved", "LinkRestored")
-    return is_occasion and not is_subset(history.routes, history.gone)
+    return is_occasion and not is_subset(history.routes, history.gone | step.after.drained)
 
 
 def _owes_metadata(move: Move) -> bool:

@@ -12,11 +12,12 @@ from kvpoll.proof.claims.claim import (
     NO_ILLEGAL_FACT,
     Assumption,
     Claim,
-    Duty,
     Move,
     Property,
     Situation,
     comes,
+    eventually,
+    finitely_often,
 )
 from kvpoll.proof.claims.rooms import CONCRETE_STEPS, variables
 from kvpoll.proof.steps import Step
@@ -25,22 +26,22 @@ from kvpoll.statemachine.decisions import watches_server
 from kvpoll.statemachine.states import Registration
 
 RETRIES: Final = Property(
-    "retries", "A rank whose first registration fails tries again.", is_required=True
+    "retries", "A rank whose first registration fails tries again.", fails_if_undecided=True
 )
 REGISTERS: Final = Property(
     "registers",
     "A rank ends up registered, however late the server starts and however often it restarts.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 PACED: Final = Property(
     "paced",
     "At most one registration or retry is under way, and a pause follows a failure.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 UNREGISTERS: Final = Property(
     "unregisters",
     "A rank that leaves unregisters after its last registration, and then has left.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 SERVER_RECOVERS: Final = Assumption(
     "server-recovers",
@@ -62,7 +63,8 @@ class RegistrationHistory(NamedTuple):
 
     puts, retries, deletes: the registrations, pauses and unregistrations that are under way.
     has_failed: some registration has failed.
-    is_outdated: the server has restarted since the last registration was sent.
+    is_outdated: the last registration may be void, because the server has restarted since it was
+        sent, or because an unregistration may be applied after it.
     is_listed: the running server has accepted a registration.
     may_be_listed: a registration may have reached the server after the last unregistration.
     """
@@ -96,19 +98,25 @@ class RegistrationClaim(Claim):
         lambda state, history: history.deletes > 0,
     )
     duties = (
-        Duty("a registration ends", lambda move: move.earlier.puts > 0, comes(*_PUT_ANSWERS)),
-        Duty("a pause ends", lambda move: move.earlier.retries > 0, comes("RetryDue")),
-        Duty(
+        eventually(
+            "a registration ends",
+            happens=comes(*_PUT_ANSWERS),
+            once=lambda move: move.earlier.puts > 0,
+        ),
+        eventually(
+            "a pause ends", happens=comes("RetryDue"), once=lambda move: move.earlier.retries > 0
+        ),
+        eventually(
             "an unregistration ends",
-            is_owed=lambda move: move.earlier.deletes > 0,
-            is_done=comes("UnregistrationAnswered"),
+            happens=comes("UnregistrationAnswered"),
+            once=lambda move: move.earlier.deletes > 0,
         ),
-        Duty(
-            "only calls that were sent end",
-            is_owed=comes("UnregistrationAnswered"),
-            is_done=lambda move: move.step.times("SendUnregistration") > 0,
+        finitely_often(
+            "ends of unregistrations",
+            comes("UnregistrationAnswered"),
+            unless=lambda move: move.step.times("SendUnregistration") > 0,
         ),
-        Duty("the server stays up", is_owed=comes("RegistrationFailed", "ServerRestarted")),
+        finitely_often("faults of the server", comes("RegistrationFailed", "ServerRestarted")),
     )
 
     def details(self, fact: str) -> Sequence[Any]:
@@ -202,9 +210,11 @@ def _with_fact(history: RegistrationHistory, fact: str) -> RegistrationHistory:
 def _with_action(history: RegistrationHistory, action: str) -> RegistrationHistory:
     if action == "SendRegistration":
         puts = min(_COUNT_MAX, history.puts + 1)
-        return history._replace(puts=puts, is_outdated=False, may_be_listed=True)
+        return history._replace(puts=puts, is_outdated=history.deletes > 0, may_be_listed=True)
     if action == "ArmRetry":
         return history._replace(retries=min(_COUNT_MAX, history.retries + 1))
     if action == "SendUnregistration":
-        return history._replace(deletes=history.deletes + 1, is_listed=False, may_be_listed=False)
+        return history._replace(
+            deletes=history.deletes + 1, is_outdated=True, is_listed=False, may_be_listed=False
+        )
     return history

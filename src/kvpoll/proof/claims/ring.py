@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvpoll.proof.claims.claim import Claim, Duty, Move, Property, Situation, comes
+from kvpoll.proof.claims.claim import Claim, Move, Property, Situation, comes, eventually
 from kvpoll.proof.claims.group import REQUEST
 from kvpoll.proof.claims.pipeline import NO_ORPHAN, ONE_DECISION, QUEUED, describe_stages
 from kvpoll.proof.steps import Step
@@ -54,11 +54,15 @@ class RingClaim(Claim):
     assumptions = ()
     start = Situation(TwoStages(), None)
     duties = (
-        Duty("the stages take turns", lambda move: True, comes("Stage0Turned", "StageFollowed")),
-        Duty(
+        eventually(
+            "the stages take turns",
+            happens=comes("Stage0Turned", "StageFollowed"),
+            once=lambda move: True,
+        ),
+        eventually(
             "the later stage's timeout fails the request",
-            is_owed=lambda move: move.step.before.later_poll != "Failed",
-            is_done=comes("LaterPollChanged"),
+            happens=comes("LaterPollChanged"),
+            once=lambda move: move.step.before.later_poll != "Failed",
         ),
     )
 

@@ -38,33 +38,33 @@ PAGE_LIFETIME: Final = Property(
     "page-lifetime",
     "Pages are freed, or left without a room, only when no write can reach them "
     "and the engine does not use them.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 FREED_ONCE: Final = Property(
-    "freed-once", "Pages are freed at most once, and only if the room has any.", is_required=True
+    "freed-once",
+    "Pages are freed at most once, and only if the room has any.",
+    fails_if_undecided=True,
 )
 COMPLETE_SUCCESS: Final = Property(
     "complete-success",
     "Success means that every writer has delivered all of its KV.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 POLL_ORDER: Final = Property(
     "poll-order",
     "A poll never moves backwards, and stays final until the engine clears it.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 ONE_REQUEST: Final = Property(
     "one-request",
     "A room rejects a second request, never its own, and is deleted only by expiry or eviction.",
-    is_required=True,
+    fails_if_undecided=True,
 )
 KEPT_PROMISES: Final = Property(
     "kept-promises",
     "No write runs after a Success or an ack, and a Success follows all the KV.",
-    is_required=True,
+    fails_if_undecided=True,
 )
-ENGINE_KEEPS_PAGES: Final = PAGE_LIFETIME._replace(is_required=False)
-OWNER_KEEPS_ROOM: Final = ONE_REQUEST._replace(is_required=False)
 PROPERTIES: Final = (PAGE_LIFETIME, FREED_ONCE, COMPLETE_SUCCESS, POLL_ORDER, ONE_REQUEST)
 
 CONCRETE_STEPS: Final = "tests/unit/proof/test_concrete_steps.py"
@@ -172,9 +172,9 @@ class RoomClaim(Claim):
         if _admits_rival(step) or _deletes_early(step):
             yield ONE_REQUEST
         if step.times("ReleasePages") > 0 and step.after.poll in LIVE:
-            yield ENGINE_KEEPS_PAGES
+            yield PAGE_LIFETIME.lenient
         if _rejects_owner(step):
-            yield OWNER_KEEPS_ROOM
+            yield ONE_REQUEST.lenient
 
     def next_situation(self, move: Move) -> Situation | None:
         return stored(move)
@@ -219,9 +219,16 @@ def _admits_rival(step: Step) -> bool:
 
 
 def _rejects_owner(step: Step) -> bool:
-    """Return whether the engine is told of a rejection, and so never clears a room that it has."""
-    is_owned = step.before.poll in POLL_NUMBERS or step.after.poll in POLL_NUMBERS
-    return is_owned and step.fact != "RivalOpened" and step.times("RejectRequest") > 0
+    """Return whether the engine is told of a rejection for a request that has the room."""
+    before, after = step.before, step.after
+    is_for_newcomer = step.fact == "RivalOpened" or (
+        step.fact == "RequestOpened" and after.poll in DISPOSABLE
+    )
+    # The engine decodes from settled pages, also once their room is a tombstone.
+    is_owned = (
+        before.poll in POLL_NUMBERS or after.poll in POLL_NUMBERS or before.lease == "Settled"
+    )
+    return is_owned and not is_for_newcomer and step.times("RejectRequest") > 0
 
 
 def _deletes_early(step: Step) -> bool:

@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import progress, rooms, sender
-from kvpoll.proof.claims.claim import Assumption, Duty, Lemma, Move, Property, Situation, comes
+from kvpoll.proof.claims.claim import (
+    Assumption,
+    Lemma,
+    Move,
+    Property,
+    Situation,
+    comes,
+    eventually,
+    finitely_often,
+)
 from kvpoll.proof.claims.progress import NOTIFIES_PEER, SUCCEEDS, RoomHistory, has_just_ended
 from kvpoll.proof.claims.rooms import is_subset
 from kvpoll.proof.claims.sender import SenderClaim, SenderHistory
@@ -59,6 +68,10 @@ def _of_transfer(lemma: Lemma) -> Lemma:
     return lambda state, history: lemma(state, history.transfer)
 
 
+def _can_post(poll: str, history: SenderProgressHistory) -> bool:
+    return poll in SENDING and history.room.holds_pages and not history.transfer.has_posted_last
+
+
 def _awaits_write(move: Move) -> bool:
     """Return whether a write must end. A live request may not count on that: it has timeouts."""
     return bool(move.earlier.room.outcome) and not move.earlier.transfer.is_quiet
@@ -69,9 +82,21 @@ class SenderProgressClaim(progress.ProgressClaim):
 
     SAFETY = SenderClaim
     EXPOSES = "WritePosted"
+    CALL_ORDER: ClassVar = {
+        **progress.CALL_ORDER,
+        "PagesReserved": lambda poll, history: history.room.is_opened and poll in SENDING,
+        "WritePosted": _can_post,
+        # This comes right after RequestOpened.
+        "DpConflictFound": lambda poll, _: poll in ("Bootstrapping", "WaitingForInput", "Failed"),
+        "ProgressMade": lambda poll, history: history.room.is_opened,
+        "LinkRestored": lambda poll, history: poll not in ("Absent", "Retired"),
+        "RoomEvicted": lambda poll, history: poll in UNOWNED,
+        "KeepAliveReceived": progress.has_room,
+        "PeerDied": progress.has_room,
+    }
     OWN_DUTIES = (
-        Duty("a write ends", is_owed=_awaits_write, is_done=_ENDS_A_WRITE),
-        Duty("only posted writes end", is_owed=_ENDS_A_WRITE, is_done=comes("WritePosted")),
+        eventually("a write ends", happens=_ENDS_A_WRITE, once=_awaits_write),
+        finitely_often("ends of writes", _ENDS_A_WRITE, unless=comes("WritePosted")),
     )
 
     role = "sender"
@@ -88,23 +113,8 @@ class SenderProgressClaim(progress.ProgressClaim):
     )
 
     def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
-        poll = situation.state.poll
-        history = situation.history
-        if not super().can_happen(situation, fact, detail):
-            return False
-        if fact == "PagesReserved":
-            return history.room.is_opened and poll in SENDING
-        if fact == "RoomEvicted":
-            return poll in UNOWNED
-        if fact == "LinkRestored":
-            return bool(poll != "Retired")
-        if fact == "WritePosted":
-            is_sending = poll in SENDING and history.room.holds_pages
-            return is_sending and not history.transfer.has_posted_last
-        if fact == "DpConflictFound":
-            # It comes right after RequestOpened.
-            return poll in ("Bootstrapping", "WaitingForInput", "Failed")
-        return sender.is_possible(history.transfer, fact, detail)
+        is_in_order = super().can_happen(situation, fact, detail)
+        return is_in_order and sender.is_possible(situation.history.transfer, fact, detail)
 
     def remember(self, history: SenderProgressHistory, step: Step) -> SenderProgressHistory:
         room = self.room_after(history, step)
@@ -194,7 +204,8 @@ def _misleads_decode(move: Move) -> bool:
     """Return whether decode is made to fail a healthy request, by a message or by silence."""
     _, step, history = move
     is_healthy = history.room.outcome != "Failed" and not history.was_aborted_early
-    if is_healthy and "Failed" in _reported_outcomes(move):
+    notices = [outcome_of(argument) for argument in step.arguments("NotifyDecode")]
+    if is_healthy and "Failed" in (*notices, *_reported_outcomes(move)):
         return True
     is_held = step.after.poll in LIVE or (step.after.poll == "Announced" and step.detail is True)
     return step.fact == "KeepAliveReceived" and is_held and not step.times("AnswerKeepAlive")
@@ -210,12 +221,14 @@ def _owes_notice(move: Move) -> bool:
         # A decode rank that waits for memory has not registered, and so has missed the notice.
         return bool(history.room.is_opened and history.room.outcome == "Failed")
     if step.fact == "LinkRestored":
-        return step.before.poll in progress.FINAL
+        knows = step.before.poll == "Failed" and bool(step.before.asked)
+        return step.before.poll in progress.FINAL and not knows
     return step.fact == "DestinationRegistered" and bool(history.room.outcome)
 
 
 def _reported_outcomes(move: Move) -> list[str]:
-    arguments = move.step.arguments("NotifyDecode")
-    if _HAS_AN_ASKER(move):
-        arguments += move.step.arguments("AnswerDecode")
-    return [outcome_of(argument) for argument in arguments]
+    actions = ["AnswerDecode"] if _HAS_AN_ASKER(move) else []
+    # A rank that sends keep-alives to a room which has ended is not among those to notify.
+    if move.step.fact != "KeepAliveReceived" or not move.earlier.room.outcome:
+        actions.append("NotifyDecode")
+    return [outcome_of(argument) for argument in move.step.arguments(*actions)]
