@@ -43,6 +43,7 @@ _KEYS = {
     "title": str,
     "source": str,
     "breaks": list,
+    "needs": list,
     "causes": list,
     "decisions": dict,
     "numbers": dict,
@@ -77,6 +78,11 @@ class Defect:
     def hooks(self) -> tuple[str, ...]:
         """Return the names of the hook classes that the defect needs."""
         return tuple(self.entry.get("hooks", ()))
+
+    @property
+    def needs(self) -> tuple[str, ...]:
+        """Return the names of the defects without which it does not break all that it lists."""
+        return tuple(self.entry.get("needs", ()))
 
     @property
     def has_only_hooks(self) -> bool:

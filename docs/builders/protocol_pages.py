@@ -58,7 +58,10 @@ def page(protocol: Protocol) -> str:
     defects = []
     for defect in protocol.defects.values():
         link = f"[{defect.name}](../spec/defects/{defect.name}.toml)"
-        defects.append((link, defect.title, ", ".join(defect.breaks), defect.source))
+        breaks = ", ".join(defect.breaks)
+        if defect.needs:
+            breaks += f", with {' and '.join(defect.needs)}"
+        defects.append((link, defect.title, breaks, defect.source))
     parts = [
         PREFACE,
         "## Invariants",

@@ -252,10 +252,28 @@ class Prepared:
         ]
 
     def decision_warnings(self) -> list[str]:
-        """Warn of each known defect whose decisions the user has set, but not its table rows.
+        """Warn of each defect of which the run has only a part.
 
         Such a run may hold, and seem to show that the defect is harmless.
         """
+        return [*self._lone_decisions(), *self._unmet_needs()]
+
+    def _unmet_needs(self) -> list[str]:
+        """Warn of each defect that the user has added without those that it needs beside it."""
+        added = changes_of(self.profile.name)
+        included = {defect.name for defect in self.profile.defects}
+        warnings = []
+        for defect in self.profile.defects:
+            missing = [f"--defect {name}" for name in defect.needs if name not in included]
+            if missing and defect.name in added:
+                warnings.append(
+                    f"other parts of the protocol can hide {defect.name}; to see it break "
+                    f"{', '.join(defect.breaks) or 'an invariant'}, add {' '.join(missing)}"
+                )
+        return warnings
+
+    def _lone_decisions(self) -> list[str]:
+        """Warn of each known defect whose decisions the user has set, but not its table rows."""
         known_defects = load().defects
         users_values = dict(self.profile.chosen)
         for defect in self.profile.defects:
