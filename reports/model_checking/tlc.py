@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvpoll.reports.model_checking.tla import tables
+from kvpoll.sim.explorer.aims import FaultPlan
 from kvpoll.sim.explorer.faults import add_faults
 from kvpoll.sim.explorer.judges import judges
 from kvpoll.sim.explorer.moves import Cluster
@@ -170,9 +171,9 @@ def by_explorer(protocol: Protocol, profile: Profile, faults: Iterable[str]) -> 
     """
     gc.collect()  # collect the garbage of earlier searches, so that it is not timed
     begun, scenario = time.process_time(), load_scenario(find("one-room-small"), protocol)
-    budget = dict.fromkeys(faults, 1) | {"total": 1}
+    plan = FaultPlan.anywhere(dict.fromkeys(faults, 1) | {"total": 1})
     cluster = Cluster(
-        protocol, profile, scenario.topology, asks_of(scenario.requests or (), 0), budget
+        protocol, profile, scenario.topology, asks_of(scenario.requests or (), 0), plan
     )
     judged = judges(protocol.bounds, INVARIANTS)
     search = Search(cluster.system(scenario.name, add_faults), judged)

@@ -7,6 +7,8 @@ The model runs the shipped ranks and schedulers, and has no protocol logic of it
 
 * ``process``, ``frozen``: one process with its pending work, and its snapshots.
 * ``host``, ``acts``: one step of one process, and the events that cause one.
+* ``schedule``, ``waits``, ``aims``: the moves that stand for a scenario's faults.
+* ``gaps``: what has no move, and the invariants that are therefore not checked.
 * ``builder``, ``moves``, ``writes``, ``offers``, ``faults``, ``budget``: a cluster's moves.
 * ``clock``, ``pull`` and their hosts: the two kinds of cluster that have a clock.
 * ``reductions``: what is left out because no invariant can observe it.

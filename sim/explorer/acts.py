@@ -14,9 +14,10 @@ from kvpoll.sim.explorer.process import Process, Queue, Timer, Write, WriteState
 from kvpoll.sim.explorer.system import Channel, channel_name
 from kvpoll.sim.inputs.order import GAP, LINK_RESTORED
 from kvpoll.sim.schedulers.direct import LegalCall
+from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.ordered import Ask, submit, without_memory
-from kvpoll.spec.trace import WriteSettled
+from kvpoll.spec.trace import WriteSettled, covers
 from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.decode.reads import frees_source
 from kvpoll.statemachine.hosting.serials import Serials
@@ -162,9 +163,14 @@ def dispatch(process: Process, ask: Ask, shift: int = 0) -> None:
     submit(process.body, ask, shift)
 
 
-def abort_stage(process: Process, node: str, request: Request, cause: str) -> None:
-    """Abort a request on one rank only."""
-    process.body.workers[node].give_up(request, cause)
+def abort_stage(process: Process, target: str, request: Request, cause: str) -> None:
+    """Abort a request only on one rank, or on the ranks of one stage."""
+    for worker in _workers(process, target):
+        worker.give_up(request, cause)
+
+
+def _workers(process: Process, target: str) -> list[Worker]:
+    return [worker for node, worker in process.body.workers.items() if covers(target, node)]
 
 
 def call(process: Process, node: str, legal_call: LegalCall) -> None:
@@ -217,9 +223,9 @@ def place_write(process: Process, write: Write) -> None:
         memory.place_row(write.destination.row, pair, write.source)
 
 
-def run_without_memory(process: Process, index: int) -> None:
-    """Run a pending call while every page allocation fails."""
-    with without_memory(process.body.workers.values()):
+def run_without_memory(process: Process, index: int, target: str) -> None:
+    """Run a pending call while every page allocation of the ranks ``target`` fails."""
+    with without_memory(_workers(process, target)):
         run_pending(process, index)
         process.body.host.finish()
 
@@ -286,7 +292,7 @@ def stop(process: Process, amnesia: bool) -> None:
     process.soon.append(partial(process.body.start, amnesia))
 
 
-def set_back(process: Process) -> None:
-    """Set the wall clock back."""
-    for timers in process.timers:
-        timers.jump(-1e9)
+def set_back(process: Process, target: str) -> None:
+    """Set the wall clock of the ranks ``target`` back."""
+    for worker in _workers(process, target):
+        worker.rank.timers.jump(-1e9)

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import Any, ClassVar, Final, cast
+from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
 
 from kvpoll.sim.explorer import acts, budget
+from kvpoll.sim.explorer.aims import Aim, FaultPlan
 from kvpoll.sim.explorer.host import SURVIVOR, Host, Members, Step
 from kvpoll.sim.explorer.process import Write
 from kvpoll.sim.explorer.reductions import (
@@ -27,7 +28,6 @@ from kvpoll.sim.explorer.reductions import (
 )
 from kvpoll.sim.explorer.system import (
     CLEAR,
-    OWED,
     Channel,
     Kind,
     Move,
@@ -59,7 +59,8 @@ class MoveBuilder:
     """Collects the moves of one cluster under one profile.
 
     * asks: the clients' requests, in order.
-    * faults: the fault budget by kind, and its "total".
+    * plan: its faults. ``faults`` has their strikes by kind, and the "total".
+    * has_endless_retries: a retry may fail until a record expires, so expiries cannot wait for it.
     * processes: the names of the processes that have ranks.
     * leaders: those of the first pipeline stage, which talk to the router.
     * channels: the sender and the receiver of each channel, by the name of its cell.
@@ -73,15 +74,19 @@ class MoveBuilder:
         profile: Profile,
         topology: Topology,
         asks: list[Ask],
-        faults: dict[str, int],
+        plan: FaultPlan,
         reductions: frozenset[str] = ALL - OF_PROOFS,
+        has_endless_retries: bool = False,
     ) -> None:
+        faults = plan.by_kind
         reductions = applicable(reductions, profile, asks, faults)
         self.host = self.HOST(protocol, profile, topology)
         self.host.simplifiers = simplifiers(reductions, len(asks))
         self.topology = topology
         self.asks = asks
+        self.plan = plan
         self.faults = faults
+        self.has_endless_retries = has_endless_retries
         self.reductions = reductions
         self.moves: list[Move] = []
         self.engines = [each.name for each in (*self.host.prefill, *self.host.decode)]
@@ -131,25 +136,26 @@ class MoveBuilder:
 
     def add(
         self,
-        kind: str,
+        kind: Kind | Aim,
         node: str,
         act: MoveFunction,
         *others: str,
         waits: str = "",
         optional: bool = False,
+        ends_outage: bool = False,
     ) -> None:
         """Add a move of the process ``node``.
 
-        * kind: one of ``system.OWED``, or the kind of fault that the move spends.
+        * kind: one of ``system.OWED``, or the fault that the move spends.
         * others: the further cells of its scope.
         * waits: an attribute of ``State``. The move is not tried while that is empty.
-        * optional: the move need never happen.
+        * optional, ends_outage: see ``Move``.
 
         A move whose last cell is a channel delivers from it, and is not tried without a message.
         Neither precondition applies to a fault, whose only one is its budget.
         """
         scope = (node, MEMBERS, *others)
-        if kind not in OWED:
+        if isinstance(kind, Aim):
             self.add_fault(kind, scope, act)
             return
         last_cell = scope[-1]
@@ -161,25 +167,27 @@ class MoveBuilder:
             needs = (node, attrgetter(waits))
         self.moves.append(
             Move(
-                kind=cast(Kind, kind),
+                kind=kind,
                 scope=scope,
                 act=act,
                 optional=optional,
                 delivers=delivers,
                 retries_again=waits == "again",
+                ends_outage=ends_outage,
+                may_be_endless=waits == "again" and self.has_endless_retries,
                 needs=needs,
             )
         )
 
-    def add_for_engine(self, kind: str, engine: str, act: MoveFunction) -> None:
+    def add_for_engine(self, kind: Kind | Aim, engine: str, act: MoveFunction) -> None:
         """Add a move whose scope has all ``cells_of`` an engine."""
         first, *others = self.cells_of(engine)
         self.add(kind, first, act, *others)
 
-    def add_fault(self, kind: str, scope: tuple[str, ...], act: MoveFunction) -> None:
-        """Add a fault with any scope, if the budget allows its kind."""
-        if self.faults.get(kind, 0):
-            self.moves.append(budget.fault(kind, scope, act))
+    def add_fault(self, aim: Aim, scope: tuple[str, ...], act: MoveFunction) -> None:
+        """Add a fault with any scope, if it may strike at all."""
+        if aim.strikes:
+            self.moves.append(budget.fault(aim, scope, act))
 
     # -- outcomes
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer import acts, clock_host
+from kvpoll.sim.explorer.aims import Aim
 from kvpoll.sim.explorer.builder import MEMBERS, are_opposite, restored_channel
 from kvpoll.sim.explorer.clock_host import LINKS, ClockedHost
 from kvpoll.sim.explorer.host import Members
@@ -142,13 +143,13 @@ class ClockedCluster(Cluster):
 
     # -- partitions
 
-    def add_own_fault(self, kind: str) -> bool:
-        if kind != "partition":
+    def add_own_fault(self, aim: Aim) -> bool:
+        if aim.kind != "partition":
             return False
-        if self.faults[kind]:
+        if aim.strikes:
             links = self.links_between_sides()
             channels = [channel_name(left, right) for left, right in links]
-            self.add(kind, "R", self._begin_partition)
+            self.add(aim, "R", self._begin_partition)
             # ``add`` would enable this move only while the last channel holds a message.
             self.moves.append(
                 Move(

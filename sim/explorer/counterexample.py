@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import dataclasses
 
+from msgspec.structs import replace
+
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.explorer.search import Broken, Taken
+from kvpoll.sim.inputs.order import FireDeadline, StartUp
 from kvpoll.sim.inputs.order_text import line_of
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.scenario_text import write as text_of
 from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.ordered import Missing, asks_of
-from kvpoll.sim.simulator.run import Run
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import Protocol
 
 
@@ -25,30 +28,62 @@ def ordered(explored: Explored, broken: Broken) -> Scenario:
     scenario = explored.scenario
     requests = scenario.requests or ()
     asked = [
-        each._replace(room=ask.room)
+        each._replace(room=ask.room, leaves_at_s=None)
         for each, ask in zip(requests, asks_of(requests, 0), strict=True)
     ]
     timing = dataclasses.replace(scenario.timing, probes=min(scenario.timing.probes, 1))
+    lines = order_of(broken.prefix)
+    if scenario.faults and explored.plan.from_start_up:
+        lines = (line_of(StartUp(explored.plan.late_servers)), *lines)
     return dataclasses.replace(
         scenario,
         timing=timing,
         workload=lambda rng, until_s: asked,
         faults=(),
-        order=order_of(broken.prefix),
+        # The order has all of a schedule's faults. An entry of a budget can also act by itself.
+        budget={} if scenario.faults else scenario.budget,
+        order=lines,
         seed=0,
     )
 
 
+def _with_lone_deadlines(broken: Broken) -> Broken:
+    """Return the same path, in which no time passes until a deadline.
+
+    The explorer's timers have no times. A replay starts those of both sides almost together, so the
+    wait for one can let the other pass too, and end a request that the path leaves waiting.
+    """
+    path = []
+    for taken in broken.prefix:
+        step = taken.outcome.label
+        if isinstance(step, FireDeadline):
+            step = replace(step, is_alone=True)
+        path.append(taken._replace(outcome=taken.outcome._replace(label=step)))
+    return dataclasses.replace(broken, prefix=path)
+
+
+def _confirmed(
+    protocol: Protocol, explored: Explored, broken: Broken
+) -> tuple[Run, Outcome] | None:
+    """Return a run of the path that violates the invariant, or None if there is none."""
+    for path in (broken, _with_lone_deadlines(broken)):
+        run = Run(protocol, ordered(explored, path), explored.profile)
+        try:
+            outcome = run()
+        except Missing:
+            continue
+        if broken.invariant in outcome.violations:
+            return run, outcome
+    return None
+
+
 def write(protocol: Protocol, explored: Explored, broken: Broken, repeat: str = "") -> str | None:
     """Return a scenario file that violates the invariant, or None if the simulator disagrees."""
-    run = Run(protocol, ordered(explored, broken), explored.profile)
+    confirmed = _confirmed(protocol, explored, broken)
+    if confirmed is None:
+        return None
+    run, outcome = confirmed
     invariant = protocol.invariants[broken.invariant]
-    try:
-        outcome = run()
-    except Missing:
-        return None
-    if broken.invariant not in outcome.violations:
-        return None
     remarks = [
         f"Found by `kvpoll explore {explored.scenario.name}`: the shortest order that does it.",
         repeat,

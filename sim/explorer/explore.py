@@ -10,20 +10,24 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer import native, offers, proof
+from kvpoll.sim.explorer.aims import FaultPlan
 from kvpoll.sim.explorer.budget import fault_mark
 from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
-from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
+from kvpoll.sim.explorer.faults import add_faults
+from kvpoll.sim.explorer.gaps import Gap, gaps_of, supported
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_rooms
+from kvpoll.sim.explorer.schedule import plan_faults
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.inputs.faults import kinds
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import SERIALS
 from kvpoll.sim.simulator.defect_errors import blaming_rows
 from kvpoll.sim.simulator.ordered import Ask, asks_of
+from kvpoll.spec.evidence.liveness import NeverHealed
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.protocol import Profile, Protocol
@@ -68,6 +72,8 @@ class Explored:
     coverage: invariant id -> the requests that it checked or exempted in some interleaving.
     selected: the invariants that were asked for by name.
     unfired: the fault kinds that never had an effect.
+    plan: the moves that stood for the scenario's faults.
+    gaps: what the search could not represent. The invariants that depend on it are ``unjudged``.
     stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
     depth: that of the breadth-first search, or the longest path of the depth-first one.
     """
@@ -86,6 +92,8 @@ class Explored:
     marks: frozenset[str] = field(default_factory=frozenset)
     coverage: Mapping[str, Coverage] = field(default_factory=dict)
     selected: tuple[str, ...] = ()
+    plan: FaultPlan = field(default_factory=FaultPlan)
+    gaps: tuple[Gap, ...] = ()
 
     @property
     def holds(self) -> bool:
@@ -115,7 +123,9 @@ def explore(
     has_clock = scenario.timing.tick_s > 0
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
-    shares_rooms = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
+    whole_plan = plan_faults(scenario, protocol, profile)
+    plan = supported(whole_plan, scenario, profile)
+    shares_rooms = reuses_rooms(asks, plan.by_kind) and not scenario.topology.counts_attempts
     bounds = protocol.bounds_of(profile)._replace(reuses_rooms=shares_rooms, has_clock=has_clock)
     if has_clock:
         bounds = scenario.topology.bounds(bounds)
@@ -126,10 +136,9 @@ def explore(
         reductions -= {"causes"}
     began = time.monotonic()
 
-    def search_with(chosen: frozenset[str]) -> Search:
-        cluster = make_cluster(
-            protocol, profile, scenario.topology, asks, dict(scenario.budget), chosen
-        )
+    def search_with(chosen: frozenset[str], has_endless_retries: bool) -> Search:
+        topology = scenario.topology
+        cluster = make_cluster(protocol, profile, topology, asks, plan, chosen, has_endless_retries)
         offers.add_moves(cluster)
         system = replace(cluster.system(scenario.name, add_faults), has_clock=has_clock)
         return Search(
@@ -137,15 +146,11 @@ def explore(
         )
 
     with blaming_rows(profile):
-        search = search_with(reductions - OF_PROOFS)
-        result = _run_searches(search, lambda: search_with(reductions), limits, progress)
+        result = _run_fairly(search_with, reductions, limits, progress)
 
     coverage = {each.invariant: each.coverage for each in checkers}
-    idle = {name: why for name, why in unchecked(coverage).items() if name not in result.broken}
-    emitted = result.witnessed.kinds | set(map(type, search.system.start))
-    has_checked_liveness = limits.liveness and not result.stopped
-    unjudged = _unjudged(emitted, idle, has_checked_liveness, known)
-    unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
+    gaps = [*gaps_of(scenario, protocol, profile, whole_plan, result.broken), *result.gaps]
+    unjudged = _left_unchecked(result, coverage, gaps, limits, known)
     return Explored(
         scenario=scenario,
         profile=profile,
@@ -157,10 +162,12 @@ def explore(
         stopped=result.stopped,
         broken=result.broken,
         unjudged=unjudged,
-        unfired=_unfired(scenario, result.witnessed),
+        unfired=_unfired(plan, result.witnessed),
         marks=frozenset(result.witnessed.marks),
         coverage=coverage,
         selected=limits.only or (),
+        plan=plan,
+        gaps=tuple(gaps),
     )
 
 
@@ -182,12 +189,12 @@ def _listed_requests(scenario: Scenario) -> list[Ask]:
     return asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
 
 
-def _unfired(scenario: Scenario, witnessed: Witnessed) -> tuple[str, ...]:
-    """Return the scenario's fault kinds that have moves, of which none was ever taken."""
-    asked = {kind for kind, count in scenario.budget.items() if count}
-    fired = {kind for kind in asked if fault_mark(kind) in witnessed.marks}
-    without_moves = {"total", *AT_START, *ALWAYS_TRIED}
-    return tuple(sorted(asked - fired - without_moves))
+def _unfired(plan: FaultPlan, witnessed: Witnessed) -> tuple[str, ...]:
+    """Return the kinds of the scenario's faults that need a move, of which none was ever taken."""
+    unfired = {
+        kind for kind, keys in plan.must_fire if witnessed.marks.isdisjoint(map(fault_mark, keys))
+    }
+    return tuple(sorted(unfired))
 
 
 def _cluster_class(scenario: Scenario, profile: Profile) -> Callable[..., Cluster]:
@@ -205,6 +212,49 @@ class _Searched(NamedTuple):
     stopped: str
     broken: dict[str, Broken]
     witnessed: Witnessed
+    gaps: tuple[Gap, ...] = ()
+
+
+def _run_fairly(
+    search_with: Callable[[frozenset[str], bool], Search],
+    reductions: frozenset[str],
+    limits: Limits,
+    progress: Callable[[Progress, Search], None],
+) -> _Searched:
+    """Search, and search again if a retry has kept the expiries waiting for ever.
+
+    They wait for retries because those usually end. But decode looks up a failed request's prefill
+    until the room expires, so such a cycle need not be a violation.
+    """
+
+    def run(has_endless_retries: bool) -> _Searched:
+        search = search_with(reductions - OF_PROOFS, has_endless_retries)
+        reduced = partial(search_with, reductions, has_endless_retries)
+        result = _run_searches(search, reduced, limits, progress)
+        result.witnessed.add((), map(type, search.system.start))
+        return result
+
+    result = run(has_endless_retries=False)
+    cycles = [taken.move for broken in result.broken.values() for taken in broken.cycle]
+    if any(move.retries_again for move in cycles):
+        result = run(has_endless_retries=True)
+    return _without_doubts(result)
+
+
+def _without_doubts(result: _Searched) -> _Searched:
+    """Turn each cycle that is no violation by itself into a gap."""
+    broken = {}
+    gaps = []
+    for name, found in result.broken.items():
+        is_never_probed = isinstance(found.evidence, NeverHealed) and bool(found.cycle)
+        if found.awaits_retry:
+            gaps.append(Gap("whether a retry comes in time needs a clock", (name,)))
+        elif is_never_probed and "R1" in result.broken:
+            # The heal waits for a cluster that never rests. R1 reports that, and no probe failed.
+            gaps.append(Gap("the cluster can stay busy for ever, and then gets no probe", (name,)))
+        else:
+            broken[name] = found
+    return result._replace(broken=broken, gaps=tuple(gaps))
 
 
 def _run_searches(
@@ -249,6 +299,25 @@ def _run_searches(
         broken = deep.found
         reached = max(reached, deep.reached)
     return _Searched(reached, search.stopped, broken, search.witnessed())
+
+
+def _left_unchecked(
+    result: _Searched,
+    coverage: Mapping[str, Coverage],
+    gaps: list[Gap],
+    limits: Limits,
+    known: Mapping[str, Invariant],
+) -> dict[str, str]:
+    """Return ``Explored.unjudged``: also what depends on a gap, or was not asked for."""
+    idle = {name: why for name, why in unchecked(coverage).items() if name not in result.broken}
+    has_checked_liveness = limits.liveness and not result.stopped
+    reasons = _unjudged(result.witnessed.kinds, idle, has_checked_liveness, known)
+    for gap in gaps:
+        for name in gap.invariants:
+            reasons.setdefault(name, gap.reason)
+    in_order = {name: reasons[name] for name in known if name in reasons}
+    wanted = limits.only or known
+    return in_order | {name: "it was not asked for" for name in known if name not in wanted}
 
 
 def _unjudged(

@@ -58,6 +58,8 @@ class Graph(NamedTuple):
     """
     is_waited_for: Flags = np.zeros(0, np.bool_)
     """For each move, whether moves of higher levels wait for it."""
+    is_fault: Flags = np.zeros(0, np.bool_)
+    """For each move, whether it is a fault. Faults stop in the end, so no cycle has one."""
 
 
 class Lasso(NamedTuple):
@@ -209,6 +211,8 @@ class FairGraph:
         is_member = tree.depth >= 0
         if level is not None:
             is_member &= self._levels <= level
+        if self.graph.is_fault.size:
+            moves = moves & ~self.graph.is_fault
         region = self._region(is_member, moves)
         obliged = self._obliged(allowed)
         fair = self._fair_components(region, obliged)[region.labels]

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from kvpoll.sim.explorer import acts, budget, writes
+from kvpoll.sim.explorer.aims import Aim
 from kvpoll.sim.explorer.builder import MEMBERS, MoveBuilder
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Members, Step, time_of
 from kvpoll.sim.explorer.process import Queue, State, Timer
@@ -31,6 +32,7 @@ from kvpoll.sim.explorer.system import (
     CLOSED,
     Cell,
     Channel,
+    Kind,
     Outcome,
     System,
     channel_name,
@@ -54,7 +56,7 @@ from kvpoll.sim.simulator.ordered import Ask, http_request
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.timers import limiting
-from kvpoll.spec.trace import FaultBegan, Healed
+from kvpoll.spec.trace import Answered, FaultBegan, Healed
 
 URGENCIES: Final = {"soon": Urgency.SOON, "later": Urgency.LATER, "again": Urgency.AGAIN}
 """How an order names each queue of pending calls. The fourth, "last", has a step of its own."""
@@ -85,7 +87,7 @@ class Cluster(MoveBuilder):
         """Return the system, with all its moves and its initial state."""
         states, events, members = self._boot()
         cells = [Cell(node, state, self._apply_effects) for node, state in states.items()]
-        cells += [Cell(MEMBERS, members), Cell(budget.CELL, budget.budget(self.faults))]
+        cells += [Cell(MEMBERS, members), Cell(budget.CELL, budget.budget(self.plan.by_key))]
         cells += [Cell(REFUSED, frozenset(), frozenset.union)]
         cells += [Cell(channel, (), self._append_messages) for channel in self.channels]
         self._add_router_moves()
@@ -132,7 +134,7 @@ class Cluster(MoveBuilder):
         if process in self.prefill_processes:
             writes.add_moves(self, process)
 
-    def add_own_fault(self, kind: str) -> bool:
+    def add_own_fault(self, aim: Aim) -> bool:
         """Add a fault's moves and return True, if they differ from those in ``faults.py``."""
         return False
 
@@ -141,13 +143,13 @@ class Cluster(MoveBuilder):
     def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Members]:
         """Start all processes. Returns their states, the events so far, and who is up.
 
-        The search begins with a registered, idle cluster, unless bootstrap servers may be late.
+        The search begins with a registered, idle cluster, unless a fault meets its start-up.
         """
         members: Members = tuple((name, False, -1) for name in (*self.servers, *self.engines))
         members += self.EXTRA_MEMBERS
         if self.faults.get("stale_resume", 0):
             members += tuple((SURVIVOR + each.name, False, -1) for each in self.host.prefill)
-        late = self.servers if self.faults.get("bootstrap_late", 0) else []
+        late = self.plan.late_servers
         events: list[Any] = [
             FaultBegan(t=0.0, node=server, fault="bootstrap_late", kind="bootstrap_late", severs=())
             for server in late
@@ -158,7 +160,7 @@ class Cluster(MoveBuilder):
             states[name] = step.state
             members = step.members
             events += step.events
-        if not late:
+        if not self.plan.from_start_up:
             events += self._run_until_idle(states, members)
         return states, tuple(events), members
 
@@ -193,7 +195,9 @@ class Cluster(MoveBuilder):
         self.add("step", "R", self._dispatch, budget.CELL)
         self.add("step", "R", partial(self._run_pending, "R", "soon"), waits="soon")
         if self._has_probes:
-            self.add("memory", "R", self._heal, budget.CELL)
+            # The heal always waits for retries, also where its level does not make it.
+            retrying = self.processes if self.has_endless_retries else []
+            self.add("memory", "R", self._heal, budget.CELL, *retrying)
         for process in self.leaders:
             act = partial(self._deliver_response, process)
             self.add("step", "R", act, channel_name(process, "R"))
@@ -207,10 +211,12 @@ class Cluster(MoveBuilder):
                 yield self.outcome(step, order.Dispatch(ask.rid), faults_left)
 
     def _heal(
-        self, router: State, members: Members, faults_left: budget.Budget
+        self, router: State, members: Members, faults_left: budget.Budget, *retrying: State
     ) -> Iterator[Outcome]:
         """End the fault phase, once the cluster is whole and only probes are left to dispatch."""
         if faults_left == budget.HEALED or router.draining:
+            return
+        if any(process.again for process in retrying):
             return
         for name, is_up, _ in members:
             should_be_up = not name.startswith(SURVIVOR)
@@ -218,9 +224,8 @@ class Cluster(MoveBuilder):
                 return
         if all(ask.probe for ask in self.next_asks(router)):
             healed = Healed(time_of(members), "R")
-            yield Outcome(
-                after=(router, members, budget.HEALED), label=order.Heal(), events=(healed,)
-            )
+            after = (router, members, budget.HEALED, *retrying)
+            yield Outcome(after, label=order.Heal(), events=(healed,))
 
     def _deliver_response(
         self, sender: str, router: State, members: Members, channel: Channel
@@ -255,14 +260,19 @@ class Cluster(MoveBuilder):
     # -- pending calls and timers
 
     def _add_pending_calls(self, process: str) -> None:
-        kinds: dict[Queue, str] = {
+        kinds: dict[Queue, Kind] = {
             "soon": "step",
             "later": "retry",
             "again": "deadline",
             "last": "memory",
         }
         for queue, kind in kinds.items():
-            self.add(kind, process, partial(self._run_pending, process, queue), waits=queue)
+            act = partial(self._run_pending, process, queue)
+            # The only call that a bootstrap server makes soon is its start.
+            if queue == "soon" and process in self.servers and process in self.plan.long_outages:
+                self.add("late", process, act, waits=queue, ends_outage=True)
+            else:
+                self.add(kind, process, act, waits=queue)
 
     def _run_pending(
         self, process: str, queue: Queue, state: State, members: Members
@@ -287,10 +297,12 @@ class Cluster(MoveBuilder):
         *,
         expiries: bool,
         is_early: bool = False,
+        wait_s: float | None = None,
     ) -> Iterator[Outcome]:
         """Fire any one running timer, of the expiries or else of the deadlines.
 
         is_early: a fault makes it fire.
+        wait_s: that fault outlasts only the timers up to this duration.
         """
         take_step = self.fault_step if is_early else self.host.step
         for rank_index, timer in state.timers:
@@ -298,11 +310,17 @@ class Cluster(MoveBuilder):
             is_expiry = name in RECORD_TIMERS
             if is_expiry != expiries:
                 continue
+            if wait_s is not None and self._duration_s(process, name) > wait_s:
+                continue
             step = take_step(state, members, acts.fire_timer, rank_index, timer)
             if is_expiry:
                 yield self.outcome(step, order.FireExpiry(process, timer_id(timer)))
             else:
                 yield self.outcome(step, order.FireDeadline(process, timer_id(timer), is_early))
+
+    def _duration_s(self, process: str, timer_name: str) -> float:
+        role = "sender" if process in self.prefill_processes else "receiver"
+        return self.host.profile.timers_s(role)[timer_name]
 
     # -- the router's commands, and the bootstrap servers' responses
 
@@ -345,10 +363,11 @@ class Cluster(MoveBuilder):
         members: Members,
         server: State,
         fault: HttpFault | None = None,
+        aim: Aim | None = None,
     ) -> Iterator[Outcome]:
         """Let the bootstrap server ``name`` answer any one pending request of a process.
 
-        fault: how a live server fails the request.
+        fault, aim: how a live server fails the request, and whose requests it fails.
         """
         earlier: list[order.HttpRequest] = []
         for index, (asked, epoch, caller, route, detail) in enumerate(state.calls):
@@ -359,6 +378,8 @@ class Cluster(MoveBuilder):
             earlier.append(request)
             if earlier_equals:
                 request = http_request(caller, route, detail, index=earlier_equals)
+            if aim is not None and not aim.hits_link(name, caller):
+                continue
             is_listening = (name, True, epoch) in members
             if fault is None or is_listening:
                 server_after, step = self._serve_request(state, members, index, server, fault)
@@ -374,7 +395,7 @@ class Cluster(MoveBuilder):
         fault: HttpFault | None = None,
     ) -> tuple[State, Step]:
         """Serve a request and deliver the response. Returns the server, and the caller's step."""
-        name, epoch, _caller, route, detail = state.calls[index]
+        name, epoch, caller, route, detail = state.calls[index]
         response: tuple[int | str, object] = ("refused", None)
         served = Step(server, members, sent=(), events=(), marks=())
         is_listening = (name, True, epoch) in members
@@ -385,7 +406,9 @@ class Cluster(MoveBuilder):
         if fault is not None:
             response = (HTTP_STATUSES[fault], None)
         step = self.host.step(state, members, acts.answer, index, *response)
-        events = (*served.events, *step.events)
+        status, _ = response
+        answered = Answered(time_of(members), caller, name, route, status)
+        events = (*served.events, answered, *step.events)
         marks = (*served.marks, *step.marks)
         return served.state, step._replace(events=events, marks=marks)
 
@@ -457,7 +480,11 @@ class Cluster(MoveBuilder):
     def _add_restarts(self) -> None:
         if any(self.faults.get(kind, 0) for kind in STOPPING):
             for engine in self.engines:
-                self.add_for_engine("step", engine, self.start)
+                first, *others = self.cells_of(engine)
+                if engine in self.plan.long_outages:
+                    self.add("late", first, self.start, *others, ends_outage=True)
+                else:
+                    self.add("step", first, self.start, *others)
 
     def die(self, state: State, members: Members, *others: State) -> Iterator[Outcome]:
         """Kill an engine and its bootstrap server."""

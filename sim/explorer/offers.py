@@ -11,10 +11,11 @@ from functools import partial
 from typing import Final
 
 from kvpoll.sim.explorer import acts
+from kvpoll.sim.explorer.aims import Aim
 from kvpoll.sim.explorer.host import Members, Step
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.process import Process, State, Write
-from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.explorer.system import Kind, Outcome
 from kvpoll.sim.inputs import order
 from kvpoll.sim.inputs.faults import table
 from kvpoll.sim.inputs.order import OrderStep, PendingCall, Urgency
@@ -48,7 +49,7 @@ def add_moves(cluster: Cluster) -> None:
         arrives = partial(_arrival_label, prefill)
         labelled = partial(_read_label, prefill)
         # Each move has a label, a kind, an event, and the states of the offers that it applies to.
-        moves: list[tuple[Label, str, Event, tuple[str, ...]]] = [
+        moves: list[tuple[Label, Kind | Aim, Event, tuple[str, ...]]] = [
             (partial(arrives, Urgency.SOON), "step", _arrive, ("posted",)),
             (partial(arrives, Urgency.LATER), "late", _arrive, ("late", "dropped", "orphan")),
             (partial(labelled, order.EndWrite, is_read=True), "step", _land, ("posted",)),
@@ -56,14 +57,15 @@ def add_moves(cluster: Cluster) -> None:
             (partial(labelled, order.LandFailedWrite), "late", _land, ("dropped",)),
             (partial(labelled, order.EndOrphanWrite), "late", _land, ("orphan",)),
         ]
-        for kind, is_confirmed in FAILURES.items():
+        for name, is_confirmed in FAILURES.items():
             fails = partial(
                 labelled, order.FailWrite, is_read=True, is_unconfirmed=not is_confirmed
             )
-            moves.append((fails, kind, _fail, ("posted",)))
+            moves += [(fails, aim, _fail, ("posted",)) for aim in cluster.plan.of_kind(name)]
         for decode in cluster.decode_processes:
             for label, kind, event, states in moves:
-                act = partial(_move, cluster, label, event, states)
+                aim = kind if isinstance(kind, Aim) else None
+                act = partial(_move, cluster, label, event, states, aim)
                 cluster.add(kind, prefill, act, decode, waits="writes")
 
 
@@ -84,6 +86,7 @@ def _move(
     label: Label,
     event: Event,
     states: tuple[str, ...],
+    aim: Aim | None,
     prefill: State,
     members: Members,
     decode: State,
@@ -95,6 +98,8 @@ def _move(
         is_offer_to_decode = target.is_read and target.node in decode.nodes
         is_next = not write.has_arrived if is_arrival else write.has_arrived
         if not (is_offer_to_decode and is_next and write.state in states):
+            continue
+        if aim is not None and not aim.hits_link(write.source, target.node):
             continue
         if cluster.is_target_up(write, members):
             on_decode = cluster.host.step(decode, members, _on_decode, event, number, write)

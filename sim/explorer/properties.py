@@ -76,9 +76,13 @@ def broken_in(
         broken = _find_lasso(search, fair, rows, obligation, path_to)
         if broken is None:
             continue
-        if name not in found or broken.depth < found[name].depth:
+        if name not in found or _preference(broken) < _preference(found[name]):
             found[name] = broken
     return found
+
+
+def _preference(broken: Broken) -> tuple[bool, int]:
+    return broken.awaits_retry, broken.depth
 
 
 def _pending(search: Search, rows: Numbers) -> Iterator[Obligation]:
@@ -122,6 +126,20 @@ def _is_retry(move: Move) -> bool:
     return move.kind == "retry" or move.retries_again
 
 
+def _prompt_moves(search: Search, with_retries: bool) -> npt.NDArray[np.bool_]:
+    """Flag the moves that happen within seconds."""
+    flags = [
+        move.kind == "step" or move.ends_outage or (with_retries and _is_retry(move))
+        for move in search.system.moves
+    ]
+    return np.array(flags, np.bool_)
+
+
+def _is_retrying(search: Search, row: Numbers) -> bool:
+    """Return whether a process of this state waits to repeat a retry."""
+    return any(getattr(value, "again", ()) for value in search.cells_of(row).values())
+
+
 def _find_lasso(
     search: Search,
     fair: FairGraph,
@@ -130,17 +148,18 @@ def _find_lasso(
     path_to: Callable[[int], list[Taken]],
 ) -> Broken | None:
     """Return a fair behaviour in which an obligation stays open for ever, if there is one."""
-    allowed = None
-    if obligation.invariant in PROMPT and not search.system.has_clock:
-        retries = obligation.invariant == STALL
-        steps_only = [
-            move.kind == "step" or (retries and _is_retry(move)) for move in search.system.moves
-        ]
-        allowed = np.array(steps_only, np.bool_)
     owing = np.concatenate([obligation.owing, np.zeros(fair.graph.states - len(rows), np.bool_)])
+    is_prompt = obligation.invariant in PROMPT and not search.system.has_clock
+    allows_retries = obligation.invariant == STALL
+    allowed = _prompt_moves(search, allows_retries) if is_prompt else None
     lasso = fair.leads_to(owing, ~owing, allowed)
     if lasso is None:
         return None
+    awaits_retry = False
+    if is_prompt and not allows_retries and _is_retrying(search, rows[lasso.knot]):
+        in_spite_of_retries = fair.leads_to(owing, ~owing, _prompt_moves(search, with_retries=True))
+        awaits_retry = in_spite_of_retries is None
+        lasso = in_spite_of_retries or lasso
     prefix = path_to(lasso.start) + _taken(search, rows, lasso.prefix)
     cycle = _taken(search, rows, lasso.cycle)
     evidence = obligation.evidence
@@ -148,7 +167,7 @@ def _find_lasso(
     if place is not None:
         pending = search.values[place].values[rows[lasso.knot, place]].pending
         evidence = next((violated.evidence for violated in pending.values()), evidence)
-    return Broken(obligation.invariant, evidence, prefix, cycle)
+    return Broken(obligation.invariant, evidence, prefix, cycle, awaits_retry)
 
 
 def graph_of(search: Search) -> Graph:
@@ -178,6 +197,7 @@ def with_moves(
         single_step=single_step,
         patience=patience,
         is_waited_for=search.is_waited_for,
+        is_fault=np.array([each.kind == "fault" for each in moves], np.bool_),
     )
 
 

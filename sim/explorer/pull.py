@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.explorer import pull_host
+from kvpoll.sim.explorer.aims import Aim
 from kvpoll.sim.explorer.host import Members, time_of
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.process import State
@@ -79,15 +80,15 @@ class PullCluster(Cluster):
             self.add("step", process, end, holder, waits="writes")
             self.add("step", process, settle, waits="writes")
 
-    def add_own_fault(self, kind: str) -> bool:
-        if kind in PAUSES:
-            self.add(kind, "R", self._pause)
+    def add_own_fault(self, aim: Aim) -> bool:
+        if aim.kind in PAUSES:
+            self.add(aim, "R", self._pause)
             return True
-        if kind == "write_fail":
+        if aim.kind == "write_fail":
             for reader in self.decode_processes:
                 for holder in self.prefill_processes:
-                    fail = partial(self._fail_reads, holder)
-                    self.add(kind, reader, fail)
+                    if aim.hits_link(holder, reader):
+                        self.add(aim, reader, partial(self._fail_reads, holder))
             return True
         return False
 

@@ -86,12 +86,15 @@ class Taken(NamedTuple):
 class Broken:
     """A violation: the shortest path to a state from which it is unavoidable, and the cycle that
     follows, if any.
+
+    awaits_retry: a retry would end it, so it is a violation only if that comes too late.
     """
 
     invariant: str
     evidence: Evidence
     prefix: list[Taken]
     cycle: list[Taken] = field(default_factory=list)
+    awaits_retry: bool = False
 
     @property
     def text(self) -> str:

@@ -64,6 +64,8 @@ class Move:
     * optional: exempt the move from weak fairness, as faults always are.
     * delivers: the move delivers a message.
     * retries_again: it runs a retry that has failed before. Such a move has the kind "deadline".
+    * ends_outage: it starts a process that has been down for long. Such a move has the kind "late".
+    * may_be_endless: expiries do not wait for it.
     * needs: a cell of the scope and a test of its value. The move is not tried where the test
       fails.
     """
@@ -74,6 +76,8 @@ class Move:
     optional: bool = False
     delivers: bool = False
     retries_again: bool = False
+    ends_outage: bool = False
+    may_be_endless: bool = False
     needs: Need | None = None
 
     @property
@@ -84,7 +88,7 @@ class Move:
     @property
     def is_waited_for(self) -> bool:
         """Whether moves of higher levels (``search.PATIENCE``) wait while this one is enabled."""
-        return self.fair and self.kind != "late"
+        return self.fair and self.kind != "late" and not self.may_be_endless
 
 
 def refuse(value: Any, operations: Any) -> Any:

@@ -22,7 +22,7 @@ from kvpoll.sim.explorer import acts
 from kvpoll.sim.explorer.builder import MoveBuilder, MoveFunction, Refused
 from kvpoll.sim.explorer.host import REFUSED, Members
 from kvpoll.sim.explorer.process import State, WriteState
-from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.explorer.system import Kind, Outcome
 from kvpoll.sim.inputs import order
 from kvpoll.sim.inputs.order import OrderStep, Unsettled, WriteId
 from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
@@ -39,7 +39,7 @@ def add_moves(cluster: MoveBuilder, process: str) -> None:
     """Add the moves of the writes that a prefill process posts."""
 
     def add(
-        label: Label, kind: str, act: MoveFunction, *others: str, optional: bool = False
+        label: Label, kind: Kind, act: MoveFunction, *others: str, optional: bool = False
     ) -> None:
         bound = partial(act, cluster, label)
         cluster.add(kind, process, bound, *others, waits="writes", optional=optional)

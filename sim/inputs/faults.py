@@ -18,6 +18,7 @@ from kvpoll.sim.inputs.scenario_checks import require_choice
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec import fault_traits
 from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.source import Source
 
 FORMS: Final[dict[str, type]] = {
     "peer": str,
@@ -56,6 +57,10 @@ TOOLS: Final = {
     "fuzz": "fuzz",
 }
 """The commands that inject faults, by their name in the table."""
+
+IGNORES: Final = "ignores"
+USES: Final = ("applies", "any", IGNORES)
+"""What a tool can do with a parameter. The head of ``spec/faults.toml`` explains the words."""
 
 FAULTS_PATH = fault_traits.FAULTS_PATH
 
@@ -143,6 +148,7 @@ class Kind:
     * targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
     * needs: the key in ``NEEDS`` of what a scenario must have for it, if anything.
     * strike: the sender's fact that shows which requests it has hit, if there is one.
+    * uses: for ``target``, ``at_s``, ``for_s`` and each parameter, one of ``USES`` by tool.
     """
 
     name: str
@@ -157,6 +163,11 @@ class Kind:
     targets: str = ""
     needs: str = ""
     strike: str = ""
+    uses: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+
+    def use(self, parameter: str, tool: str) -> str | None:
+        """Return what a tool does with a parameter, or None if it cannot inject this kind."""
+        return self.uses[parameter].get(tool)
 
     def target_problem(self, target: str, activity: str) -> str | None:
         """Return why this kind cannot act on a node, or None if it can."""
@@ -200,6 +211,11 @@ class Fault:
         return str(self.parameters.get("peer", "*"))
 
     @property
+    def is_down_from_the_start(self) -> bool:
+        """Whether it keeps its target from starting, rather than stopping it."""
+        return self.kind.effect == "process_down" and self.trigger is None and self.at_s == 0
+
+    @property
     def pauses_scheduler(self) -> bool:
         """Whether it is ``scheduler_pause``, or the same written as an ``activity_pause``."""
         activity = self.parameters.get("activity", "scheduler")
@@ -220,8 +236,29 @@ def table() -> dict[str, Kind]:
         require_choice(source, place, entry, "targets", TARGETS, "target")
         require_choice(source, place, entry, "needs", NEEDS, "need")
         defaults: dict[str, Any] = {"effect": CONSULTED, "parameters": {}}
-        by_name[name] = Kind(name, **(defaults | entry))
+        by_name[name] = Kind(name, **(defaults | entry | {"uses": _read_uses(source, name)}))
     return by_name
+
+
+def _read_uses(source: Source, name: str) -> dict[str, dict[str, str]]:
+    """Return ``Kind.uses``. Raises BadInput unless each tool declares each parameter."""
+    entry = source.data["fault"][name]
+    tools = [tool for tool in entry["tools"] if tool != "fuzz"]  # The fuzzer reads no scenario.
+    parameters = ("target", "at_s", "for_s", *entry.get("parameters", ()))
+    exceptions = entry.get("uses", {})
+    place = ("fault", name, "uses")
+    source.require_known(place, exceptions, parameters, "parameter")
+    uses = {}
+    for parameter in parameters:
+        own = exceptions.get(parameter, {})
+        source.require_known((*place, parameter), own, tools, "tool")
+        declared = source.data["parameter"].get(parameter, {}) | own
+        for tool in tools:
+            if declared.get(tool) not in USES:
+                problem = f"declare in [parameter] what {tool} does with `{parameter}`"
+                raise source.error(("fault", name), f"{problem}: {', '.join(USES)}")
+        uses[parameter] = {tool: declared[tool] for tool in tools}
+    return uses
 
 
 def require_effects(implemented: Container[str]) -> None:

@@ -307,12 +307,17 @@ class Wake(OrderStep, frozen=True):
 
 
 class FireDeadline(OrderStep, frozen=True):
-    """A room times out. is_early: it does so although the cluster could still make progress."""
+    """A room times out.
 
-    SENTENCE = "a deadline of {process} passes{is_early}: {timer}"
+    * is_early: it does so although the cluster could still make progress.
+    * is_alone: no time passes, as if this timer had been started long before all others.
+    """
+
+    SENTENCE = "a deadline of {process} passes{is_early}{is_alone}: {timer}"
     process: str
     timer: TimerId
     is_early: bool = False
+    is_alone: bool = False
 
 
 class FireExpiry(OrderStep, frozen=True):
@@ -480,6 +485,16 @@ class StopServer(OrderStep, frozen=True):
 
 
 # -- the phases of a run
+
+
+class StartUp(OrderStep, frozen=True):
+    """As the first step: the order begins before the ranks have registered.
+
+    late_servers: the bootstrap servers that a later step starts.
+    """
+
+    SENTENCE = "the cluster starts{late_servers}"
+    late_servers: tuple[str, ...] = ()
 
 
 class Heal(OrderStep, frozen=True):

@@ -207,6 +207,11 @@ _SYNTAX: Final[dict[str, _Syntax]] = {
     "detail": _optional(" ", r".*?"),
     "caller": _optional(" for ", r"\S+"),
     "http_fault": _table({None: ""} | {fault: f" {fault}" for fault in HttpFault}),
+    "late_servers": _Syntax(
+        r"(?: without B\d+(?:, B\d+)*)?",
+        read=lambda text: tuple(re.findall(r"B\d+", text)),
+        write=lambda servers: f" without {', '.join(servers)}" if servers else "",
+    ),
     "has_amnesia": _flag("forgets", "remembers"),
     # Pending calls and time
     "call": _Syntax(r".+", read=_parse_call, write=text_of),
@@ -220,6 +225,7 @@ _SYNTAX: Final[dict[str, _Syntax]] = {
     "timer": _nested(TimerId, r"\S+ of room \d+/\d+"),
     "timer_name": _WORD,
     "is_early": _flag(" early"),
+    "is_alone": _flag(" before all others"),
     "seconds": _Syntax(r"\d+(?:\.\d+)?", read=float, write=_write_seconds),
     # Writes and reads
     "write": _nested(WriteId, r"chunk \d+ of room \d+/\d+ to \S+"),

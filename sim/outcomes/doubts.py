@@ -163,6 +163,12 @@ def untested_in_search(prepared: Prepared, explored: Explored) -> list[str]:
     messages = never_called_messages(explored.coverage) + unapplied(prepared, "explore")
     if not explored.holds:
         return messages
+    messages += [
+        f"{gap.reason}, so the search has not checked {', '.join(gap.invariants)}; "
+        "use `kvpoll run` for those"
+        for gap in explored.gaps
+        if gap.is_of_file
+    ]
     if explored.stopped:
         messages.append(
             "the search is incomplete, so it proves nothing; "

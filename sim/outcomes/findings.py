@@ -268,9 +268,11 @@ class ExploreResult:
 
     def __repr__(self) -> str:
         extent = f"{self.states:,} states"
+        verdict = _verdict(self)
         if self.holds and not self.complete:
+            verdict = "no violation so far"
             extent += ", incomplete"
-        return f"<ExploreResult of `{self._line}`: {_verdict(self)}, {extent}>"
+        return f"<ExploreResult of `{self._line}`: {verdict}, {extent}>"
 
     def __bool__(self) -> bool:
         return self.holds

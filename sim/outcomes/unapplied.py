@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.faults import IGNORES, TOOLS, Fault
 from kvpoll.sim.inputs.model import PULL_SETTINGS
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.topology import Topology, rank_names
@@ -108,14 +108,12 @@ def unapplied(prepared: Prepared, tool: Tool) -> list[str]:
     warnings: list[str] = []
     warnings += _ignored_keys(prepared, tool)
     warnings += _ignored_in_profile(prepared)
-    if tool == "explore":
-        warnings += _left_out_of_search(prepared.scenario)
-        return warnings
-
     if prepared.plan.fault_mode == "scenario":
         for fault in prepared.scenario.faults:
             warnings += _ignored_in_fault(prepared, fault)
-    warnings += _cut_workload(prepared)
+            warnings += _ignored_parameters(fault, tool)
+    if tool != "explore":
+        warnings += _cut_workload(prepared)
     return warnings
 
 
@@ -218,19 +216,6 @@ def _push_only_rows(prepared: Prepared) -> Iterator[str]:
 # -- faults and requests
 
 
-def _left_out_of_search(scenario: Scenario) -> Iterator[str]:
-    """Warn of the times in a scenario, which the explorer does not have."""
-    if scenario.faults:
-        yield (
-            "the explorer injects each [[fault]] once, anywhere, and ignores its target, times and "
-            "parameters; give a budget under [faults] instead"
-        )
-    requests = scenario.requests or ()
-    has_leaving_client = any(request.leaves_at_s is not None for request in requests)
-    if has_leaving_client and not scenario.budget.get("client_abort"):
-        yield "the explorer ignores leaves_at_s; add client_abort = 1 to [faults]"
-
-
 def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
     """Warn of a fault that ignores a part of its target, or that cannot have an effect."""
     name = fault.kind.name
@@ -258,6 +243,14 @@ def _names_whole_stage(fault: Fault) -> bool:
     """Return whether a fault's target includes every rank of its ``stage`` in some replica."""
     within_replica = NodeName.parse(fault.target).position_in_replica
     return within_replica in ("", f"pp{fault.parameters['stage']}")
+
+
+def _ignored_parameters(fault: Fault, tool: Tool) -> Iterator[str]:
+    """Warn of the parameters that ``spec/faults.toml`` declares as ignored by this tool."""
+    kind = fault.kind
+    changed = [name for name, value in fault.parameters.items() if value != kind.parameters[name]]
+    ignored = [f"`{name}` of {kind.name}" for name in changed if kind.use(name, tool) == IGNORES]
+    yield from _warn_if_any(f"`kvpoll {TOOLS[tool]}`", ignored)
 
 
 def _spares_ranks(target: str, topology: Topology) -> bool:

@@ -108,8 +108,4 @@ class Injector(Injection[Cluster_co]):
 
     def down_from_the_start(self) -> set[str]:
         """Return the processes that a fault keeps down from time 0. They start when it ends."""
-        return {
-            fault.target
-            for fault in self.faults
-            if fault.kind.effect == "process_down" and fault.trigger is None and fault.at_s == 0
-        }
+        return {fault.target for fault in self.faults if fault.is_down_from_the_start}

@@ -206,6 +206,12 @@ class Order:
             self.amnesia[server] = True
         self.cluster.start(servers)
 
+    def start_up(self, step: order.StartUp) -> None:
+        """Start the cluster, which must not have started yet."""
+        if any(engine.epoch >= 0 for engine in self.cluster.engines()):
+            raise Missing("the cluster has started already; only the first step can start it")
+        self.begin_without(step.late_servers)
+
     def play(self, step: OrderStep) -> None:
         """Execute one step. Raises Missing if what it names is not pending."""
         kind = _fault_kind(step)
@@ -413,7 +419,8 @@ class Order:
             assert isinstance(timers, Timers), "the simulator's timers have a clock"
             due_s = timers.due_s((room, attempt), name)
             if due_s is not None:
-                self.world.pass_time(max(self.world.now + STEP_S, due_s))
+                is_alone = isinstance(step, order.FireDeadline) and step.is_alone
+                self.world.pass_time(max(self.world.now + STEP_S, 0.0 if is_alone else due_s))
                 timers.fire_now((room, attempt), name)
                 return
         raise Missing(
@@ -676,6 +683,7 @@ EXECUTORS: Final[dict[type[OrderStep], Callable[[Order, Any], object]]] = {
     order.BeginDrain: Order.begin_drain,
     order.ExitDrained: Order.exit_drained,
     order.StopServer: Order.stop_server,
+    order.StartUp: Order.start_up,
     order.Heal: lambda self, step: self.world.emit(Healed(self.world.now, "R")),
     order.Survey: lambda self, step: self.cluster.survey(),
 }

@@ -18,6 +18,7 @@ import simpy
 
 from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.order import StartUp
 from kvpoll.sim.inputs.order_text import parse_line
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
@@ -362,14 +363,15 @@ class Run:
     ) -> None:
         """Execute the scenario's order line by line, and then run freely until the cluster is idle.
 
-        If a bootstrap server may start late, the order begins at start-up. Otherwise the cluster is
-        up before it.
+        If a bootstrap server may start late, or if its first step says so, the order begins at
+        start-up. Otherwise the cluster is up before it.
         """
         scenario = self.scenario
         late_servers = []
-        if "bootstrap_late" in scenario.budget:
+        starts_cluster = isinstance(parse_line(scenario.order[0]), StartUp)
+        if "bootstrap_late" in scenario.budget and not starts_cluster:
             late_servers = [server.name for server in cluster.servers]
-        else:
+        elif not starts_cluster:
             cluster.start()
             self._advance(world, UP_S)
         world.hold()

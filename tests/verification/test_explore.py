@@ -95,7 +95,9 @@ def test_whatever_lists_its_requests_can_be_explored_and_the_reference_holds(nam
     """Without faults the probes never came; and an entry was forgotten before it was asked for."""
     found = first_file(name, "reference")
     assert found.holds and not found.stopped and not found.unfired
-    assert ("L4" in found.unjudged) is ("probes = 0" in FIRST_FILES[name])
+    # The explorer's one probe says nothing of a second replica.
+    probes_every_rank = "probes = 0" not in FIRST_FILES[name] and "dp = 2" not in FIRST_FILES[name]
+    assert ("L4" not in found.unjudged) is probes_every_rank
 
 
 def test_an_order_says_which_of_two_servers_answers() -> None:

@@ -243,14 +243,22 @@ def _show(
     explored = result.explored
     scenario = result.prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
-    budget = _fault_budget(scenario.budget, verbose=verbose)
-    screen.prose(f"{result.prepared.profile_description}, {budget}")
+    if scenario.faults:
+        named = [f"{fault.kind.name} on {fault.target}" for fault in scenario.faults]
+        faults = f"at any point: {', '.join(named)}"
+    else:
+        faults = _fault_budget(scenario.budget, verbose=verbose)
+    screen.prose(f"{result.prepared.profile_description}, {faults}")
     screen.say()
     if explored.stopped:
         screen.say(STOPPED[explored.stopped], "bold")
     if explored.holds:
-        where = "in the explored states" if explored.stopped else "in any interleaving"
-        screen.say(f"holds: no checked invariant breaks {where}", "green")
+        if explored.stopped:
+            screen.say("no verdict: nothing broke so far, but the search is incomplete", "bold")
+        elif explored.unjudged.keys() >= result.prepared.protocol.invariants.keys():
+            screen.say("no verdict: nothing broke, but no invariant could be checked", "bold")
+        else:
+            screen.say("holds: no checked invariant breaks in any interleaving", "green")
         _show_checked(result, screen, verbose=verbose)
         return
     _show_broken(result, written, screen, verbose=verbose)

@@ -92,8 +92,7 @@ def test_a_fault_that_is_cut_short_fails_only_where_that_is_required(options, tm
 @pytest.mark.parametrize(
     ("warning", "asked", "only"),
     [
-        ("ignores its target, times", scenario(fault=[ABORT]), []),
-        ("ignores leaves_at_s", scenario([REQUEST | {"leaves_at_s": 7}]), []),
+        ("longer to compute than a deadline", scenario([REQUEST | {"output_tokens": 9000}]), []),
         ("ignores numbers_messages", scenario(topology={"numbers_messages": False}), []),
         ("L7 was selected, but not checked", scenario(), ["S1", "L7"]),
     ],

@@ -94,6 +94,9 @@ EXAMPLES = {
     "D0 has drained": order.ExitDrained("D0"),
     "B0 stops and forgets": order.StopServer("B0", has_amnesia=True),
     "B0 stops and remembers": order.StopServer("B0", has_amnesia=False),
+    "a deadline of P0 passes before all others: bootstrap of room 1001/2": order.FireDeadline("P0", TIMER, is_alone=True),
+    "the cluster starts": order.StartUp(),
+    "the cluster starts without B0, B2": order.StartUp(("B0", "B2")),
     "the faults are over": order.Heal(),
     "idle nodes are looked at": order.Survey(),
 }  # fmt: skip
