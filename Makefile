@@ -36,7 +36,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help help-all demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated reductions tlc clean site
+.PHONY: help help-all demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated reductions verdicts tlc clean site
 
 help:
 	@echo 'Develop:'
@@ -88,6 +88,7 @@ help-all:: help
 	@echo '  make mutants          measure how many chosen and random bugs the checks catch'
 	@echo '  make proof-mutants    explore each mutant of the sender and receiver that the proof accepts'
 	@echo '  make scripted         run all scripted simulations, of which make test runs a seventh'
+	@echo '  make verdicts         compare the verdicts of the simulator, the explorer and the proof (ARGS selects scenarios)'
 	@echo '  make reductions       compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo '  make tlc              check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
 	@echo '  make sameness         the branches of statemachine/ that only real engines execute, into reports/results/sameness.md (an hour)'
@@ -177,6 +178,9 @@ scripted: $(FULL_STAMP)
 
 generated: $(FULL_STAMP)
 	@$(TOOL) tools.generated $(ARGS)
+
+verdicts: $(FULL_STAMP)
+	@$(TOOL) tools.verdicts $(ARGS)
 
 reductions: $(FULL_STAMP)
 	@$(TOOL) tools.unreduced $(ARGS)
