@@ -26,7 +26,7 @@ from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
 from kvpoll.spec.limits import describe_breach
 from kvpoll.spec.row_migration import Edit, migrated, read_edits
 from kvpoll.spec.rows import WORDS
-from kvpoll.spec.rule_migration import RULES, rules_among
+from kvpoll.spec.rule_migration import RULES, WAIVED, rules_among
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.tables import Role, read_role
 from kvpoll.spec.timers import TIMERS
@@ -441,6 +441,7 @@ class Protocol:
 def _breaches(limits: Mapping[str, str], profile: Profile) -> Iterator[str]:
     """Describe each broken inequality, unless a defect breaks its invariant anyway."""
     broken = {name for defect in profile.defects for name in defect.breaks}
+    broken.update(name for defect in profile.defects for name in WAIVED.get(defect.name, ()))
     # If a defect sets one of the values, the message points to its file.
     places = {name: defect.places[name] for defect in profile.defects for name in defect.values}
     for invariant, limit in limits.items():

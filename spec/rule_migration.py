@@ -51,6 +51,9 @@ STILL_DECISIONS: Final = {
 }
 """These rules are decisions today, except with the values that are listed here."""
 
+WAIVED: Final = {"routes-outlive-their-process": ("L4",)}
+"""Releases accepted timeouts that break these limits beside the defect, which listed them then."""
+
 
 def rules_among(values: Mapping[str, object]) -> dict[str, str]:
     """Return the entries that are rules of the first release, and not current settings."""

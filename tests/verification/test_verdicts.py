@@ -7,6 +7,7 @@ from support.markers import quick
 from tools.verdicts import compare, defects
 from tools.verdicts.cases import Case
 
+from kvpoll.proof.claims import CLAIMS
 from kvpoll.sim.explorer import schedule
 from kvpoll.spec.protocol import load
 
@@ -78,6 +79,12 @@ def test_a_defect_that_lacks_what_it_needs_is_noticed(monkeypatch):
 
 
 @pytest.mark.slow
+def test_each_property_is_compared():
+    assert compare.CONTRADICTED_BY.keys() == {
+        each.name for kind in CLAIMS for each in kind.properties
+    }
+
+
 def test_the_proof_does_not_prove_what_a_run_breaks():
     findings = compared(Case("dynamo-7489", "reference+source-pages-reused-at-once"))
     proof = compare.proof_of(findings.case.label)
@@ -92,7 +99,7 @@ def test_the_proof_does_not_prove_what_a_run_breaks():
         ({"S1", "L2"}, "proved", True),
         ({"S1", "S4"}, "proved", False),
         ({"S1"}, "violated", False),
-        ({"L2"}, "proved", False),
+        ({"O1"}, "proved", False),
     ],
 )
 def test_a_proof_is_false_unless_the_run_breaks_an_assumption(violations, verdict, is_false):

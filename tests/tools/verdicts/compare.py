@@ -26,7 +26,26 @@ CONTRADICTED_BY = {
     "complete-success": ["S5"],
     "poll-order": ["S3"],
     "one-request": ["S12"],
-    "all-registered": ["O2 FalselyReady"],
+    "request-ends": ["L1", "L2", "R1"],
+    "succeeds": ["L8", "L4"],
+    "notifies-peer": ["L2", "R1"],
+    "pages-return": ["R1"],
+    "room-deleted": ["R1", "R2"],
+    "acknowledges": ["R1"],
+    "no-illegal-fact": ["S10"],
+    "all-registered": ["O2 FalselyReady", "L4", "L8"],
+    "serves-routes": ["L4", "L8"],
+    "lists-ranks": ["L4", "R1"],
+    "retries": ["L4"],
+    "registers": ["L4", "L8"],
+    "paced": ["R3"],
+    "unregisters": ["R1"],
+    "right-rank": ["S6"],
+    "finds-rank": ["L4", "L8"],
+    "least-poll": ["S7"],
+    "all-free": ["S1"],
+    "one-decision": ["S7"],
+    "no-orphan": ["R1"],
 }
 """For each property of the proof, the violations that contradict it.
 
@@ -151,13 +170,14 @@ def _cannot_pair(case):
 def false_proofs(findings, proof):
     """Return one sentence for each violation that the proof rules out.
 
-    A run breaks an assumption if it violates an invariant that checks it. The contradicting
-    violation itself is no such excuse, or no proof could ever be wrong.
+    A run breaks an assumption if it violates an invariant that checks one and contradicts no
+    property. Otherwise two violations would excuse each other.
     """
     if _cannot_pair(findings.case) and "identity" in [each.name for each in proof.assumptions]:
         return []
     properties = [each for table in proof.tables for each in table.properties]
     checks = {check for assumption in proof.assumptions for check in assumption.checked_by}
+    checks -= {violation for each in CONTRADICTED_BY.values() for violation in each}
     sentences = set()
     for violations in findings.runs:
         for violation in violations:
@@ -165,8 +185,7 @@ def false_proofs(findings, proof):
                 each for each in properties if violation in CONTRADICTED_BY.get(each.name, ())
             ]
             is_ruled_out = against and all(each.verdict == "proved" for each in against)
-            invariant, *_ = violation.split()
-            if is_ruled_out and not checks & (violations - {invariant}):
+            if is_ruled_out and not checks & violations:
                 names = ", ".join(sorted({each.name for each in against}))
                 sentences.add(f"the proof has {names}, but a run breaks {violation}")
     return sorted(sentences)
