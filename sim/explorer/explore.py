@@ -248,7 +248,7 @@ def _without_doubts(result: _Searched) -> _Searched:
     for name, found in result.broken.items():
         is_never_probed = isinstance(found.evidence, NeverHealed) and bool(found.cycle)
         if found.awaits_retry:
-            gaps.append(Gap("whether a retry comes in time needs a clock", (name,)))
+            gaps.append(Gap("whether a retry or keep-alive comes in time needs a clock", (name,)))
         elif is_never_probed and "R1" in result.broken:
             # The heal waits for a cluster that never rests. R1 reports that, and no probe failed.
             gaps.append(Gap("the cluster can stay busy for ever, and then gets no probe", (name,)))

@@ -44,8 +44,9 @@ def test_the_explorer_agrees_with_the_simulator(case):
 
 
 @pytest.mark.slow
-def test_a_failure_that_the_next_lookup_reports_is_no_counterexample():
-    findings = compared(Case("generated-1021", "reference+router-waits-for-both-legs"))
+@pytest.mark.parametrize("scenario", ["generated-1021", "write-unsettled"])
+def test_a_failure_that_the_next_lookup_or_keep_alive_reports_is_no_counterexample(scenario):
+    findings = compared(Case(scenario, "reference+router-waits-for-both-legs"))
     assert findings.is_complete
     assert compare.disagreements(findings) == []
     assert "L2" not in findings.passed
@@ -78,13 +79,13 @@ def test_a_defect_that_lacks_what_it_needs_is_noticed(monkeypatch):
     assert defects.unshown(defect) == ["L4", "O2"]
 
 
-@pytest.mark.slow
 def test_each_property_is_compared():
     assert compare.CONTRADICTED_BY.keys() == {
         each.name for kind in CLAIMS for each in kind.properties
     }
 
 
+@pytest.mark.slow
 def test_the_proof_does_not_prove_what_a_run_breaks():
     findings = compared(Case("dynamo-7489", "reference+source-pages-reused-at-once"))
     proof = compare.proof_of(findings.case.label)

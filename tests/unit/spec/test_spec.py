@@ -496,3 +496,8 @@ def test_a_protocol_file_gets_the_bundled_attempts_and_endings_unless_it_has_its
         Source("mine.toml", TEXT + own.replace("Listed: KeepListed", "Listed ignored"))
     ).roles
     assert [row.end for row in roles["ending"].rows("Listed", "ListingDue")] == ["ignored"]
+
+
+def test_a_limit_stays_waived_beside_a_defect_that_no_longer_lists_its_invariant() -> None:
+    profile = load().profile("reference+routes-outlive-their-process,topology_attempts=3")
+    assert load().sound(profile) is profile
