@@ -131,6 +131,9 @@ def _in_fault(translation: Translation) -> Iterator[Gap]:
         yield Gap(f"{name} can outlast a rank's retries or heartbeats", TIMED, is_of_file=True)
     if translation.is_outage or translation.fails_calls:
         yield Gap("how long a rank waits after the fault needs a clock", OF_RETRIES)
+        if translation.scenario.topology.prefill_first:
+            # Only decode can end prefill's leg, and it may fail before it has found prefill.
+            yield Gap("how long prefill holds pages for a lost request needs a clock", ("R1",))
 
 
 def _in_workload(scenario: Scenario, profile: Profile) -> Iterator[Gap]:

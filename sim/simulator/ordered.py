@@ -190,6 +190,7 @@ class Order:
         self.requests: Named[str, Request] = Named()
         self.failed: Named[WriteId, Write] = Named()
         self.amnesia: dict[str, bool] = {}
+        self._fired: set[tuple[str, order.TimerId]] = set()
 
     def begin_without(self, servers: Sequence[str]) -> None:
         """Start the cluster without these bootstrap servers, which a later step starts."""
@@ -422,7 +423,11 @@ class Order:
                 is_alone = isinstance(step, order.FireDeadline) and step.is_alone
                 self.world.pass_time(max(self.world.now + STEP_S, 0.0 if is_alone else due_s))
                 timers.fire_now((room, attempt), name)
+                self._fired.add((step.process, step.timer))
                 return
+        # A tombstone is extended until it has some age, which takes the explorer more steps.
+        if isinstance(step, order.FireExpiry) and (step.process, step.timer) in self._fired:
+            return
         raise Missing(
             f"the order names the deadline {name!r} of room {room}/{attempt}, which does not run"
         )

@@ -26,6 +26,7 @@ SAMPLE = [
     "generated-38 reference+health-says-alive",
     "dynamo-7489 reference+cancel-tears-down-the-transfer",
     "bootstrap-crash reference+server-restart-is-unnoticed",
+    "generated-5042 reference+prefill-found-late-is-not-told",
 ]
 
 
@@ -59,6 +60,12 @@ def test_an_explorer_that_drops_a_parameter_is_noticed(monkeypatch):
     monkeypatch.setitem(schedule.EFFECTS, "process_down", keeps_the_tables)
     findings = compared(Case("bootstrap-crash", "reference+server-restart-is-unnoticed"))
     assert "the explorer passes L4, which the simulator breaks" in compare.disagreements(findings)
+
+
+@pytest.mark.slow
+def test_a_counterexample_that_outwaits_an_extended_tombstone_replays():
+    label = "reference+serves-unregistered,health-says-alive,one-attempt-to-register"
+    assert "O2" in compared(Case("generated-5020", label)).replayed
 
 
 def test_a_counterexample_that_does_not_replay_is_noticed(monkeypatch):

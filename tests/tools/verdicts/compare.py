@@ -19,33 +19,36 @@ STATES = 13_000
 SEEDS_OF_A_BUDGET = 3
 """The simulator draws other faults from a budget for each seed."""
 
+LEAKS = ["R1 Leftovers", "R1 NeverIdle"]
+"""Pages that only come back late also break R1, but the proof has no time limits."""
+
 CONTRADICTED_BY = {
-    "page-lifetime": ["S1"],
+    "page-lifetime": ["S1", "L8"],
     "kept-promises": ["S1", "S5"],
     "freed-once": ["S8"],
     "complete-success": ["S5"],
     "poll-order": ["S3"],
     "one-request": ["S12"],
-    "request-ends": ["L1", "L2", "R1"],
+    "request-ends": ["L1", "L2", *LEAKS],
     "succeeds": ["L8", "L4"],
-    "notifies-peer": ["L2", "R1"],
-    "pages-return": ["R1"],
-    "room-deleted": ["R1", "R2"],
-    "acknowledges": ["R1"],
+    "notifies-peer": ["L2"],
+    "pages-return": LEAKS,
+    "room-deleted": ["R2", *LEAKS],
+    "acknowledges": LEAKS,
     "no-illegal-fact": ["S10"],
     "all-registered": ["O2 FalselyReady", "L4", "L8"],
     "serves-routes": ["L4", "L8"],
-    "lists-ranks": ["L4", "R1"],
+    "lists-ranks": ["L4", *LEAKS],
     "retries": ["L4"],
     "registers": ["L4", "L8"],
-    "paced": ["R3"],
-    "unregisters": ["R1"],
+    "paced": [],  # R3 also counts lookups, and does not say which call was too frequent.
+    "unregisters": LEAKS,
     "right-rank": ["S6"],
     "finds-rank": ["L4", "L8"],
     "least-poll": ["S7"],
     "all-free": ["S1"],
     "one-decision": ["S7"],
-    "no-orphan": ["R1"],
+    "no-orphan": LEAKS,
 }
 """For each property of the proof, the violations that contradict it.
 
@@ -177,7 +180,7 @@ def false_proofs(findings, proof):
         return []
     properties = [each for table in proof.tables for each in table.properties]
     checks = {check for assumption in proof.assumptions for check in assumption.checked_by}
-    checks -= {violation for each in CONTRADICTED_BY.values() for violation in each}
+    checks -= {violation.split()[0] for each in CONTRADICTED_BY.values() for violation in each}
     sentences = set()
     for violations in findings.runs:
         for violation in violations:
