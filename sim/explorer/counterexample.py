@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import typing
 
 from msgspec.structs import replace
 
-from kvpoll.sim.explorer.explore import Explored
+from kvpoll.sim.explorer.aims import FaultPlan
 from kvpoll.sim.explorer.search import Broken, Taken
 from kvpoll.sim.inputs.order import FireDeadline, StartUp
 from kvpoll.sim.inputs.order_text import line_of
@@ -15,7 +16,18 @@ from kvpoll.sim.inputs.scenario_text import write as text_of
 from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.ordered import Missing, asks_of
 from kvpoll.sim.simulator.run import Outcome, Run
-from kvpoll.spec.protocol import Protocol
+from kvpoll.spec.protocol import Profile, Protocol
+
+
+class SearchResult(typing.Protocol):
+    """Declares what a replay needs of the result of a search."""
+
+    @property
+    def scenario(self) -> Scenario: ...
+    @property
+    def profile(self) -> Profile: ...
+    @property
+    def plan(self) -> FaultPlan: ...
 
 
 def order_of(path: list[Taken]) -> tuple[str, ...]:
@@ -23,7 +35,7 @@ def order_of(path: list[Taken]) -> tuple[str, ...]:
     return tuple(line_of(taken.outcome.label) for taken in path)
 
 
-def ordered(explored: Explored, broken: Broken) -> Scenario:
+def ordered(explored: SearchResult, broken: Broken) -> Scenario:
     """Return the explored scenario with the violating path as its ``order``, and no randomness."""
     scenario = explored.scenario
     requests = scenario.requests or ()
@@ -63,7 +75,7 @@ def _with_lone_deadlines(broken: Broken) -> Broken:
 
 
 def _confirmed(
-    protocol: Protocol, explored: Explored, broken: Broken
+    protocol: Protocol, explored: SearchResult, broken: Broken
 ) -> tuple[Run, Outcome] | None:
     """Return a run of the path that violates the invariant, or None if there is none."""
     for path in (broken, _with_lone_deadlines(broken)):
@@ -77,7 +89,18 @@ def _confirmed(
     return None
 
 
-def write(protocol: Protocol, explored: Explored, broken: Broken, repeat: str = "") -> str | None:
+def ends_in_time(protocol: Protocol, explored: SearchResult, broken: Broken) -> bool:
+    """Return whether the simulator can follow a path, and then ends its wait within the bound."""
+    try:
+        outcome = Run(protocol, ordered(explored, broken), explored.profile)()
+    except Missing:
+        return False
+    return broken.invariant not in outcome.violations and not _confirmed(protocol, explored, broken)
+
+
+def write(
+    protocol: Protocol, explored: SearchResult, broken: Broken, repeat: str = ""
+) -> str | None:
     """Return a scenario file that violates the invariant, or None if the simulator disagrees."""
     confirmed = _confirmed(protocol, explored, broken)
     if confirmed is None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.explorer import native, offers, proof
+from kvpoll.sim.explorer import counterexample, native, offers, proof
 from kvpoll.sim.explorer.aims import FaultPlan
 from kvpoll.sim.explorer.budget import fault_mark
 from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
@@ -17,7 +17,7 @@ from kvpoll.sim.explorer.faults import add_faults
 from kvpoll.sim.explorer.gaps import Gap, gaps_of, supported
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
-from kvpoll.sim.explorer.properties import liveness_violations
+from kvpoll.sim.explorer.properties import PROMPT, liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.schedule import plan_faults
@@ -151,7 +151,7 @@ def explore(
     coverage = {each.invariant: each.coverage for each in checkers}
     gaps = [*gaps_of(scenario, protocol, profile, whole_plan, result.broken), *result.gaps]
     unjudged = _left_unchecked(result, coverage, gaps, limits, known)
-    return Explored(
+    explored = Explored(
         scenario=scenario,
         profile=profile,
         states=result.reached.states,
@@ -168,6 +168,28 @@ def explore(
         selected=limits.only or (),
         plan=plan,
         gaps=tuple(gaps),
+    )
+    return explored if has_clock else _without_timed_waits(explored, protocol)
+
+
+def _without_timed_waits(explored: Explored, protocol: Protocol) -> Explored:
+    """List a wait as not checked if a periodic call ends it, such as a keep-alive.
+
+    Without a clock the explorer makes no such calls, so only a replay can tell.
+    """
+    timed = tuple(
+        name
+        for name, broken in explored.broken.items()
+        if name in PROMPT and counterexample.ends_in_time(protocol, explored, broken)
+    )
+    if not timed:
+        return explored
+    gap = Gap("a periodic message ends the wait that was found, and that needs a clock", timed)
+    return replace(
+        explored,
+        broken={name: broken for name, broken in explored.broken.items() if name not in timed},
+        unjudged={**explored.unjudged, **dict.fromkeys(timed, gap.reason)},
+        gaps=(*explored.gaps, gap),
     )
 
 
@@ -248,7 +270,7 @@ def _without_doubts(result: _Searched) -> _Searched:
     for name, found in result.broken.items():
         is_never_probed = isinstance(found.evidence, NeverHealed) and bool(found.cycle)
         if found.awaits_retry:
-            gaps.append(Gap("whether a retry or keep-alive comes in time needs a clock", (name,)))
+            gaps.append(Gap("whether a retry comes in time needs a clock", (name,)))
         elif is_never_probed and "R1" in result.broken:
             # The heal waits for a cluster that never rests. R1 reports that, and no probe failed.
             gaps.append(Gap("the cluster can stay busy for ever, and then gets no probe", (name,)))

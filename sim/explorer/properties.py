@@ -33,7 +33,6 @@ STALL: Final = "L9"
 allowed for it.
 """
 
-PROPAGATE: Final = "L2"
 RECOVER: Final = "L4"
 
 
@@ -141,21 +140,6 @@ def _is_retrying(search: Search, row: Numbers) -> bool:
     return any(getattr(value, "again", ()) for value in search.cells_of(row).values())
 
 
-def _will_send_keep_alive(search: Search, rows: Numbers, states: int) -> npt.NDArray[np.bool_]:
-    """Flag the states in which decode is about to tell prefill that it waits for memory.
-
-    That message takes a clock, and it is how such a rank learns of a failure.
-    """
-    flags = np.zeros(states, np.bool_)
-    for place in range(len(search.system.cells)):
-        for value in np.unique(rows[:, place]).tolist():
-            if any(
-                dict(event.tables).get("introductions") for event in search.survey(place, value)
-            ):
-                flags[: len(rows)] |= rows[:, place] == value
-    return flags
-
-
 def _find_lasso(
     search: Search,
     fair: FairGraph,
@@ -176,12 +160,6 @@ def _find_lasso(
         in_spite_of_retries = fair.leads_to(owing, ~owing, _prompt_moves(search, with_retries=True))
         awaits_retry = in_spite_of_retries is None
         lasso = in_spite_of_retries or lasso
-    if is_prompt and obligation.invariant == PROPAGATE:
-        will_ask = _will_send_keep_alive(search, rows, fair.graph.states)
-        if will_ask[lasso.knot]:
-            in_spite_of_asking = fair.leads_to(owing, ~owing | will_ask, allowed)
-            awaits_retry = awaits_retry or in_spite_of_asking is None
-            lasso = in_spite_of_asking or lasso
     prefix = path_to(lasso.start) + _taken(search, rows, lasso.prefix)
     cycle = _taken(search, rows, lasso.cycle)
     evidence = obligation.evidence

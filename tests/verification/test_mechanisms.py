@@ -253,3 +253,16 @@ def test_every_switch_is_documented_and_leaves_the_reference_digest_alone():
         == reference.digest
         != load().profile("vllm-0.32").digest
     )
+
+
+def test_bytes_that_land_after_their_read_was_given_up_do_not_crash_the_run():
+    fault = {"kind": "write_unsettled", "target": "P0", "at_s": 2, "for_s": 45, "share": 1.0}
+    scenario = {
+        "format": 3,
+        "topology": {"transport": "nixl"},
+        "workload": {"kind": "requests", "requests": [request(at_s=3)]},
+        "timing": {"hostile_s": 60, "probes": 0},
+        "fault": [{**fault, "places": 0.5, "settle_s": 20, "confirmed": False}],
+    }
+    result = sim.run(scenario, profile="vllm-0.35")
+    assert not result.outcome.unfired

@@ -45,8 +45,8 @@ def test_the_explorer_agrees_with_the_simulator(case):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["generated-1021", "write-unsettled"])
-def test_a_failure_that_the_next_lookup_or_keep_alive_reports_is_no_counterexample(scenario):
+@pytest.mark.parametrize("scenario", ["generated-1021", "write-unsettled", "generated-7007"])
+def test_a_failure_that_a_lookup_or_periodic_message_reports_is_no_counterexample(scenario):
     findings = compared(Case(scenario, "reference+router-waits-for-both-legs"))
     assert findings.is_complete
     assert compare.disagreements(findings) == []

@@ -250,6 +250,8 @@ class DetailedTransport(Transport):
         target = self._worker(write.destination.node)
         if source is None or target is None or self.is_writer_gone(write):
             return
+        if write.serial not in self._sources:
+            return  # The write was given up, so these bytes had already left their source pages.
         assert isinstance(source.kv, SourceMemory)
         copied = source.kv.copy(
             self._sources[write.serial], write.own.pair, write.destination.incarnation.pair
