@@ -40,12 +40,14 @@ def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() ->
     """Prefill never said so: where decode failed after that, the client waited for ever (L1) for a
     leg that was over.
 
-    What the defect breaks is L2: a request that prefill has given up, while decode waits for memory
-    and has not spoken.
+    If prefill gives a request up while decode waits for memory, decode learns of it by a
+    keep-alive. That takes a clock, so L2 is neither broken nor passed.
     """
     profile = "reference+router-waits-for-both-legs"
     assert explored("one-room-small", profile).broken == {}
-    assert explored("refused-write", profile).broken.keys() == {"L2"}
+    refused = explored("refused-write", profile)
+    assert refused.broken == {}
+    assert "periodic message" in refused.unjudged["L2"]
 
 
 @pytest.mark.parametrize(("name", "profile"), quick([*BROKEN, BROKEN_GROUP], BROKEN[0]))
