@@ -165,6 +165,7 @@ def test_in_the_explorer(key):
 
 
 # The steps that only the first value of a key leads to, and those that only the second does.
+# They are quoted as counterexample files store them, so their wording is a released format.
 STEPS = {
     "bootstrap_crash.amnesia": ("B0 stops and forgets", "B0 stops and remembers"),
     "bootstrap_crash.target": ("B0 stops", "B1 stops"),
