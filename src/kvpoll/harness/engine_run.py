@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -132,10 +132,13 @@ def serving(
     folder: Path,
     report: Callable[[str], None],
     topology: Topology | None = None,
+    rust: Collection[str] = (),
 ) -> Iterator[tuple[Pair, EndpointChannel | None]]:
     """Run two servers with a tiny model until the block ends. Raises BadInput if they do not start.
 
     Yields them with the channel to their endpoints, which is None unless the connector is kvpoll.
+
+    rust: which of "prefill" and "decode" run behind the engine's Rust frontend.
     """
     pair_type: Any = pair_class(engine)
     if connector not in pair_type.CONNECTORS:
@@ -152,7 +155,7 @@ def serving(
     inside = EndpointChannel() if connector == pair_type.CONNECTORS[0] else None
     options = {} if inside is None else {"stage": inside.plane.endpoint}
     arguments = None if topology is None else _arguments(pair_type, topology)
-    pair = pair_type(model, folder, connector, options, arguments=arguments)
+    pair = pair_type(model, folder, connector, options, arguments=arguments, rust=rust)
     try:
         pair.wait_ready(report)
         yield pair, inside

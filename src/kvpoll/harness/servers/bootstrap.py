@@ -88,6 +88,19 @@ class Controlled:
         self._obey()
         threading.Thread(target=self._run, name="kvpoll staged bootstrap", daemon=True).start()
 
+    @staticmethod
+    def through(folder: Path) -> type[Controlled]:
+        """Return a backend's server class that obeys the file in this folder.
+
+        Behind its Rust frontend, SGLang passes it to ``issubclass``, so a partial would not do.
+        """
+
+        class InFolder(Controlled):
+            def __init__(self, host: str, port: int) -> None:
+                super().__init__(folder, host, port)
+
+        return InFolder
+
     def _run(self) -> None:
         while True:
             time.sleep(POLL_S)

@@ -20,7 +20,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
@@ -434,6 +434,7 @@ class Pair(ServerGroup, ABC):
     * CAN_ABORT: whether a request can be aborted on one side alone.
     * bootstrap: the address of prefill's bootstrap server, if it has one.
     * folder: holds the logs and kvpoll's traces.
+    * rust: the names of the servers that run behind the engine's Rust frontend.
     * before_decode: called after prefill's response, if decode is asked only then.
     """
 
@@ -448,6 +449,7 @@ class Pair(ServerGroup, ABC):
     bootstrap: str
     prefill: Server
     decode: Server
+    rust: Collection[str] = ()
 
     def __init__(self) -> None:
         super().__init__()

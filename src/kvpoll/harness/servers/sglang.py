@@ -13,8 +13,7 @@ import multiprocessing
 import os
 import random
 import sys
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -65,6 +64,9 @@ QUIET: Final = {
     "TORCHDYNAMO_DISABLE": "1",
 }
 """The environment: one thread for each server, and no outside network access."""
+
+BEHIND_RUST: Final = Launch(variables={"SGLANG_RUST_SERVER": "1"})
+"""That frontend needs a tokenizer. With DP attention, rank r listens on ``--port`` + r."""
 
 PAGE_TOKENS: Final = 16
 CPU: Final = [
@@ -131,7 +133,7 @@ def serve(arguments: list[str], mistake: str) -> None:
         from kvpoll.engines.sglang.backend import CLASSES
         from kvpoll.harness.servers.bootstrap import Controlled
 
-        CLASSES["bootstrap_server"] = partial(Controlled, Path(options["trace"]).parent)
+        CLASSES["bootstrap_server"] = Controlled.through(Path(options["trace"]).parent)
     if mistake:
         import_module(mistake)
     from sglang.launch_server import kill_process_tree, run_server
@@ -167,6 +169,7 @@ class SGLang(Server):
     * mistake: a module that the server imports, to inject a defect.
     * variables: added to its environment.
     * has_tokenizer: whether it takes text as well as tokens.
+    * port: of its API; by default a free one.
     """
 
     LOADS: ClassVar = "/v1/loads"
@@ -182,8 +185,9 @@ class SGLang(Server):
         variables: Mapping[str, str] | None = None,
         launch: Launch = USUAL,
         has_tokenizer: bool = False,
+        port: int | None = None,
     ) -> None:
-        super().__init__(name, folder, launch)
+        super().__init__(name, folder, launch, port)
         arguments = [
             "--model-path",
             str(model),
@@ -228,6 +232,8 @@ class SGLangPair(Pair):
     * variables: added to the environment of every server.
     * arguments: further engine arguments for "prefill", "decode" and "single".
     * has_single: whether to start the reference server without disaggregation.
+    * rust: which of "prefill" and "decode" run behind SGLang's Rust frontend. If any does, all
+      servers have a tokenizer.
     """
 
     CONNECTORS: ClassVar = ("kvpoll", "mooncake", "nixl")
@@ -245,6 +251,7 @@ class SGLangPair(Pair):
         variables: Mapping[str, str] | None = None,
         arguments: Mapping[str, Sequence[str]] | None = None,
         has_single: bool = True,
+        rust: Collection[str] = (),
     ) -> None:
         super().__init__()
         self.variables = variables
@@ -254,6 +261,7 @@ class SGLangPair(Pair):
         self.folder = folder
         self.options = options or {}
         self.mistake = mistake
+        self.rust = rust
         port = free_port()
         self.bootstrap = f"127.0.0.1:{port}"
         self.backend = [
@@ -262,6 +270,9 @@ class SGLangPair(Pair):
             "--disaggregation-bootstrap-port",
             str(port),
         ]
+        # The Rust frontend serves the registry of a built-in backend on its own port.
+        is_shared = "prefill" in rust and connector != "kvpoll"
+        self._ports = {"prefill": port} if is_shared else {}
         if has_single:
             self.third = self.start("single")
         self.prefill = self.start("prefill")
@@ -295,9 +306,19 @@ class SGLangPair(Pair):
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
         arguments = [*self.backend, *self.arguments.get(name, ()), *more]
-        return self.adopt(
-            SGLang(name, self.model, self.folder, arguments, options, self.mistake, self.variables)
+        server = SGLang(
+            name,
+            self.model,
+            self.folder,
+            arguments,
+            options,
+            self.mistake,
+            self.variables,
+            launch=BEHIND_RUST if name in self.rust else USUAL,
+            has_tokenizer=bool(self.rust),
+            port=self._ports.get(name),
         )
+        return self.adopt(server)
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         return self.tokens(await self.third.complete(prompt, count))

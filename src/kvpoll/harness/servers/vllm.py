@@ -12,7 +12,7 @@ import multiprocessing
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -76,6 +76,10 @@ EAGER_PIPELINE: Final = (
 )
 """In place of ``--enforce-eager``, which hangs a pipeline on a CPU."""
 
+RUST_VARIABLE: Final = "VLLM_USE_RUST_FRONTEND"
+BEHIND_RUST: Final = Launch(variables={RUST_VARIABLE: "1"})
+"""Needs the program ``vllm-rs`` in vLLM's package. The GPU wheels have it, the CPU build not."""
+
 
 def serve(arguments: list[str]) -> None:
     """The main process of a server."""
@@ -87,8 +91,8 @@ def serve(arguments: list[str]) -> None:
     vllm_on_cpu.install(arguments)
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: fork  # type: ignore[assignment]
-    if "--headless" in arguments:
-        # The command ``vllm`` itself fails in the CPU package.
+    if "--headless" in arguments or os.environ.get(RUST_VARIABLE) == "1":
+        # Only ``vllm serve`` starts these, and the command itself fails in the CPU package.
         from vllm.entrypoints.cli.serve import ServeSubcommand
         from vllm.utils.argparse_utils import FlexibleArgumentParser
 
@@ -195,6 +199,7 @@ class VLLMPair(Pair):
     * policy: vLLM's ``kv_load_failure_policy``.
     * arguments: further engine arguments for "prefill" and "decode".
     * role: the ``kv_role`` of both, instead of producer and consumer.
+    * rust: which of "prefill" and "decode" run behind vLLM's Rust frontend.
     """
 
     CONNECTORS: ClassVar = ("kvpoll", "nixl")
@@ -211,6 +216,7 @@ class VLLMPair(Pair):
         policy: str = "recompute",
         arguments: Mapping[str, Sequence[str]] | None = None,
         role: str = "",
+        rust: Collection[str] = (),
     ) -> None:
         super().__init__()
         self.model = model
@@ -220,14 +226,16 @@ class VLLMPair(Pair):
         self.policy = policy
         self.arguments = arguments or {}
         self.role = role
+        self.rust = rust
         self.bootstrap = f"127.0.0.1:{free_port()}"
         self.prefill = self.start("prefill")
         self.decode = self.start("decode")
 
     def start(self, name: str, *more: str) -> VLLM:
         arguments = [*self.arguments.get(name, ()), *more]
+        launch = BEHIND_RUST if name in self.rust else USUAL
         return self.adopt(
-            VLLM(name, self.model, self.folder, self.transfer_config(name), arguments)
+            VLLM(name, self.model, self.folder, self.transfer_config(name), arguments, launch)
         )
 
     def transfer_config(self, name: str) -> dict[str, Any]:

@@ -5,11 +5,10 @@ The test uses a ``BootstrapControl`` in the folder of the trace.
 
 import json
 import os
-from functools import partial
 from pathlib import Path
 
 from kvpoll.engines.sglang.backend import CLASSES
 from kvpoll.harness.servers.bootstrap import Controlled
 
 options = json.loads(os.environ["KVPOLL_OPTIONS"])
-CLASSES["bootstrap_server"] = partial(Controlled, Path(options["trace"]).parent)
+CLASSES["bootstrap_server"] = Controlled.through(Path(options["trace"]).parent)
