@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import shlex
+from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.commands import validate_watched
 from kvpoll.commands.options import (
     add_defects,
     add_profile,
@@ -16,6 +18,7 @@ from kvpoll.commands.options import (
 from kvpoll.commands.screen import INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import report_untested, show_checked, show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
+from kvpoll.judge.watched.files import has_recordings, trace_paths
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names
@@ -36,8 +39,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         help=(
             "a trace of kvpoll or SGLang (may be .gz), - for standard input, "
-            "or several endpoint traces of one machine"
+            "several endpoint traces of one machine, or the folders of KVPOLL_WATCH"
         ),
+    )
+    parser.add_argument(
+        "--follow",
+        action="store_true",
+        help="keep checking the recordings of KVPOLL_WATCH while they grow, until Ctrl-C",
     )
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
@@ -79,6 +87,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Validate the trace and print the verdict."""
+    if arguments.follow or has_recordings(arguments.traces):
+        return validate_watched.act(arguments, screen)
     trace = _open(arguments)
     for name in arguments.only or ():
         if name not in INVARIANTS:
@@ -110,7 +120,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _open(arguments: argparse.Namespace) -> Trace | Traces:
     """Open the traces as one. --part and --news-only state what its header does not."""
-    traces = [Trace(path) for path in arguments.traces]
+    traces = [Trace(path) for name in arguments.traces for path in _files(name)]
     trace = traces[0] if len(traces) == 1 else Traces(traces)
     if arguments.format not in ("auto", trace.format):
         problem = f"{trace.name}:1: this is a trace of {trace.format}"
@@ -120,6 +130,19 @@ def _open(arguments: argparse.Namespace) -> Trace | Traces:
     if arguments.news_only:
         trace.header["steps"] = "news"
     return trace
+
+
+def _files(name: str) -> list[str]:
+    """Return the traces in a folder, or else the name itself. Raises BadInput."""
+    if not Path(name).is_dir():
+        return [name]
+    inside = list(map(str, trace_paths([name])))
+    if not inside:
+        raise BadInput(
+            f"{name}: the folder has no recording; start the servers with KVPOLL_WATCH={name}, "
+            'and look for "kvpoll watch" in their logs'
+        )
+    return inside
 
 
 def _command(arguments: argparse.Namespace, profile: Profile) -> str:

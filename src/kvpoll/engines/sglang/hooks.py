@@ -11,6 +11,7 @@ model's setup on every device and precedes the first step.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Final
@@ -81,6 +82,27 @@ KV_CLASS: Final = "disaggregation.utils.get_kv_class"
 PUBLISH: Final = "runtime_context.publish"
 CHECK_ARGUMENTS: Final = "arg_groups.pd_disaggregation_hook.handle_pd_disaggregation"
 MIDDLEWARE: Final = "entrypoints.http_server.app.user_middleware"
+
+_COMMON: Final = "disaggregation.common.conn"
+_MOONCAKE: Final = "disaggregation.mooncake.conn.MooncakeKVManager"
+CREATE_MANAGER: Final = f"{_COMMON}.CommonKVManager.__init__"
+STATUS_TABLE: Final = f"{_COMMON}.CommonKVManager.request_status"
+SEND_METADATA: Final = {
+    "mooncake": "disaggregation.mooncake.conn.MooncakeKVReceiver.send_metadata",
+    "nixl": "disaggregation.nixl.conn.NixlKVReceiver.send_metadata",
+}
+RECEIVER_KEY: Final = f"{_COMMON}.CommonKVReceiver.kvpoll_watch_key"
+RUN_BOOTSTRAP: Final = f"{_COMMON}.CommonKVBootstrapServer._run_server"
+TAKE_CHUNK: Final = "disaggregation.common.utils.FastQueue.get"
+THREAD_ERRORS: Final = "threading.excepthook"
+WAIT_FOR_WRITE: Final = {
+    "mooncake": (
+        (f"{_MOONCAKE}._transfer_copies", f"{_MOONCAKE}._transfer_data"),
+        (f"{_MOONCAKE}._await_transfer_futures",),
+    ),
+    "nixl": (("disaggregation.nixl.conn.NixlKVManager._await_handles",),),
+}
+"""By built-in backend: the methods that wait for a write, each under the names that it has had."""
 
 PATCHES: Final = Patches(
     Patch(
@@ -236,6 +258,30 @@ PATCHES: Final = Patches(
         when="prefill of 0.5.21 with HiCache",
         why="A cached prefix is sent while it is still being loaded from the host.",
         upstream="Fixed in 0.5.23",
+    ),
+    Patch(
+        (CREATE_MANAGER, STATUS_TABLE, CREATE_SENDER, CREATE_RECEIVER),
+        when="KVPOLL_WATCH",
+        why="Records each room of a built-in backend, with its request id and its polls.",
+        upstream="An observer of the status table",
+    ),
+    Patch(
+        (*SEND_METADATA.values(), RECEIVER_KEY, RELEASE_KV),
+        when="KVPOLL_WATCH",
+        why="Records which pages decode offers to prefill, and when it frees them.",
+        upstream="An observer of a transfer's pages",
+    ),
+    Patch(
+        (TAKE_CHUNK, *itertools.chain(*WAIT_FOR_WRITE["mooncake"], *WAIT_FOR_WRITE["nixl"])),
+        when="KVPOLL_WATCH",
+        why="Records when each write runs. Only the queue of chunks knows its room.",
+        upstream="An observer of writes",
+    ),
+    Patch(
+        (RUN_BOOTSTRAP, THREAD_ERRORS),
+        when="KVPOLL_WATCH",
+        why="Records a thread of the backend that ends while its process goes on.",
+        upstream="A health check of those threads",
     ),
 )
 

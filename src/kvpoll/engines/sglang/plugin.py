@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature
 from kvpoll.engines.sglang import hooks, releases, samples
+from kvpoll.engines.watch import VARIABLE as WATCH_VARIABLE
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -76,10 +77,15 @@ def without_staging(
 
 
 def configure(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-    """Activate the plugin once this process has its settings, if they select kvpoll."""
+    """Once this process has its settings, activate the backend or the watcher if they ask for it."""
     result = original(*args, **kwargs)
     if _is_selected():
         _activate()
+    if os.environ.get(WATCH_VARIABLE):
+        with logged("starting the watcher"):
+            from kvpoll.engines.watch import sglang as watcher
+
+            watcher.install()
     return result
 
 

@@ -170,6 +170,24 @@ PATCHES: Final = Patches(
         why="Dynamo rejects a connector that is not in its table.",
         upstream="A default protocol in Dynamo",
     ),
+    Patch(
+        (
+            "Scheduler.__init__",
+            "NixlPullConnectorScheduler.on_new_request",
+            "NixlPullConnectorScheduler.update_state_after_alloc",
+            "NixlPullConnectorScheduler.update_connector_output",
+            "NixlPullConnectorScheduler.request_finished",
+        ),
+        when="KVPOLL_WATCH",
+        why="Records NixlConnector's leases and reads, and checks the blocks of each first step.",
+        upstream="An observer of the scheduler's calls of its connector",
+    ),
+    Patch(
+        ("KVConnectorProm.__init__",),
+        when="KVPOLL_WATCH",
+        why="Adds the watcher's counts to /metrics.",
+        upstream="Statistics to which a plugin can add a key",
+    ),
 )
 
 

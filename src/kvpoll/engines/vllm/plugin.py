@@ -7,6 +7,7 @@ little, and changes the loader only in the workers of a server that uses kvpoll.
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
+from kvpoll.engines.watch import VARIABLE as WATCH_VARIABLE
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -32,6 +34,11 @@ def register() -> None:
     with logged("preparing to watch the weights"):
         wrapper = import_module("vllm.v1.worker.worker_base").WorkerWrapperBase
         PATCHES.around(wrapper, "WorkerWrapperBase.init_device", _init_device)
+    if os.environ.get(WATCH_VARIABLE):
+        with logged("starting the watcher"):
+            from kvpoll.engines.watch import vllm as watcher
+
+            watcher.install()
 
 
 def _init_device(

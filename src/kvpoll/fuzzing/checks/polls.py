@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from kvpoll.engines.watch import statuses
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
@@ -115,10 +116,9 @@ def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:
     Polls alone would miss a status that is overwritten before the next one.
     """
 
-    class Table(dict[int, int]):
-        def __setitem__(self, room: int, poll: int) -> None:
+    def changed(room: int, poll: int | None) -> None:
+        if poll is not None:
             stored(room, int(poll))
-            super().__setitem__(room, poll)
 
-    if type(getattr(manager, "request_status", None)) is dict:
-        manager.request_status = Table(manager.request_status)
+    if isinstance(getattr(manager, "request_status", None), dict):
+        manager.request_status = statuses.observed(manager.request_status, changed)

@@ -1,0 +1,259 @@
+"""Observes SGLang's Mooncake and NIXL backends. Nothing here runs in each step or reads a tensor.
+
+SGLang's allocator keeps its page numbers on the GPU. So the watcher knows only the pages that decode
+sends to prefill, which are in host memory by then.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import socket
+import threading
+import traceback
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any, ClassVar, Final
+
+import numpy as np
+
+from kvpoll.engines.sglang import hooks
+from kvpoll.engines.watch import statuses
+from kvpoll.engines.watch.recorder import NotWatchable, Recorder, call_note, observing, setting_up
+from kvpoll.engines.watch.sglang_events import SglangEvents, Target
+from kvpoll.spec.recording import Header
+from kvpoll.spec.vocabulary import POLL_NUMBERS
+
+logger = logging.getLogger(__name__)
+
+FAILED: Final = POLL_NUMBERS["Failed"]
+BOOTSTRAPPING: Final = POLL_NUMBERS["Bootstrapping"]
+WAITING_FOR_INPUT: Final = POLL_NUMBERS["WaitingForInput"]
+
+BACKENDS: Final = {"mooncake": "Mooncake", "nixl": "NIXL"}
+FAKE_BACKEND: Final = f"{hooks.PACKAGE}.disaggregation.fake.conn"
+COMPLETE_RESULTS: Final = (0, (True, False))
+"""What a method of ``hooks.WAIT_FOR_WRITE`` returns after a success, in each backend."""
+
+UNCHECKED: Final = (
+    "the contents of KV pages",
+    "late writes to window pages, Mamba state, aux rows, host memory and staging buffers",
+    "who takes a freed page while it generates, or from decode's prefix cache",
+)
+
+
+def install() -> None:
+    """Hook the backend of this process. Any problem is logged, and leaves the watcher off."""
+    settings = import_module(f"{hooks.PACKAGE}.runtime_context").get_disagg()
+    is_disaggregated = settings.disaggregation_mode != "null"
+    _install(settings.disaggregation_transfer_backend if is_disaggregated else "a single server")
+
+
+@functools.cache
+def _install(backend: str) -> None:
+    with setting_up(logger):
+        if backend not in BACKENDS:
+            raise NotWatchable(f"it watches the backends mooncake and nixl, and not {backend}")
+        points = _points(backend)
+        for name in points:
+            resolve_name(f"{hooks.PACKAGE}.{name}")
+        hooks.install_on_top(points)
+        # This comes last, so that the other hooks stay idle if one of them could not be applied.
+        hooks.install_on_top({hooks.CREATE_MANAGER: functools.partial(_create_manager, backend)})
+        hook = functools.partial(_thread_has_raised, threading.excepthook)
+        hooks.PATCHES.replace(threading, hooks.THREAD_ERRORS, hook)
+
+
+def _points(backend: str) -> dict[str, hooks.Hook]:
+    point = functools.partial(observing, lambda: Rank.here)
+    points = {
+        hooks.CREATE_SENDER: point(after=Rank.sender_created),
+        hooks.CREATE_RECEIVER: point(after=Rank.receiver_created),
+        hooks.SEND_METADATA[backend]: point(before=Rank.publishes),
+        hooks.RELEASE_KV: point(before=Rank.releases),
+        hooks.TAKE_CHUNK: point(after=Rank.took_chunk),
+        hooks.RUN_BOOTSTRAP: functools.partial(_run_bootstrap, backend),
+    }
+    for alternatives in hooks.WAIT_FOR_WRITE[backend]:
+        name = next(filter(_exists, alternatives), alternatives[0])
+        points[name] = point(before=Rank.writes, after=Rank.wrote, raised=Rank.wrote)
+    return points
+
+
+def _exists(name: str) -> bool:
+    owner, _, member = name.rpartition(".")
+    return hasattr(resolve_name(f"{hooks.PACKAGE}.{owner}"), member)
+
+
+class Rank:
+    """Observes one KV manager. The notes get the arguments of the function that they observe."""
+
+    here: ClassVar[Rank | None] = None
+    """The rank of this process."""
+
+    def __init__(self, manager: Any, backend: str) -> None:
+        self._manager = manager
+        self._is_prefill = manager.disaggregation_mode.value == "prefill"
+        header = Header(
+            node=f"{manager.local_ip}:{manager.rank_port}",
+            role="prefill" if self._is_prefill else "decode",
+            engine=_engine(),
+            connector=BACKENDS[backend],
+            server=_server_name(manager.server_args),
+            position=_position(manager),
+            unchecked=UNCHECKED,
+        )
+        events = SglangEvents(header.node, "sender" if self._is_prefill else "receiver")
+        self.recorder = Recorder(header, events, logger)
+        table = statuses.observed(manager.request_status, self._status_changes)
+        hooks.PATCHES.replace(manager, hooks.STATUS_TABLE, table)
+
+    def sender_created(self, _: object, queue: Any, req: Any, *args: Any, **kwargs: Any) -> None:
+        # SGLang 0.5 makes no sender for a prompt that is too long.
+        if sender := getattr(req, "disagg_kv_sender", None):
+            self._opened(sender, req, bootstrap="")
+
+    def receiver_created(self, entry: Any, *args: Any, **kwargs: Any) -> None:
+        receiver = entry.kv_receiver
+        hooks.PATCHES.replace(receiver, hooks.RECEIVER_KEY, id(entry.req))
+        self._opened(receiver, entry.req, getattr(receiver, "bootstrap_addr", ""))
+
+    def _opened(self, transfer: Any, req: Any, bootstrap: str) -> None:
+        room = req.bootstrap_room
+        poll = self._manager.request_status.get(room)
+        # Warm-up requests and health checks get a fake transfer.
+        if poll is not None and type(transfer).__module__ != FAKE_BACKEND:
+            self.recorder.add(SglangEvents.opened, room, poll, id(req), req.rid, bootstrap)
+
+    def _status_changes(self, room: int, poll: int | None) -> None:
+        # A new room is recorded together with its request.
+        if poll != BOOTSTRAPPING and self.recorder.is_on:
+            call_note(Rank._note_status, self, (room, poll), {})
+
+    def _note_status(self, room: int, poll: int | None) -> None:
+        if poll is None:
+            self.recorder.add(SglangEvents.cleared, room)
+            return
+        if poll == WAITING_FOR_INPUT and self._is_prefill and room in self._manager.transfer_infos:
+            self.recorder.add(SglangEvents.addressed, room, self._targets(room))
+        cause = self._manager.failure_records.get(room) if poll == FAILED else None
+        self.recorder.add(SglangEvents.stored, room, poll, cause)
+
+    def _targets(self, room: int) -> list[Target]:
+        # This copies the values in one step, because other threads change the table.
+        infos = list(self._manager.transfer_infos.get(room, {}).values())
+        return [
+            (info.endpoint, info.dst_port, info.dst_aux_index)
+            for info in infos
+            if not info.is_dummy
+        ]
+
+    def publishes(
+        self, receiver: Any, kv_indices: Any, aux_index: int, *args: Any, **kwargs: Any
+    ) -> None:
+        key = getattr(receiver, "kvpoll_watch_key", None)
+        peers = [
+            (info["rank_ip"], info["rank_port"])
+            for info in receiver.bootstrap_infos or ()
+            if not info["is_dummy"]
+        ]
+        # With staging, prefill writes to a buffer, and not to these pages.
+        is_target = isinstance(kv_indices, np.ndarray) and not receiver.require_staging
+        pages = kv_indices.copy() if is_target else None
+        size_bytes = 0 if pages is None else pages.nbytes
+        self.recorder.add(
+            SglangEvents.published, key, pages, int(aux_index), peers, size_bytes=size_bytes
+        )
+
+    def releases(self, req: Any, *args: Any, **kwargs: Any) -> None:
+        if not self._is_prefill:
+            self.recorder.add(SglangEvents.released, id(req))
+
+    def took_chunk(self, chunk: Any, *args: Any, **kwargs: Any) -> None:
+        if chunk is not None:
+            targets = self._targets(chunk.room)
+            self.recorder.add(SglangEvents.dequeued, threading.get_ident(), chunk.room, targets)
+
+    def writes(self, *args: Any, **kwargs: Any) -> None:
+        # The last argument lists what is written or awaited.
+        if args[-1]:
+            self.recorder.add(SglangEvents.posted, threading.get_ident())
+
+    def wrote(self, result: object = None, *args: Any, **kwargs: Any) -> None:
+        self.recorder.add(SglangEvents.settled, threading.get_ident(), result in COMPLETE_RESULTS)
+
+    def thread_has_raised(self, raised: threading.ExceptHookArgs) -> None:
+        frames = [
+            frame.f_code
+            for frame, _ in traceback.walk_tb(raised.exc_traceback)
+            if "disaggregation" in Path(frame.f_code.co_filename).parts
+        ]
+        if frames:
+            # The error's text is left out, because it could quote a request.
+            cause = f"{raised.exc_type.__name__} in {frames[-1].co_name}"
+            self.recorder.add(SglangEvents.loop_ended, frames[0].co_name, cause)
+
+
+def _create_manager(
+    backend: str, original: Callable[..., object], /, *args: Any, **kwargs: Any
+) -> object:
+    result = original(*args, **kwargs)
+    with setting_up(logger):
+        if Rank.here is not None:  # The server has switched its role.
+            Rank.here.recorder.close()
+        Rank.here = Rank(args[0], backend)
+        Rank.here.recorder.start()
+        logger.info("kvpoll watch records this rank in %s", Rank.here.recorder.files.folder)
+    return result
+
+
+def _thread_has_raised(earlier: Callable[..., object], raised: threading.ExceptHookArgs) -> None:
+    if Rank.here is not None and Rank.here.recorder.is_on:
+        call_note(Rank.thread_has_raised, Rank.here, (raised,), {})
+    earlier(raised)
+
+
+def _run_bootstrap(
+    backend: str, original: Callable[..., object], /, *args: Any, **kwargs: Any
+) -> object:
+    """Start a recording when the bootstrap server ends. It has no other event to record."""
+    result = original(*args, **kwargs)
+    with setting_up(logger):
+        address = f"{socket.gethostname()}:{args[0].port}"
+        header = Header(
+            node=address,
+            role="bootstrap",
+            engine=_engine(),
+            connector=BACKENDS[backend],
+            server=address,
+        )
+        recorder = Recorder(header, SglangEvents(address, "sender"), logger)
+        cause = f"nothing listens on port {args[0].port}"
+        recorder.add(SglangEvents.loop_ended, "bootstrap server", cause)
+        recorder.start()
+    return result
+
+
+def _engine() -> str:
+    return f"SGLang {import_module('sglang').__version__}"
+
+
+def _server_name(server_args: Any) -> str:
+    if server_args.nnodes > 1:
+        return str(server_args.dist_init_addr)
+    return f"{socket.gethostname()}:{server_args.port}"
+
+
+def _position(manager: Any) -> str:
+    axes = {
+        "dp": (
+            max(manager.system_dp_rank, manager.attn_dp_rank),
+            max(manager.system_dp_size, manager.attn_dp_size),
+        ),
+        "pp": (manager.pp_rank, manager.pp_size),
+        "cp": (manager.attn_cp_rank, manager.attn_cp_size),
+        "tp": (manager.attn_tp_rank, manager.attn_tp_size),
+    }
+    return "/".join(f"{axis}{index}" for axis, (index, size) in axes.items() if size > 1)

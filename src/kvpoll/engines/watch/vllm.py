@@ -1,0 +1,255 @@
+"""Observes vLLM's NixlConnector in the scheduler's process, and reports wrong KV at once."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, Final
+
+from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.patches import PATCHES
+from kvpoll.engines.watch import vllm_metrics
+from kvpoll.engines.watch.recorder import NotWatchable, Recorder, observing, setting_up
+from kvpoll.engines.watch.vllm_blocks import Blocks, Filled, Unloaded
+from kvpoll.engines.watch.vllm_events import VllmEvents
+from kvpoll.spec import recording
+from kvpoll.spec.invariants.monitor import Recent
+
+logger = logging.getLogger("vllm.kvpoll.watch")
+
+OBSERVED: Final = "NixlPullConnectorScheduler"
+ROLES: Final[dict[str, recording.Role]] = {"kv_producer": "prefill", "kv_consumer": "decode"}
+UNCHECKED: Final = (
+    "the contents of KV blocks, and which of prefill's blocks a read takes",
+    "who reuses wrong KV from decode's prefix cache",
+)
+
+READ_TWICE: Final = Unloaded(recording.SPENT_LEASE, "prefill frees its blocks after the first read")
+OTHER_PROMPT: Final = Unloaded(
+    recording.SHARED_LEASE, "a request with another prompt reads the same blocks"
+)
+
+Lease = tuple[str, str, str]
+"""The engine that holds a lease, its request there, and its first deadline."""
+
+
+def install() -> None:
+    """Hook the creation of a scheduler and of the metrics. Any problem is logged."""
+    with setting_up(logger):
+        scheduler_class = import_module("vllm.v1.core.sched.scheduler").Scheduler
+        metrics = import_module("vllm.distributed.kv_transfer.kv_connector.v1.metrics")
+        PATCHES.around(metrics.KVConnectorProm, "KVConnectorProm.__init__", _create_metrics)
+        PATCHES.around(scheduler_class, "Scheduler.__init__", _create_scheduler)
+
+
+def _create_metrics(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+    result = original(*args, **kwargs)
+    with setting_up(logger):
+        vllm_metrics.export()
+    return result
+
+
+def _create_scheduler(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+    result = original(*args, **kwargs)
+    with setting_up(logger):
+        watcher = Watcher(args[0])
+        watcher.recorder.start()
+        logger.info("kvpoll watch records this engine in %s", watcher.recorder.files.folder)
+        for unchecked in watcher.blocks.unchecked:
+            logger.warning("kvpoll watch does not check %s", unchecked)
+    return result
+
+
+def _schedulers_of(connector: Any) -> Iterator[Any]:
+    """Yield the scheduler side of a connector, or of each member of a MultiConnector."""
+    yield getattr(connector, "connector_scheduler", None)
+    for member in getattr(connector, "_connectors", ()):
+        yield from _schedulers_of(member)
+
+
+def _observed_in(scheduler: Any) -> Any:
+    """Return NixlConnector's scheduler side. Raises NotWatchable."""
+    for side in _schedulers_of(scheduler.connector):
+        if any(base.__name__ == OBSERVED for base in type(side).__mro__):
+            return side
+    name = type(scheduler.connector).__name__ if scheduler.connector else "no connector"
+    raise NotWatchable(f"it watches NixlConnector, and this server has {name}")
+
+
+@dataclass(slots=True)
+class Load:
+    """A request that names a lease, until its first step.
+
+    filled, targets: its blocks, and those that it reads into, once its read is planned.
+    is_loaded: its read has succeeded.
+    misuse: what is wrong with its use of the lease, if anything is.
+    """
+
+    request: Any
+    lease: Lease
+    filled: list[Filled] | None = None
+    targets: Any = ()
+    is_loaded: bool = False
+    misuse: Unloaded | None = None
+
+
+class Watcher:
+    """Observes one scheduler. The notes get the arguments of the method that they observe."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._observed = _observed_in(scheduler)
+        self.blocks = Blocks(scheduler)
+        self._lease_s = min(self._observed._kv_lease_duration, self._observed.decoder_kv_blocks_ttl)
+        self._loads: Recent[str, Load] = Recent()
+        self._leased_s: Recent[str, float] = Recent()
+        # By lease: the first request that waits to use it, and the first that has read it.
+        self._first_loads: Recent[Lease, Load] = Recent()
+        self._readers: Recent[Lease, str] = Recent()
+        header = self._header(scheduler.vllm_config)
+        self.recorder = Recorder(header, VllmEvents(header.node), logger)
+        self._counts = vllm_metrics.Counts(self.recorder.files)
+        self.recorder.after_flush = self._counts.write
+        points = {
+            "on_new_request": observing(self._self, after=Watcher.arrived),
+            "update_state_after_alloc": observing(self._self, after=Watcher.allocated),
+            "update_connector_output": observing(self._self, before=Watcher.reported),
+            "request_finished": observing(self._self, after=Watcher.finished),
+        }
+        for name, hook in points.items():
+            PATCHES.around(self._observed, f"{OBSERVED}.{name}", hook)
+
+    def _self(self) -> Watcher:
+        return self
+
+    def _header(self, config: Any) -> recording.Header:
+        parallel = config.parallel_config
+        has_dp = parallel.data_parallel_size > 1 or parallel.data_parallel_index > 0
+        return recording.Header(
+            node=str(self._observed.engine_id),
+            role=ROLES.get(config.kv_transfer_config.kv_role, "both"),
+            engine=f"vLLM {releases.version()}",
+            connector="NixlConnector",
+            pulls=True,
+            server=vllm_metrics.server_name(),
+            position=f"dp{parallel.data_parallel_index}" if has_dp else "",
+            unchecked=(*UNCHECKED, *self.blocks.unchecked),
+        )
+
+    def arrived(self, _: None, request: Any) -> None:
+        params = request.kv_transfer_params
+        # When a client leaves, vLLM sends a copy of its request only to end the lease.
+        if not params or not params.get("remote_block_ids") or request.abort_immediately:
+            return
+        engine = str(params.get("remote_engine_id"))
+        remote_id = str(params.get("remote_request_id"))
+        lease = (engine, remote_id, str(params.get("remote_blocks_expiry_time")))
+        load = Load(request, lease)
+        self._loads.remember(request.request_id, load)
+        first = self._first_loads.get(lease)
+        if first is None:
+            self._first_loads.remember(lease, load)
+        elif first.request.prompt_token_ids != request.prompt_token_ids:
+            # The lease holds one of the two prompts, and decode cannot know which.
+            first.misuse = load.misuse = OTHER_PROMPT
+        self.recorder.add(VllmEvents.arrived, request.request_id, engine, remote_id)
+
+    def allocated(self, _: None, request: Any, blocks: Any, num_external_tokens: int) -> None:
+        """vLLM allocates once before the read, and once more for the first step."""
+        request_id = request.request_id
+        load = self._loads.get(request_id)
+        if load is None:
+            return
+        planned = self._observed._reqs_need_recv.get(request_id)
+        if load.filled is None and num_external_tokens and planned:
+            load.targets = planned[1]
+            load.filled = self.blocks.filled(request_id, load.targets)
+            if load.lease in self._readers:
+                load.misuse = load.misuse or READ_TWICE
+            self.recorder.add(VllmEvents.reads, request_id)
+            return
+        self._forget(load)
+        if load.filled is None or not load.is_loaded or not request.num_computed_tokens:
+            self.recorder.add(VllmEvents.ended, request_id)
+            return
+        self._conclude(request_id, load.misuse or self.blocks.unloaded(request, load.filled))
+
+    def _forget(self, load: Load) -> None:
+        del self._loads[load.request.request_id]
+        if self._first_loads.get(load.lease) is load:
+            del self._first_loads[load.lease]
+
+    def _conclude(self, request_id: str, wrong: Unloaded | None) -> None:
+        self._counts.checked += 1
+        if wrong is None:
+            self.recorder.add(VllmEvents.runs, request_id, None, "")
+            return
+        self._counts.wrong += 1
+        self.recorder.add(VllmEvents.runs, request_id, wrong.what, wrong.found)
+        text = "kvpoll watch: request %r may decode from wrong %s: %s"
+        logger.error(text, request_id, wrong.what, wrong.found)
+
+    def reported(self, output: Any) -> None:
+        if output.finished_recving:
+            self._end_reads(output)
+        if output.finished_sending:
+            self._end_leases(output)
+
+    def _end_reads(self, output: Any) -> None:
+        readers = {}
+        for request_id in output.finished_recving:
+            load = self._loads.get(request_id)
+            if load is None or load.filled is None:
+                continue
+            # The samples of one request share a lease by design, and normally read it together.
+            earlier = self._readers.get(load.lease)
+            if earlier is not None and _parent_of(earlier) != _parent_of(request_id):
+                load.misuse = load.misuse or READ_TWICE
+            load.is_loaded = not _has_failed(request_id, load, output)
+            if load.is_loaded:
+                readers[load.lease] = request_id
+            self.recorder.add(VllmEvents.read, request_id, load.is_loaded)
+        for lease, request_id in readers.items():
+            self._readers.remember(lease, request_id)
+
+    def _end_leases(self, output: Any) -> None:
+        for request_id in output.finished_sending:
+            leased_s = self._leased_s.pop(request_id, None)
+            if leased_s is not None:
+                # The workers report only how many leases have expired in a step, and not which.
+                is_old = time.monotonic() - leased_s >= self._lease_s
+                has_expired = is_old and _has_expiry(output.kv_connector_stats)
+                self.recorder.add(VllmEvents.lease_ended, request_id, has_expired)
+
+    def finished(self, result: tuple[bool, object], request: Any, *args: Any) -> None:
+        request_id = request.request_id
+        if load := self._loads.get(request_id):
+            self._forget(load)
+            self.recorder.add(VllmEvents.ended, request_id)
+        keeps_blocks, _ = result
+        if keeps_blocks:
+            self._leased_s.remember(request_id, time.monotonic())
+            self.recorder.add(VllmEvents.leased, request_id)
+
+
+def _parent_of(request_id: str) -> str:
+    """Return the id of the request that a sample belongs to. vLLM puts its index before that."""
+    index, _, parent = request_id.partition("_")
+    return parent if index.isdigit() else request_id
+
+
+def _has_failed(request_id: str, load: Load, output: Any) -> bool:
+    if request_id in output.failed_recving:
+        return True
+    invalid = output.invalid_block_ids
+    return bool(invalid) and any(not invalid.isdisjoint(group) for group in load.targets)
+
+
+def _has_expiry(stats: Any) -> bool:
+    """Return whether the statistics of a step, or of a MultiConnector's member, count an expiry."""
+    data = getattr(stats, "data", stats)
+    if not isinstance(data, dict):
+        return False
+    return bool(data.get("num_kv_expired_reqs")) or any(map(_has_expiry, data.values()))

@@ -1,0 +1,104 @@
+"""Turns the observations of a vLLM scheduler into trace events.
+
+Both servers derive the room from prefill's request id. A scheduler stands for all of its workers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+
+from kvpoll.engines.watch.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
+from kvpoll.spec import recording, trace
+from kvpoll.spec.invariants.monitor import Recent
+from kvpoll.spec.vocabulary import ROOM_MAX
+
+
+@dataclass(slots=True)
+class Load:
+    """A request that reads another engine's blocks. read: the number of its running transfer."""
+
+    transfer: Transfer
+    source: str
+    read: int | None = None
+
+
+def room_of(request_id: str) -> int:
+    """Return the room of the lease that prefill holds for this request."""
+    digest = hashlib.blake2b(str(request_id).encode(errors="replace"), digest_size=8).digest()
+    return int.from_bytes(digest) % ROOM_MAX + 1
+
+
+class VllmEvents(Events):
+    """Follows the leases and the loads of one scheduler, by the ids of its requests."""
+
+    def forget(self) -> None:
+        self._leases: Recent[str, Transfer] = Recent()
+        self._loads: Recent[str, Load] = Recent()
+
+    def leased(self, request_id: str) -> None:
+        """A finished request keeps its blocks for another engine."""
+        transfer = Transfer(self._next_incarnation(room_of(request_id)), "sender")
+        self._leases.remember(request_id, transfer)
+        self._open(transfer, request_id, "", "Transferring")
+        self._offer(transfer, (), [recording.ANYONE], serial=0)
+
+    def lease_ended(self, request_id: str, has_expired: bool) -> None:
+        """The blocks of a lease are freed."""
+        transfer = self._leases.pop(request_id, None)
+        if transfer is None:
+            return
+        if has_expired:
+            self._step(transfer, "DeadlineReached", "Failed", "lease_expired")
+        else:
+            self._receive(transfer, recording.READ_DONE, recording.ANYONE)
+            self._step(transfer, "StatusReceived", "Success")
+        self._release(transfer)
+        self._step(transfer, "Cleared", ABSENT)
+
+    def arrived(self, request_id: str, source: str, remote_id: str) -> None:
+        """A request names the lease that the engine ``source`` holds for ``remote_id``."""
+        transfer = Transfer(self._next_incarnation(room_of(remote_id)), "receiver")
+        source = str(source)[:TEXT_CHARACTERS_MAX]
+        self._loads.remember(request_id, Load(transfer, source))
+        self._open(transfer, request_id, source, "Bootstrapping")
+        self._receive(transfer, recording.OFFER, source)
+
+    def reads(self, request_id: str) -> None:
+        """A request has its blocks, and the workers are about to read."""
+        if load := self._loads.get(request_id):
+            self._step(load.transfer, "PagesAllocated", "Transferring")
+            load.read = self._post(load.transfer, load.source, self.node)
+
+    def read(self, request_id: str, is_complete: bool) -> None:
+        """All workers have ended the read of a request."""
+        load = self._loads.get(request_id)
+        if load is None or load.read is None:
+            return
+        self._settle(load.read, load.source, is_complete)
+        load.read = None
+        if is_complete:
+            self._step(load.transfer, "WriteCompleted", "Success")
+        else:
+            self._step(load.transfer, "WriteFailed", "Failed", "read_failed")
+
+    def runs(self, request_id: str, what: str | None, found: str) -> None:
+        """A request starts to decode from what it has read. what: see ``Misread``, if it is wrong."""
+        load = self._loads.get(request_id)
+        if load is None:
+            return
+        incarnation = load.transfer.incarnation
+        pair = incarnation.pair
+        self._events.append(trace.Committed(self.t, self.node, incarnation, (), None, pair))
+        if what:
+            self._events.append(trace.Misread(self.t, self.node, pair, what, found))
+        self.ended(request_id)
+
+    def ended(self, request_id: str) -> None:
+        """A request makes no further use of its transfer."""
+        load = self._loads.pop(request_id, None)
+        if load is None:
+            return
+        if load.read is not None:
+            self._settle(load.read, load.source, is_complete=False)
+        self._step(load.transfer, "Cleared", ABSENT)

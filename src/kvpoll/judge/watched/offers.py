@@ -1,0 +1,150 @@
+"""Pairs the two ends of each offer of pages, and puts a peer's transfers into the owner's time.
+
+An offer arrives after it was sent. So "arrival on the peer's clock, minus sending on the owner's"
+is at least how far the peer's clock is ahead. Subtracting that *lead* from one of the peer's times
+gives a time of the owner that is certainly not too late.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from kvpoll.spec.invariants.monitor import Recent
+from kvpoll.spec.vocabulary import Incarnation
+
+if TYPE_CHECKING:
+    from kvpoll.judge.watched.ranks import Rank, Transfer
+
+DRIFT: Final = 1e-3
+"""Two monotonic clocks differ in speed by less than this. NTP changes one by half of it at most."""
+
+LEAD_AGE_S: Final = 120.0
+"""A quick message improves the lead of later ones for this long."""
+
+
+class Lead(NamedTuple):
+    """At its time ``t``, the peer's clock was ahead of the owner's by at most ``seconds``."""
+
+    seconds: float
+    t: float
+
+    def at(self, t: float) -> float:
+        """Return the bound at another time of the peer."""
+        return self.seconds + DRIFT * abs(t - self.t)
+
+    def earliest(self, t: float) -> float:
+        """Return the earliest time of the owner that this time of the peer can be."""
+        return t - self.at(t)
+
+
+class Activity(NamedTuple):
+    """A time in which a transfer is known to have run, on the clock of the peer that started it.
+
+    posted_t: when the whole transfer began. A long one has an activity in each batch of events.
+    """
+
+    posted_t: float
+    begin_t: float
+    end_t: float
+
+
+class Commit(NamedTuple):
+    """The peer has started to decode from what it has read."""
+
+    t: float
+
+
+@dataclass(slots=True, eq=False)
+class Offer:
+    """The owner's end.
+
+    pages, read_done_t: set when the owner's events are checked. The second is when the owner was
+        notified that its pages had been read.
+    is_ambiguous: a later offer looks the same, so their transfers cannot be told apart.
+    is_late: one of its transfers was read only after its time had been checked.
+    """
+
+    transfer: Transfer
+    incarnation: Incarnation
+    sent_t: float
+    pages: tuple[int, ...] = ()
+    read_done_t: float | None = None
+    is_ambiguous: bool = False
+    is_late: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Receipt:
+    """The peer's end. backlog: what it has done before the owner's end was read."""
+
+    transfer: Transfer
+    incarnation: Incarnation
+    received_t: float
+    offer: Offer | None = None
+    lead: Lead = field(default=Lead(0.0, 0.0))
+    backlog: list[Activity | Commit] = field(default_factory=list)
+
+    def add(self, done: Activity | Commit) -> None:
+        """Pass something that the peer has done with the pages on to their owner."""
+        if self.offer is None:
+            self.backlog.append(done)
+        elif not self.offer.is_ambiguous:
+            self.offer.transfer.rank.checks.add_of_peer(self, self.offer, done)
+
+
+class Key(NamedTuple):
+    """What both ends know of an offer."""
+
+    owner: str
+    room: int
+    serial: int
+
+
+class Offers:
+    """Pairs the ends in whichever order they are read.
+
+    leads: by owner and peer, the best bound of their recent messages.
+    """
+
+    def __init__(self) -> None:
+        self.leads: dict[Rank, dict[Rank, Lead]] = {}
+        self._sent: dict[str, Recent[Key, Offer]] = {}
+        self._received: dict[str, Recent[Key, list[Receipt]]] = {}
+
+    def sent(self, offer: Offer, serial: int) -> None:
+        """Add the owner's end. It is added once for each peer that it goes to."""
+        key = Key(offer.transfer.rank.header.node, offer.incarnation.room, serial)
+        sent = self._sent.setdefault(key.owner, Recent())
+        earlier = sent.get(key)
+        if earlier is not None and earlier is not offer:
+            earlier.is_ambiguous = True
+            return
+        sent.remember(key, offer)
+        for receipt in self._received.get(key.owner, {}).pop(key, ()):
+            self._pair(offer, receipt)
+
+    def received(self, receipt: Receipt, key: Key) -> None:
+        """Add a peer's end."""
+        offer = self._sent.get(key.owner, {}).get(key)
+        if offer is None:
+            waiting = self._received.setdefault(key.owner, Recent())
+            waiting.remember(key, [*waiting.get(key, ()), receipt])
+        elif not offer.is_ambiguous:
+            self._pair(offer, receipt)
+
+    def _pair(self, offer: Offer, receipt: Receipt) -> None:
+        leads = self.leads.setdefault(offer.transfer.rank, {})
+        peer = receipt.transfer.rank
+        t = receipt.received_t
+        lead = Lead(t - offer.sent_t, t)
+        best = leads.get(peer)
+        if best is None or abs(t - best.t) > LEAD_AGE_S or lead.seconds < best.at(t):
+            best = leads[peer] = lead
+        receipt.offer = offer
+        receipt.lead = Lead(best.at(t), t)
+        offer.transfer.paired()
+        receipt.transfer.paired()
+        for done in receipt.backlog:
+            receipt.add(done)
+        receipt.backlog.clear()

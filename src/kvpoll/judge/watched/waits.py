@@ -1,0 +1,117 @@
+"""Lists who waits for what, and which ranks are silent. Neither is a violation.
+
+Overload and one long step look like a hang, so only the operator can tell them apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvpoll.judge.watched.ranks import Rank, Transfer
+
+LISTED_AFTER_S: Final = 10.0
+"""A shorter wait or silence is not listed."""
+
+AWAITED_BY_SENDER: Final = {
+    "Bootstrapping": "decode's pages",
+    "WaitingForInput": "its own forward pass",
+    "Transferring": "its own forward pass",
+}
+
+
+class Wait(NamedTuple):
+    """The requests of one rank that wait for the same thing. ids: the longest wait is first."""
+
+    node: str
+    awaited: str
+    ids: list[str]
+    longest_s: float
+
+
+class Silence(NamedTuple):
+    """A rank that has stopped recording without an exit. It may be dead, paused or cut off.
+
+    successor: the name of the process that has replaced it, if one has.
+    """
+
+    node: str
+    for_s: float
+    successor: str | None
+
+
+def waits_of(ranks: Sequence[Rank], silences: Sequence[Silence]) -> list[Wait]:
+    """Return the long waits on all ranks that still record."""
+    silent = {silence.node for silence in silences}
+    by_address = {rank.header.node: rank for rank in ranks}
+    waits = []
+    for rank in ranks:
+        if rank.has_exited or rank.name in silent:
+            continue
+        grouped: dict[str, list[tuple[float, str]]] = {}
+        for transfer, awaited in _long_waits(rank, _Peers(by_address, silent)):
+            assert transfer.admitted is not None
+            grouped.setdefault(awaited, []).append((transfer.since_t, transfer.admitted.rid))
+        for awaited, waiting in grouped.items():
+            waiting.sort()
+            ids = [request_id for _, request_id in waiting]
+            waits.append(Wait(rank.name, awaited, ids, rank.t - waiting[0][0]))
+    return waits
+
+
+class _Peers:
+    """Describes the ranks that a request waits for."""
+
+    def __init__(self, by_address: Mapping[str, Rank], silent: set[str]) -> None:
+        self._by_address = by_address
+        self._silent = silent
+
+    def named(self, addresses: Sequence[str], room: int) -> str:
+        return ", ".join(self._named(address, room) for address in addresses)
+
+    def _named(self, address: str, room: int) -> str:
+        rank = self._by_address.get(address)
+        if rank is None:
+            return f"{address} (not recorded)"
+        if rank.name in self._silent or rank.has_exited:
+            return f"{rank.name} (silent)"
+        if not any(pair[0] == room and each.admitted for pair, each in rank.open.items()):
+            return f"{rank.name} (which does not have the request)"
+        return rank.name
+
+
+def _long_waits(rank: Rank, peers: _Peers) -> Iterator[tuple[Transfer, str]]:
+    writing: dict[Transfer, list[str]] = {}
+    for write in rank.writes.values():
+        writing.setdefault(write.receipt.transfer, []).append(write.owner)
+    for transfer in dict.fromkeys([*rank.open.values(), *writing]):
+        if transfer.admitted is None or rank.t - transfer.since_t < LISTED_AFTER_S:
+            continue
+        room = transfer.admitted.pair[0]
+        if transfer in writing:
+            verb = "its read from" if rank.header.pulls else "its write to"
+            yield transfer, f"{verb} {peers.named(writing[transfer], room)}"
+        elif rank.header.pulls:
+            yield transfer, _awaited_in_vllm(transfer)
+        else:
+            yield transfer, _awaited_in_sglang(transfer, peers.named(transfer.peers, room))
+
+
+def _awaited_in_vllm(transfer: Transfer) -> str:
+    if transfer.role == "sender":
+        return "decode to read its blocks"
+    return "free blocks or a place in the batch"
+
+
+def _awaited_in_sglang(transfer: Transfer, peers: str) -> str:
+    if transfer.poll == "Failed" and transfer.offer:
+        return f"the confirmation of its abort from {peers}"
+    if transfer.poll in ("Success", "Failed"):
+        return "its scheduler, or the other ranks of its server"
+    if transfer.role == "sender":
+        return AWAITED_BY_SENDER[transfer.poll]
+    if transfer.offer:
+        return f"KV from {peers}"
+    if transfer.poll == "Bootstrapping":
+        return f"prefill's addresses from {', '.join(transfer.peers)}"
+    return "free pages"

@@ -1,0 +1,87 @@
+"""Compares the watcher's alarms with the fuzzer's violations, in the folders that `fuzzed` wrote.
+
+The exit status is 1 if a case without a violation has an alarm, if the watcher has turned itself
+off, or if skewed clocks change a verdict.
+"""
+
+import argparse
+import json
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from support.recordings import copy_with_skew
+
+from kvpoll.judge.watched import Recordings
+
+SKEW_S = 5.0
+
+
+def alarms_in(folder):
+    report = Recordings([str(folder)]).finish()
+    return sorted((finding.kind.name, finding.count) for finding in report.findings), report
+
+
+def changes_with_skew(folder, alarms):
+    for skew_s in (SKEW_S, -SKEW_S):
+        with tempfile.TemporaryDirectory() as copy:
+            copy_with_skew(folder, Path(copy), prefill=skew_s, decode=-skew_s)
+            if alarms_in(copy)[0] != alarms:
+                return True
+    return False
+
+
+def score(folder):
+    """Return the counts of one connector's cases, and the problems among them."""
+    counts = Counter()
+    by_violation = {}
+    problems = []
+    for truth_path in sorted(folder.glob("*/truth.json")):
+        case = truth_path.parent
+        truth = json.loads(truth_path.read_text())
+        counts["tested"] = truth["tested"]
+        if "refused" in truth:
+            counts["refused"] += 1
+            continue
+        alarms, report = alarms_in(case)
+        kinds = {f"{each['invariant']} {each['kind']}" for each in truth["violations"]}
+        counts["requests that moved KV"] += report.moved
+        counts["with a violation" if kinds else "without a violation"] += 1
+        counts["with a violation and an alarm"] += bool(kinds and alarms)
+        for kind in kinds:
+            seen = {finding.kind.invariant for finding in report.findings}
+            is_seen = bool(report.wrong_kv) if "WrongData" in kind else kind.split()[0] in seen
+            by_violation.setdefault(kind, {"seen": [], "missed": []})
+            by_violation[kind]["seen" if is_seen else "missed"].append(case.name)
+        if alarms and not kinds:
+            counts["false alarms"] += 1
+            problems.append(f"{case}: an alarm without a violation: {alarms}")
+        if (case / "turned-off").exists():
+            problems.append(f"{case}: the watcher has turned itself off")
+        if changes_with_skew(case, alarms):
+            problems.append(f"{case}: skew changes the verdict")
+    return counts, by_violation, problems
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folders", nargs="+", type=Path)
+    parser.add_argument("--names", action="store_true", help="name the cases of each violation")
+    arguments = parser.parse_args()
+    has_failed = False
+    for folder in arguments.folders:
+        counts, by_violation, problems = score(folder)
+        print(f"{folder}: {counts.pop('tested', 'no cases')}")
+        print(*(f"  {name}: {count:,}" for name, count in counts.items()), sep="\n")
+        for kind, cases in sorted(by_violation.items()):
+            print(f"  {kind}: {len(cases['seen'])} seen, {len(cases['missed'])} missed")
+            if arguments.names:
+                print(*(f"    {how}: {' '.join(names[:40])}" for how, names in cases.items()), sep="\n")
+        print(*problems, sep="\n")
+        has_failed = has_failed or bool(problems) or not counts
+    return int(has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
