@@ -16,11 +16,11 @@ HAS_SGLANG = find_spec("sglang") is not None
 
 collect_ignore = []
 if not HAS_VLLM:
-    collect_ignore += ["vllm"]
+    collect_ignore += ["vllm", "watch/test_on_vllm.py"]
 if not HAS_SGLANG:
-    collect_ignore += ["sglang/test_serving.py", "sglang/deployments"]
+    collect_ignore += ["sglang/test_serving.py", "sglang/deployments", "watch/test_on_sglang.py"]
 if not HAS_VLLM and not HAS_SGLANG:
-    collect_ignore += ["both/test_day.py", "both/test_first_combination.py"]
+    collect_ignore += ["both/test_day.py", "both/test_first_combination.py", "watch"]
 if find_spec("transformers") is None:
     collect_ignore += ["transformers"]
 

@@ -35,6 +35,16 @@ ONLY_FOR_TRACES: Final = {
     "max_violations": "--max-violations",
 }
 
+TITLES: Final = {
+    "likely": "Requests that may have got wrong KV:",
+    "possible": "Requests that cannot be ruled out:",
+    "none": "Broken rules, which by themselves harmed nobody:",
+}
+OUTCOMES: Final = {
+    "likely": "may have got wrong KV",
+    "possible": "cannot be ruled out",
+    "none": "broke a rule",
+}
 STATUSES: Final = {"holds": HOLDS, "breaks": VIOLATED, "inconclusive": INCONCLUSIVE}
 
 
@@ -78,13 +88,12 @@ def _follow(inputs: Sequence[str], screen: Screen, as_json: bool) -> Report:
     def show_new(new: New) -> None:
         if as_json:
             request = new.request and new.request.label
-            fields = {"kind": new.kind.name, "harmful": new.kind.is_harmful, "node": new.node}
+            fields = {"kind": new.kind.name, "harm": new.kind.harm, "node": new.node}
             screen.json({**fields, "request": request, "text": new.text})
-        elif new.kind.is_harmful and new.request:
-            text = f"request {new.request.label} on {new.node} may have got wrong KV: {new.text}"
-            screen.say(escaped(text), "red")
-        else:
-            screen.say(escaped(f"{new.kind.invariant} breaks on {new.node}: {new.text}"), "yellow")
+            return
+        subject = f"request {new.request.label} on {new.node}" if new.request else new.node
+        text = f"{subject} {OUTCOMES[new.kind.harm]}: {new.text}"
+        screen.say(escaped(text), "red" if new.kind.harm == "likely" else "yellow")
 
     # A signal must not end a reading halfway, so it only ends the loop.
     signals: list[int] = []
@@ -126,15 +135,11 @@ def show(report: Report, screen: Screen, *, verbose: bool) -> None:
     """Print the findings, the waits, what was not checked, and the verdict."""
     for line in _servers(report):
         screen.say(escaped(line))
-    harmful = [finding for finding in report.findings if finding.kind.is_harmful]
-    harmless = [finding for finding in report.findings if not finding.kind.is_harmful]
-    for title, findings, style in (
-        ("Requests that may have got wrong KV:", harmful, "red"),
-        ("Broken rules that harmed no recorded request:", harmless, "yellow"),
-    ):
+    for harm, title in TITLES.items():
+        findings = [finding for finding in report.findings if finding.kind.harm == harm]
         if findings:
             screen.say()
-            screen.say(title, style)
+            screen.say(title, "red" if harm == "likely" else "yellow")
         for finding in findings:
             _show_finding(finding, screen, verbose)
     if report.waits or report.silences:
@@ -189,7 +194,9 @@ def _show_waits(report: Report, screen: Screen) -> None:
         screen.wrap(escaped(text), 2, 4)
     for silence in report.silences:
         replaced = f"; {silence.successor} has replaced it" if silence.successor else ""
-        screen.say(escaped(f"  {silence.node} has been silent for {silence.for_s:,.0f} s{replaced}"))
+        screen.say(
+            escaped(f"  {silence.node} has been silent for {silence.for_s:,.0f} s{replaced}")
+        )
 
 
 def _moved(report: Report) -> str:
@@ -199,8 +206,10 @@ def _moved(report: Report) -> str:
 def _verdict(report: Report) -> str:
     if report.wrong_kv:
         outcome = f"{plural(len(report.wrong_kv), 'request')} may have got wrong KV"
+    elif report.exposed:
+        outcome = f"wrong KV cannot be ruled out for {plural(len(report.exposed), 'request')}"
     elif report.findings:
-        outcome = "no recorded request got wrong KV, but rules were broken"
+        outcome = "no request got wrong KV that the watcher can see, but rules were broken"
     elif report.missing:
         outcome = "inconclusive, because the recordings do not show a whole transfer or deployment"
     else:

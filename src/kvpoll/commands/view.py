@@ -36,7 +36,7 @@ def add(parser: Parser) -> None:
     inputs.required = True
     inputs.help = (
         "a race, scenario or counterexample; or recorded traces of one machine, as files, "
-        "a folder or -"
+        "a folder or -; or the folders of KVPOLL_WATCH"
     )
     profile.help = (
         "profile to show (default: the trace's or scenario's; for a race, one that has the bug)"

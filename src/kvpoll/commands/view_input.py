@@ -13,6 +13,8 @@ from kvpoll.commands.screen import Screen
 from kvpoll.judge import Traces, Verdict, judge
 from kvpoll.judge.excerpt import Excerpt, Salvaged
 from kvpoll.judge.rows_taken import rows_taken
+from kvpoll.judge.watched import has_recordings
+from kvpoll.judge.watched.incident import incident
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import Shown
 from kvpoll.reports.viewer.tally import Tally
@@ -65,6 +67,9 @@ def trace_files(inputs: list[str]) -> list[str]:
     for name in inputs:
         if not _is_recorded(name) and not Path(name).is_file():
             raise BadInput(f"{name}: not a trace file; give one scenario, or any number of traces")
+        if Path(name).is_dir() and has_recordings([name]):
+            found.append(name)
+            continue
         inside = sorted(map(str, Path(name).glob("*.jsonl*"))) if Path(name).is_dir() else [name]
         if not inside:
             raise BadInput(
@@ -166,6 +171,8 @@ def recorded(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
             raise BadInput(
                 f"{spelling} applies to a scenario, not to a recorded trace; leave it out"
             )
+    if has_recordings(paths):
+        return _watched(paths, arguments, screen)
     if arguments.compare and "-" in paths:
         raise BadInput("--compare reads the trace twice; save standard input to a file first")
     header, shown = _read(paths, arguments.profile, arguments.defects, arguments.changes, screen)
@@ -178,6 +185,31 @@ def recorded(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
     if "title" in header:
         title = f"{header.get('scenario', names[0])}: {header['title']}"
     return Subject(names[0].partition(".")[0] or "trace", title, "", runs)
+
+
+def _watched(paths: list[str], arguments: argparse.Namespace, screen: Screen) -> Subject:
+    """Show one incident from the recordings of a stock engine. Raises BadInput."""
+    if arguments.profile or arguments.compare or arguments.defects or arguments.changes:
+        raise BadInput("a profile does not apply to the watcher's recordings; leave it out")
+    with screen.progress("reading the recordings", " bytes") as advance:
+        events, report = incident(paths, arguments.request, advance)
+    if not events and arguments.request:
+        raise BadInput(
+            f"--request: the recordings have no request {arguments.request!r}; "
+            "give an id that kvpoll validate or the engine's log shows"
+        )
+    header = next(iter(report.ranks.values()))
+    name = f"{header.engine} with {header.connector}"
+    notices = [
+        "Only this incident and a few requests near it are shown; kvpoll validate checks all.",
+        "The ranks' clocks are aligned by their messages.",
+        *(["Decode's reads are drawn as writes of prefill."] if header.pulls else []),
+        *(f"Not checked: {text}." for text in report.missing),
+    ]
+    # The watcher does not see the clients' answers.
+    tally = Tally(requests=0, succeeded=0, causes={})
+    shown = Shown(name, Timeline(events), notices=notices, is_shrunk=True, tally=tally)
+    return Subject("incident", f"A recording of {name}", "", [shown])
 
 
 def _read(

@@ -1,6 +1,9 @@
 """Records what SGLang's own KV managers do, as a trace that ``kvpoll validate`` reads.
 
-SGLang needs no change.
+SGLang needs no change. This is for tests: it records every message in one total order, so that
+``kvpoll validate`` can also compare each step with a profile, and it waits for the disk to do so.
+A server in production gets ``kvpoll.engines.watch`` instead, whose observer of the status table
+this shares.
 
 ``kvpoll.judge.sglang_trace`` describes the format. Processes of one machine may record into the
 same file.
@@ -18,6 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.engines.watch import statuses
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 POLLS: Final[dict[Any, str]] = {number: name for name, number in POLL_NUMBERS.items()}
@@ -56,7 +60,7 @@ def recording(manager: type, node: str, path: Path | str) -> type:
         if name == "server_socket":
             value.recv_multipart = _logged_receive(value.recv_multipart, log)
         elif name == "request_status":
-            value = _StatusTable(value, log)
+            value = _logged_statuses(value, log)
         object.__setattr__(self, name, value)
 
     methods = {
@@ -111,23 +115,14 @@ class _Log:
         return int(json.loads(lines[-1])["seq"]) + 1 if lines else 0
 
 
-class _StatusTable(dict[int, int]):
-    """The manager's room -> poll table. A change is logged before any other thread can see it."""
+def _logged_statuses(table: Any, log: _Log) -> Any:
+    """Log each change of the room -> poll table before any other thread can see it."""
 
-    def __init__(self, entries: dict[int, int], log: _Log) -> None:
-        super().__init__(entries)
-        self._log = log
+    def changed(room: int, poll: int | None) -> None:
+        log.write("status", room=room, frm=POLLS.get(observed.get(room)), to=POLLS.get(poll))
 
-    def __setitem__(self, room: int, poll: int) -> None:
-        with self._log.lock:
-            self._log.write("status", room=room, frm=POLLS.get(self.get(room)), to=POLLS[poll])
-            super().__setitem__(room, poll)
-
-    def pop(self, room: int, *default: Any) -> Any:
-        with self._log.lock:
-            if room in self:
-                self._log.write("status", room=room, frm=POLLS[self[room]], to=None)
-            return super().pop(room, *default)
+    observed = statuses.observed(table, changed, log.lock)
+    return observed
 
 
 def _logged(method: Callable[..., Any], name: str, log: _Log) -> Callable[..., Any]:

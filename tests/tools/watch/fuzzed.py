@@ -9,15 +9,15 @@ import functools
 import itertools
 import json
 import os
-import sys
 import tempfile
 import threading
-import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 
 from kvpoll.engines.watch import VARIABLE, sglang, sglang_events
+from kvpoll.engines.watch import recorder as recorder_module
 from kvpoll.engines.watch.recorder import FLUSH_S, Recorder
 from kvpoll.fuzzing.case import deployment
 from kvpoll.fuzzing.findings.finding import read_case
@@ -45,6 +45,8 @@ class Flusher:
 
     def install(self):
         Recorder.start = lambda recorder: self._add(recorder)
+        # The virtual clock is otherwise only that of the virtual threads.
+        recorder_module.time = SimpleNamespace(monotonic=_now_s, time=_now_s)
         private.variable(sglang.Rank, "here")
         turn = Player._turn
         conclude = Player._conclude
@@ -73,7 +75,7 @@ class Flusher:
         self._processes[recorder] = kernel.current()
 
     def _flush(self, is_forced, later_s=0.0):
-        now_s = time.monotonic()
+        now_s = _now_s()
         for recorder, process in self._processes.items():
             is_running = not (process.is_dead or process.is_paused or process.is_starved)
             is_due = is_forced or now_s >= self._due_s.get(recorder, 0)
@@ -84,6 +86,10 @@ class Flusher:
                     continue
                 recorder._origin_s -= later_s
                 recorder.flush()
+
+
+def _now_s():
+    return kernel.running.kernel.clock.now
 
 
 def _report_thread_error(describe, error):
@@ -153,10 +159,12 @@ def main():
     runner = Runner(driver)
     cases = cases_of(arguments, driver, Worker(driver, runner))
     # Each deployment is started only once.
-    order = {base: place for place, base in enumerate(dict.fromkeys(map(deployment, cases.values())))}
+    order = {
+        base: place for place, base in enumerate(dict.fromkeys(map(deployment, cases.values())))
+    }
     for done, name in enumerate(sorted(cases, key=lambda name: order[deployment(cases[name])])):
         if done % 100 == 0:
-            print(f"{driver.title}: {done:,} of {len(cases):,} cases", file=sys.stderr, flush=True)
+            print(f"{driver.title}: {done:,} of {len(cases):,} cases", flush=True)
         if not (arguments.out / name / "truth.json").exists():
             record(runner, cases[name], driver.title, arguments.out / name)
 

@@ -77,7 +77,10 @@ def main():
         for kind, cases in sorted(by_violation.items()):
             print(f"  {kind}: {len(cases['seen'])} seen, {len(cases['missed'])} missed")
             if arguments.names:
-                print(*(f"    {how}: {' '.join(names[:40])}" for how, names in cases.items()), sep="\n")
+                print(
+                    *(f"    {how}: {' '.join(names[:40])}" for how, names in cases.items()),
+                    sep="\n",
+                )
         print(*problems, sep="\n")
         has_failed = has_failed or bool(problems) or not counts
     return int(has_failed)

@@ -77,7 +77,7 @@ def without_staging(
 
 
 def configure(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-    """Once this process has its settings, activate the backend or the watcher if they ask for it."""
+    """Activate the backend or the watcher, once this process has its settings."""
     result = original(*args, **kwargs)
     if _is_selected():
         _activate()

@@ -1,7 +1,7 @@
 """Observes SGLang's Mooncake and NIXL backends. Nothing here runs in each step or reads a tensor.
 
-SGLang's allocator keeps its page numbers on the GPU. So the watcher knows only the pages that decode
-sends to prefill, which are in host memory by then.
+SGLang's allocator keeps its page numbers on the GPU. So the watcher knows only the pages that
+decode sends to prefill, which are in host memory by then.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ COMPLETE_RESULTS: Final = (0, (True, False))
 UNCHECKED: Final = (
     "the contents of KV pages",
     "late writes to window pages, Mamba state, aux rows, host memory and staging buffers",
-    "who takes a freed page while it generates, or from decode's prefix cache",
+    "who reuses wrong KV from decode's prefix cache",
 )
 
 
@@ -68,7 +68,7 @@ def _install(backend: str) -> None:
 
 def _points(backend: str) -> dict[str, hooks.Hook]:
     point = functools.partial(observing, lambda: Rank.here)
-    points = {
+    points: dict[str, hooks.Hook] = {
         hooks.CREATE_SENDER: point(after=Rank.sender_created),
         hooks.CREATE_RECEIVER: point(after=Rank.receiver_created),
         hooks.SEND_METADATA[backend]: point(before=Rank.publishes),

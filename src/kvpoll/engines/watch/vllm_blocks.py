@@ -42,7 +42,7 @@ class Cache(NamedTuple):
 class Filled(NamedTuple):
     """The blocks of a request in one cache. empty: the positions of those that get no KV."""
 
-    count: int
+    length: int
     empty: list[int]
 
 
@@ -96,8 +96,8 @@ class Blocks:
         for cache, blocks in zip(self._caches, filled, strict=True):
             if cache.keeps == "state":
                 # The running state is in the last block before the slots for speculation.
-                position = max(1, blocks.count - cache.group.scratch_blocks) - 1
-                if position in blocks.empty or not blocks.count:
+                position = max(1, blocks.length - cache.group.scratch_blocks) - 1
+                if position in blocks.empty or not blocks.length:
                     found = f"the state in cache group {cache.number} was never loaded"
                     return Unloaded(cache.what, found)
             # A request that replays its window computes those positions again.
@@ -118,7 +118,7 @@ def _first_empty_token(cache: Cache, blocks: Filled, computed: int) -> int | Non
         return None
     size = cache.manager.block_size
     needed = range(first // size, math.ceil(computed / size))
-    for position in (*blocks.empty, blocks.count):
+    for position in (*blocks.empty, blocks.length):
         if position in needed:
             return int(max(first, position * size))
     return None

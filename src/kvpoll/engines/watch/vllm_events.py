@@ -83,7 +83,7 @@ class VllmEvents(Events):
             self._step(load.transfer, "WriteFailed", "Failed", "read_failed")
 
     def runs(self, request_id: str, what: str | None, found: str) -> None:
-        """A request starts to decode from what it has read. what: see ``Misread``, if it is wrong."""
+        """A request starts to decode from what it has read. what: as in ``Misread``, or None."""
         load = self._loads.get(request_id)
         if load is None:
             return

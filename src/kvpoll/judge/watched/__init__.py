@@ -11,6 +11,7 @@ Read in this order:
 * ``checks`` runs the monitors on one rank.
 * ``findings`` sorts the violations by their harm, ``waits`` lists who waits for what, and
   ``report`` has the result.
+* ``incident`` prepares one request for ``kvpoll view``.
 """
 
 from kvpoll.judge.watched.files import has_recordings

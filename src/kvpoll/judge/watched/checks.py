@@ -33,7 +33,7 @@ Report = Callable[["Rank", trace.Violated], None]
 
 
 class _Watch(Watch):
-    """Passes on every violation. One late write can hit several requests, and each has to be named."""
+    """Passes on every violation. One late write can hit several requests, and each is named."""
 
     COUNTS_COVERAGE: ClassVar = False
     report: Callable[[trace.Violated], None]
@@ -72,6 +72,11 @@ class Checks:
         self._running: dict[int, Offer] = {}
         self._succeeded: deque[Offer] = deque()
 
+    @property
+    def generating(self) -> list[trace.Pair]:
+        """The requests that have pages at the time ``t``, and go on to generate with them."""
+        return [pair for pair, (_, offer) in self._held.items() if offer.transfer.has_loaded]
+
     def add_own(self, event: Any) -> None:
         """Queue the rank's next event."""
         if type(event) is not trace.Marked or event.mark == recording.GAP:
@@ -95,6 +100,9 @@ class Checks:
             number = next(self._numbers)
             posted_t = earliest(done.posted_t)
             self._queue(earliest(done.begin_t), self._post, receipt, offer, number, posted_t)
+            if not self._pulls:
+                # Who holds the pages at its end matters most, since bytes land last.
+                self._queue(end_t, self._post, receipt, offer, number, posted_t)
             self._queue(end_t, self._settle, number)
         elif not offer.is_late:
             offer.is_late = True
@@ -182,15 +190,17 @@ class Checks:
             self._stream.emit(posted)
 
     def _by_holder(self, offer: Offer) -> Iterator[tuple[int, ...]]:
-        """Yield the pages of each request that has taken some of an offer's, and then all of them.
+        """Yield an offer's pages by the request that has taken them, the free ones, and then all.
 
         The monitor names only one holder for each write that is posted.
         """
         if offer.incarnation.pair not in self._held:
-            lost = set(offer.pages)
+            free = set(offer.pages)
             for reserved, _ in self._held.values():
-                if taken := lost.intersection(reserved.pages):
+                if taken := free.intersection(reserved.pages):
+                    free -= taken
                     yield tuple(taken)
+            yield tuple(free)
         yield offer.pages
 
     def _settle(self, number: int) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvpoll.spec import recording
 from kvpoll.spec.evidence import safety
@@ -18,18 +18,23 @@ LISTED_MAX: Final = 10_000
 """A finding lists so many requests, and only counts the rest."""
 
 
+Harm = Literal["likely", "possible", "none"]
+HARMS: Final[tuple[Harm, ...]] = ("likely", "possible", "none")
+
+
 class Kind(NamedTuple):
     """One way in which a stock engine breaks an invariant.
 
     name: its key in ``--json``.
-    is_harmful: the request may have got wrong KV.
+    harm: "likely" if the request may have got wrong KV; "possible" if the recordings cannot show
+        whether it was hit; "none" otherwise.
     race: the scenario that reproduces it, or "".
     known_as: where else it is described, or "".
     """
 
     name: str
     invariant: str
-    is_harmful: bool
+    harm: Harm
     title: str
     race: str = ""
     known_as: str = ""
@@ -40,46 +45,53 @@ _FUZZED: Final = "a bug of NixlConnector that kvpoll's fuzzer has found"
 PAGES_OVERWRITTEN: Final = Kind(
     "pages_overwritten",
     "S1",
-    is_harmful=True,
+    harm="likely",
     title="another request's write could still reach their pages",
     race="sglang-38961",
 )
 FREED_UNDER_WRITE: Final = Kind(
     "freed_under_write",
     "S1",
-    is_harmful=False,
+    harm="none",
     title="decode freed pages that a write could still reach",
+    race="sglang-38961",
+)
+PAGES_EXPOSED: Final = Kind(
+    "pages_exposed",
+    "S1",
+    harm="possible",
+    title="they were generating while a write could reach free pages, and may have taken one",
     race="sglang-38961",
 )
 STALE_READ: Final = Kind(
     "stale_read",
     "S1",
-    is_harmful=True,
+    harm="likely",
     title="decode read blocks that prefill had freed",
     race="vllm-21570",
 )
 ROOM_SHARED: Final = Kind(
     "room_shared",
     "S12",
-    is_harmful=True,
+    harm="likely",
     title="two live requests had one room, and so one transfer",
     race="sglang-40125",
 )
 ROOM_RECREATED: Final = Kind(
     "room_recreated",
     "S4",
-    is_harmful=False,
+    harm="none",
     title="decode's late pages created a cleared room again, which leaks",
     race="sglang-39428",
 )
 LOOP_ENDED: Final = Kind(
     "loop_ended",
     "S10",
-    is_harmful=False,
+    harm="none",
     title="a thread of the backend has ended, so later requests may hang",
 )
 UNLOADED: Final = Kind(
-    "unloaded_block", "S5", is_harmful=True, title="decode used a block that was never loaded"
+    "unloaded_block", "S5", harm="likely", title="decode used a block that was never loaded"
 )
 BY_MISREAD: Final = {
     recording.UNLOADED_WINDOW: UNLOADED._replace(
@@ -95,14 +107,14 @@ BY_MISREAD: Final = {
     recording.SHARED_LEASE: Kind(
         "lease_shared",
         "S5",
-        is_harmful=True,
+        harm="likely",
         title="requests with different prompts read one lease, so at least one got the other's KV",
         known_as="a list of prompts in one request, for which prefill returns only one lease",
     ),
     recording.SPENT_LEASE: Kind(
         "lease_read_twice",
         "S5",
-        is_harmful=True,
+        harm="likely",
         title="decode read a lease again, after its first read had ended it",
         known_as="a proxy that repeats decode's leg, as a comment on vllm#52234 reports",
     ),
@@ -155,16 +167,32 @@ class Findings:
 
     @property
     def all(self) -> list[Finding]:
-        """The findings, the harmful ones first."""
-        return sorted(self._by_kind.values(), key=lambda finding: not finding.kind.is_harmful)
+        """The findings, the most harmful first."""
+        findings = dict(self._by_kind)
+        if PAGES_EXPOSED in findings and PAGES_OVERWRITTEN in findings:
+            exposed = findings.pop(PAGES_EXPOSED)
+            hit = {(request.id, request.pair) for request in findings[PAGES_OVERWRITTEN].requests}
+            others = [each for each in exposed.requests if (each.id, each.pair) not in hit]
+            count = exposed.count - len(exposed.requests) + len(others)
+            if others:
+                findings[PAGES_EXPOSED] = replace(exposed, count=count, requests=others)
+        return sorted(findings.values(), key=lambda finding: HARMS.index(finding.kind.harm))
 
     def add(self, violated: Violated, rank: Rank) -> Iterator[New]:
         """Add a violation whose requests have their ids on this rank. Yield what is new."""
-        kind, pairs = _classify(violated)
-        text = violated.evidence.plain(rank.request_ids, pulls=rank.header.pulls)
+        kind, pairs = classify(violated)
+        yield from self._add(kind, pairs, violated, rank)
+        # The watcher sees the pages that a request starts with, but not those that it adds.
+        if kind is FREED_UNDER_WRITE:
+            others = [pair for pair in rank.checks.generating if pair not in pairs]
+            if others:
+                yield from self._add(PAGES_EXPOSED, others, violated, rank)
+
+    def _add(self, kind: Kind, pairs: list[Pair], violated: Violated, rank: Rank) -> Iterator[New]:
         requests = [Request(rank.request_ids.get(pair), rank.name, pair) for pair in pairs]
-        for request in requests or [None]:
+        for request in [*requests] if requests else [None]:
             if self._is_new(kind, request, violated):
+                text = violated.evidence.plain(rank.request_ids, pulls=rank.header.pulls)
                 finding = self._by_kind.setdefault(kind, Finding(kind, violated, text))
                 finding.count += 1
                 if request and len(finding.requests) < LISTED_MAX:
@@ -184,7 +212,7 @@ class Findings:
         return True
 
 
-def _classify(violated: Violated) -> tuple[Kind, list[Pair]]:
+def classify(violated: Violated) -> tuple[Kind, list[Pair]]:
     """Return the kind of a violation, and the requests that it is reported for."""
     own = [] if violated.pair is None else [violated.pair]
     match violated.evidence:
@@ -205,4 +233,4 @@ def _classify(violated: Violated) -> tuple[Kind, list[Pair]]:
         case safety.LoopEnded():
             return LOOP_ENDED, own
     title = "a rule was broken in a way that this report has no name for"
-    return Kind("other", violated.invariant, is_harmful=True, title=title), own
+    return Kind("other", violated.invariant, harm="likely", title=title), own

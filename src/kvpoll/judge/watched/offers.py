@@ -7,6 +7,7 @@ gives a time of the owner that is certainly not too late.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -36,6 +37,9 @@ class Lead(NamedTuple):
     def earliest(self, t: float) -> float:
         """Return the earliest time of the owner that this time of the peer can be."""
         return t - self.at(t)
+
+
+NO_LEAD: Final = Lead(0.0, 0.0)
 
 
 class Activity(NamedTuple):
@@ -82,7 +86,7 @@ class Receipt:
     incarnation: Incarnation
     received_t: float
     offer: Offer | None = None
-    lead: Lead = field(default=Lead(0.0, 0.0))
+    lead: Lead = NO_LEAD
     backlog: list[Activity | Commit] = field(default_factory=list)
 
     def add(self, done: Activity | Commit) -> None:
@@ -109,26 +113,27 @@ class Offers:
 
     def __init__(self) -> None:
         self.leads: dict[Rank, dict[Rank, Lead]] = {}
-        self._sent: dict[str, Recent[Key, Offer]] = {}
-        self._received: dict[str, Recent[Key, list[Receipt]]] = {}
+        # Each owner has its own tables, so that a busy one does not displace the others.
+        self._sent: defaultdict[str, Recent[Key, Offer]] = defaultdict(Recent)
+        self._received: defaultdict[str, Recent[Key, list[Receipt]]] = defaultdict(Recent)
 
     def sent(self, offer: Offer, serial: int) -> None:
         """Add the owner's end. It is added once for each peer that it goes to."""
         key = Key(offer.transfer.rank.header.node, offer.incarnation.room, serial)
-        sent = self._sent.setdefault(key.owner, Recent())
+        sent = self._sent[key.owner]
         earlier = sent.get(key)
         if earlier is not None and earlier is not offer:
             earlier.is_ambiguous = True
             return
         sent.remember(key, offer)
-        for receipt in self._received.get(key.owner, {}).pop(key, ()):
+        for receipt in self._received[key.owner].pop(key, ()):
             self._pair(offer, receipt)
 
     def received(self, receipt: Receipt, key: Key) -> None:
         """Add a peer's end."""
-        offer = self._sent.get(key.owner, {}).get(key)
+        offer = self._sent[key.owner].get(key)
         if offer is None:
-            waiting = self._received.setdefault(key.owner, Recent())
+            waiting = self._received[key.owner]
             waiting.remember(key, [*waiting.get(key, ()), receipt])
         elif not offer.is_ambiguous:
             self._pair(offer, receipt)

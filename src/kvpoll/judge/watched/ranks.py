@@ -89,6 +89,7 @@ class Rank:
         self.is_at_end = False
         self.has_exited = False
         self.gaps = 0
+        self.failed_writes = 0
         self.loaded = 0
         self.paired = 0
         self.addressed: set[str] = set()
@@ -198,6 +199,8 @@ class Rank:
     def _settle(self, event: trace.WriteSettled) -> None:
         if write := self.writes.pop(event.write, None):
             self._pass_on(write)
+            if not event.ok and not self.header.pulls:
+                self.failed_writes += 1
 
     def _pass_on(self, write: Write) -> None:
         write.receipt.add(Activity(write.posted_t, write.known_t, self.t))

@@ -28,6 +28,9 @@ A transfer that this makes late is reported as not checked.
 SETTLE_S: Final = 5.0
 """While files grow, the newest events wait this long for those of the peers."""
 
+TRANSIT_S: Final = 1e-6
+"""On the common clock, the quickest message takes this long."""
+
 LETTERS: Final = {"prefill": "P", "decode": "D", "bootstrap": "B", "both": "E"}
 
 
@@ -139,8 +142,9 @@ class Recordings:
         links: dict[Rank, list[tuple[Rank, float]]] = {rank: [] for rank in self.ranks}
         for owner, leads in self._offers.leads.items():
             for peer, lead in leads.items():
-                links[owner].append((peer, -lead.seconds))
-                links[peer].append((owner, lead.seconds))
+                seconds = lead.seconds - TRANSIT_S
+                links[owner].append((peer, -seconds))
+                links[peer].append((owner, seconds))
         origins: dict[Rank, float] = {}
         for first in self.ranks:
             origins.setdefault(first, first.header.started)

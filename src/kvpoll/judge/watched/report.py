@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from kvpoll.judge.watched.findings import Finding
+from kvpoll.judge.watched.findings import Finding, Harm
 from kvpoll.judge.watched.ranks import Rank
 from kvpoll.judge.watched.waits import Silence, Wait
 from kvpoll.spec.node_name import NodeName
@@ -46,8 +46,16 @@ class Report:
     @property
     def wrong_kv(self) -> list[str]:
         """The ids of the requests that may have got wrong KV."""
-        harmful = (finding for finding in self.findings if finding.kind.is_harmful)
-        labels = (request.label for finding in harmful for request in finding.requests)
+        return self._labels("likely")
+
+    @property
+    def exposed(self) -> list[str]:
+        """The ids of further requests that a late write may have hit, unseen by the watcher."""
+        return self._labels("possible")
+
+    def _labels(self, harm: Harm) -> list[str]:
+        findings = (finding for finding in self.findings if finding.kind.harm == harm)
+        labels = (request.label for finding in findings for request in finding.requests)
         return list(dict.fromkeys(labels))
 
     def as_json(self) -> dict[str, Any]:
@@ -56,6 +64,7 @@ class Report:
             "format": "watch",
             "verdict": self.verdict,
             "wrong_kv": self.wrong_kv,
+            "exposed": self.exposed,
             "findings": list(map(_finding_json, self.findings)),
             "waits": [wait._asdict() for wait in self.waits],
             "silent": [silence._asdict() for silence in self.silences],
@@ -73,7 +82,7 @@ def _finding_json(finding: Finding) -> dict[str, Any]:
     return {
         "kind": kind.name,
         "invariant": kind.invariant,
-        "harmful": kind.is_harmful,
+        "harm": kind.harm,
         "title": kind.title,
         "race": kind.race or None,
         "count": finding.count,
@@ -108,7 +117,7 @@ def missing_in(ranks: Sequence[Rank], moved: int, paired: int) -> Iterator[str]:
             return
     if unknown := sorted(set().union(*(rank.addressed for rank in ranks)) - recorded):
         shown = ", ".join(unknown[:3]) + (", ..." if len(unknown) > 3 else "")
-        yield f"these peers are not recorded: {shown}; set KVPOLL_WATCH on them, and add their folders"
+        yield f"these peers are not recorded: {shown}; set KVPOLL_WATCH, and add their folders"
     elif not moved:
         yield "no request has moved KV; send some through the router, and check again"
     elif not paired:
@@ -123,6 +132,9 @@ def incomplete_in(ranks: Sequence[Rank], moved: int, paired: int) -> Iterator[st
         if rank.gaps:
             gaps = "a gap" if rank.gaps == 1 else f"{rank.gaps:,} gaps"
             yield f"the requests in and around {gaps} in the recording of {rank.name}"
+        if rank.failed_writes:
+            writes = "a write" if rank.failed_writes == 1 else f"{rank.failed_writes:,} writes"
+            yield f"whether the library went on with {writes} of {rank.name} after an error"
         if rank.checks.late:
             yield (
                 f"transfers of {rank.checks.late:,} requests of {rank.name}, whose peer's events "

@@ -1,0 +1,1 @@
+"""The watcher on real stock servers. Needs `make test-watch`."""

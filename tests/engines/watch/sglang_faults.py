@@ -1,0 +1,46 @@
+"""Faults for a stock SGLang server. Files in the parent of its KVPOLL_WATCH set them off.
+
+* hold: the next write of Mooncake renames it to "held", and waits until that is removed.
+* crash: the bootstrap server stops.
+"""
+
+import os
+import threading
+import time
+from importlib import import_module
+from pathlib import Path
+
+from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer
+from sglang.srt.distributed.device_communicators.mooncake_transfer_engine import (
+    MooncakeTransferEngine,
+)
+
+import_module("tools.confirm.nixl_on_cpu")
+
+FOLDER = Path(os.environ["KVPOLL_WATCH"]).parent
+transfer = MooncakeTransferEngine.batch_transfer_sync
+run = CommonKVBootstrapServer.run
+
+
+def transfer_when_released(*arguments, **options):
+    try:
+        (FOLDER / "hold").rename(FOLDER / "held")
+    except FileNotFoundError:
+        return transfer(*arguments, **options)
+    while (FOLDER / "held").exists():
+        time.sleep(0.02)
+    return transfer(*arguments, **options)
+
+
+def run_until_crash(server):
+    def crash():
+        while not (FOLDER / "crash").exists():
+            time.sleep(0.2)
+        server.close()
+
+    run(server)
+    threading.Thread(target=crash, daemon=True).start()
+
+
+MooncakeTransferEngine.batch_transfer_sync = transfer_when_released
+CommonKVBootstrapServer.run = run_until_crash

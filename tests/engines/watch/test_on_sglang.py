@@ -1,0 +1,213 @@
+"""The watcher in SGLang with its Mooncake and NIXL backends."""
+
+import asyncio
+import contextlib
+import signal
+import time
+
+import pytest
+
+# sets the environment of SGLang's import
+from kvpoll.harness.servers.sglang import SGLangPair
+
+# isort: split
+import sglang
+from engines.watch.watching import kinds, loads_the_watcher, traffic, validated
+from packaging.version import Version
+
+from kvpoll.engines.watch.sglang_events import CONFIRM_S
+from kvpoll.harness.servers.server import Refused, prompt, running
+from kvpoll.judge.watched.waits import LISTED_AFTER_S
+
+LENGTHS = range(8, 220)
+"""Up to three chunks."""
+
+IS_NEWEST = Version(sglang.__version__).release >= (1, 0)
+RELEASE_TIMEOUT = "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT"
+
+
+@contextlib.contextmanager
+def stock_pair(model, folder, backend="mooncake", variables=None, **options):
+    variables = {"KVPOLL_WATCH": str(folder / "watch"), **(variables or {})}
+    faults = "engines.watch.sglang_faults"
+    pair = SGLangPair(model, folder, backend, None, faults, variables, has_single=False, **options)
+    pair.recordings = folder / "watch"
+    with running(pair):
+        asyncio.run(pair.answer(prompt(20), 2))
+        yield pair
+
+
+def leg(server, tokens, count, **fields):
+    async def ask():
+        with contextlib.suppress(Refused):
+            return await server.complete(tokens, count, **fields)
+
+    return asyncio.create_task(ask())
+
+
+async def until(is_true):
+    async with asyncio.timeout(120):
+        while not is_true():
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.ci
+def test_the_requests_that_a_late_write_corrupts_are_named(model, tmp_path):
+    """A write stalls, its client aborts, decode frees the pages at its timeout, and others take them."""
+    prompts = {f"other{number}": prompt(60, number) for number in range(4)}
+
+    def answers(pair, first_room):
+        # The rooms avoid the transfer thread of the stalled one.
+        return asyncio.gather(
+            *(
+                pair.answer(tokens, 40, first_room + number, rid=name)
+                for number, (name, tokens) in enumerate(prompts.items())
+            )
+        )
+
+    async def corrupt(pair):
+        expected = await answers(pair, 8004)
+        (tmp_path / "hold").touch()
+        stalled = asyncio.create_task(pair.answer(prompt(120, "stalled"), 4, 9001, rid="stalled"))
+        await until((tmp_path / "held").exists)
+        await pair.abort("decode", "stalled")
+        await asyncio.gather(stalled, return_exceptions=True)
+        await until(lambda: pair.decode.held() == 0)
+        pair.decode.slow_down(0.1)
+        running_others = answers(pair, 9004)
+        await until(lambda: pair.decode.slowed_passes() > 15)
+        (tmp_path / "held").unlink()
+        got = await running_others
+        compared = zip(prompts, expected, got, strict=True)
+        return [
+            name for name, right, answer in compared if pair.tokens(right) != pair.tokens(answer)
+        ]
+
+    # In a small pool, the freed pages are soon used again.
+    flags = {"decode": ["--max-total-tokens", "480", "--num-reserved-decode-tokens", "48"]}
+    with stock_pair(model, tmp_path, variables={RELEASE_TIMEOUT: "2"}, arguments=flags) as pair:
+        corrupted = asyncio.run(corrupt(pair))
+        report = validated(pair.recordings)
+    assert report["wrong_kv"]
+    assert set(report["wrong_kv"]) <= set(corrupted)
+    # A request can also have taken one of the pages later, for the tokens that it generated.
+    assert set(corrupted) <= {*report["wrong_kv"], *report["exposed"]}
+
+
+BOTH = ("prefill", "decode")
+DEPLOYED = {
+    "mooncake": {},
+    "nixl": {"backend": "nixl"},
+    "tp": {"arguments": dict.fromkeys(BOTH, ("--tp-size", "2"))},
+    "nixl-unequal-tp": {"backend": "nixl", "arguments": {"decode": ("--tp-size", "2")}},
+    "pp": {"arguments": {"prefill": ("--pp-size", "2")}},
+    "dp": {
+        "arguments": {
+            "prefill": ("--dp-size", "2", "--load-balance-method", "follow_bootstrap_room"),
+            "decode": ("--dp-size", "2"),
+        }
+    },
+    "rust": {"rust": BOTH},
+}
+
+
+@pytest.mark.parametrize("name", DEPLOYED)
+def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path):
+    if name == "rust" and not IS_NEWEST:
+        pytest.skip("the Rust frontend serves PD from 1.0 on")
+    with stock_pair(model, tmp_path, **DEPLOYED[name]) as pair:
+        healthy = traffic(lambda tokens: pair.answer(tokens, 4), LENGTHS, 24)
+        report = validated(pair.recordings)
+        assert report["paired"] == healthy["answered"] + 1
+        assert report["verdict"] == "holds"
+        leaving = traffic(lambda tokens: pair.answer(tokens, 4), LENGTHS, 60, leaving=0.5)
+        time.sleep(CONFIRM_S)
+        assert leaving["left"] > 0
+        # A client that leaves at the wrong moment does make SGLang leak a room.
+        assert set(kinds(validated(pair.recordings))) <= {"room_recreated"}
+
+
+def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
+    async def overload(pair):
+        pair.prefill.slow_down(1.0)
+        answers = [asyncio.create_task(pair.answer(prompt(120, n), 2)) for n in range(24)]
+        await asyncio.sleep(LISTED_AFTER_S + 3)
+        report = await asyncio.to_thread(validated, pair.recordings)
+        pair.prefill.slow_down(0)
+        await asyncio.gather(*answers)
+        return report
+
+    with stock_pair(model, tmp_path) as pair:
+        during = asyncio.run(overload(pair))
+        assert "KV from P0" in [wait["awaited"] for wait in during["waits"]]
+        assert during["verdict"] == "holds"
+        assert validated(pair.recordings)["verdict"] == "holds"
+
+
+def test_after_prefill_is_killed_the_report_lists_who_waits_for_it(model, tmp_path):
+    async def kill(pair):
+        pair.prefill.slow_down(30)
+        fields = pair.meeting() | {"rid": "waiting"}
+        legs = [leg(server, prompt(50), 2, **fields) for server in (pair.prefill, pair.decode)]
+        await until(pair.prefill.slowed_passes)
+        pair.prefill.signal(signal.SIGKILL)
+        await asyncio.sleep(LISTED_AFTER_S)
+        report = await asyncio.to_thread(validated, pair.recordings)
+        for each in legs:
+            each.cancel()
+        return report
+
+    # Decode's own heartbeat would end the request before the report lists it.
+    variables = {"SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "60"}
+    with stock_pair(model, tmp_path, variables=variables) as pair:
+        report = asyncio.run(kill(pair))
+    [wait] = report["waits"]
+    assert (wait["node"], wait["awaited"], wait["ids"]) == (
+        "D0",
+        "KV from P0 (silent)",
+        ["waiting"],
+    )
+    assert [silence["node"] for silence in report["silent"]] == ["P0"]
+    assert report["verdict"] == "holds"
+
+
+def test_three_rules_that_sglang_breaks_are_reported(model, tmp_path):
+    async def abort_early(pair):
+        fields = pair.meeting() | {"rid": "early"}
+        prefill = leg(pair.prefill, prompt(50), 2, **fields)
+        await asyncio.sleep(1)
+        await pair.abort("prefill", "early")
+        await prefill
+        return [leg(pair.decode, prompt(50), 2, **fields)]
+
+    async def share_a_room(pair):
+        pair.prefill.slow_down(0.5)
+        fields = pair.meeting()
+        legs = [
+            leg(server, prompt(50, name), 2, rid=name, **fields)
+            for name in ("first", "second")
+            for server in (pair.prefill, pair.decode)
+        ]
+        await asyncio.sleep(2)
+        return legs
+
+    async def disturb(pair):
+        legs = await abort_early(pair) + await share_a_room(pair)
+        (tmp_path / "crash").touch()
+        await asyncio.sleep(CONFIRM_S + 2)
+        report = await asyncio.to_thread(validated, pair.recordings)
+        for each in legs:
+            each.cancel()
+        return report
+
+    with stock_pair(model, tmp_path) as pair:
+        report = asyncio.run(disturb(pair))
+    assert sorted(kinds(report)) == ["loop_ended", "room_recreated", "room_shared"]
+    assert sorted(report["wrong_kv"]) == ["first", "second"]
+
+
+def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):
+    code = "import kvpoll.harness.servers.cpu_stubs\n"
+    code += "from kvpoll.engines.sglang import plugin; plugin.configure(dict)"
+    assert loads_the_watcher(code, str(tmp_path))
+    assert not loads_the_watcher(code, None)

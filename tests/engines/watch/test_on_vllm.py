@@ -1,0 +1,174 @@
+"""The watcher in vLLM with NixlConnector. A single server decides which answers are wrong."""
+
+import asyncio
+import re
+import signal
+import time
+
+import pytest
+import requests
+from engines.watch.stock_vllm import StockPair
+
+# isort: split
+import vllm
+from engines.support.asking import alone
+from engines.watch.watching import kinds, loads_the_watcher, traffic, validated
+from packaging.version import Version
+from tools.confirm.on_vllm import DEPLOYMENTS
+
+from kvpoll.engines.watch.vllm_metrics import READ_S, WRONG
+from kvpoll.harness.servers.server import prompt, running
+
+COUNT = 16
+ORDINARY_LENGTHS = [length for length in range(4, 80) if length % 32 not in (0, 31)]
+"""Blocks have 32 tokens. The other lengths meet NixlConnector's bugs with windows and chunks."""
+
+IS_NEWEST = Version(vllm.__version__).release >= (0, 36)
+
+
+def model_of(name, folder):
+    DEPLOYMENTS[name].make(folder / "model")
+    return folder / "model"
+
+
+@pytest.fixture(scope="module")
+def window_model(tmp_path_factory):
+    return model_of("window", tmp_path_factory.mktemp("window"))
+
+
+def logged_ids(pair):
+    return re.findall(r"kvpoll watch: request '(\S+)' may decode", pair.decode.log.read_text())
+
+
+def is_wrong(pair, tokens, name, params=None):
+    """Serve a prompt under this name, and compare the answer with a single server's."""
+
+    async def ask():
+        lease = params or await pair.first(tokens)
+        return await pair.decode.complete(tokens, COUNT, lease, request_id=name)
+
+    return pair.tokens(asyncio.run(ask())) != alone(pair, tokens, COUNT)
+
+
+def names_in(ids):
+    """vLLM puts a prefix and a suffix around the name that a client has given."""
+    return sorted(re.search(r"name\d+", request_id)[0] for request_id in ids)
+
+
+def wrong_names(pair, lengths):
+    names = {f"name{number:03}": length for number, length in enumerate(lengths)}
+    return [name for name, length in names.items() if is_wrong(pair, prompt(length, name), name)]
+
+
+@pytest.mark.ci
+def test_the_wrong_answers_of_a_window_model_are_named(window_model, tmp_path):
+    with running(StockPair(window_model, tmp_path)) as pair:
+        wrong = wrong_names(pair, (23, 63, 64, 70, 95))
+        report = validated(pair.recordings)
+        time.sleep(2 * READ_S)
+        assert names_in(logged_ids(pair)) == ["name001", "name004"]
+        assert report["wrong_kv"] == logged_ids(pair)
+        # One wrong position does not always change the tokens.
+        assert wrong
+        assert set(wrong) <= {"name001", "name004"}
+        assert f"\n{WRONG} 2.0\n" in requests.get(f"{pair.decode.url}/metrics", timeout=30).text
+        assert report["paired"] == 5
+
+
+@pytest.mark.skipif(not IS_NEWEST, reason="chunked attention runs on a CPU from 0.36 on")
+def test_exactly_the_wrong_answers_with_chunked_attention_are_named(tmp_path):
+    with running(StockPair(model_of("chunked", tmp_path), tmp_path)) as pair:
+        wrong = wrong_names(pair, (32, 63, 64, 65, 96, 128))
+        report = validated(pair.recordings)
+        assert wrong == ["name002", "name005"]
+        assert names_in(report["wrong_kv"]) == wrong
+        assert kinds(report) == ["unloaded_chunk"]
+
+
+def test_a_repeated_decode_leg_is_named(window_model, tmp_path):
+    with running(StockPair(window_model, tmp_path)) as pair:
+        tokens = prompt(24)
+        params = asyncio.run(pair.first(tokens))
+        assert not is_wrong(pair, tokens, "name000", params)
+        # Another request takes the blocks that prefill has freed.
+        assert not is_wrong(pair, prompt(30, "other"), "name001")
+        assert is_wrong(pair, tokens, "name002", params)
+        assert names_in(logged_ids(pair)) == ["name002"]
+        assert names_in(validated(pair.recordings)["wrong_kv"]) == ["name002"]
+
+
+DEPLOYED = {
+    "plain": {},
+    "tp": {"arguments": dict.fromkeys(("prefill", "decode"), ("--tensor-parallel-size", "2"))},
+    "pp": {"arguments": {"prefill": ("--pipeline-parallel-size", "2")}},
+    "dp": {"arguments": dict.fromkeys(("prefill", "decode"), ("--data-parallel-size", "2"))},
+    "rust": {"rust": ("prefill", "decode")},
+}
+NEED_NEWEST = ("pp", "rust")
+
+
+@pytest.mark.parametrize("name", DEPLOYED)
+def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path):
+    if name in NEED_NEWEST and not IS_NEWEST:
+        pytest.skip("0.32 has no Rust frontend on a CPU, and its NixlConnector no pipeline")
+    with running(StockPair(model, tmp_path, **DEPLOYED[name])) as pair:
+        healthy = traffic(lambda tokens: pair.answer(tokens, 2), ORDINARY_LENGTHS, 24)
+        assert validated(pair.recordings)["paired"] == healthy["answered"]
+        leaving = traffic(lambda tokens: pair.answer(tokens, 2), ORDINARY_LENGTHS, 40, leaving=0.5)
+        assert leaving["left"] > 0
+        assert validated(pair.recordings)["verdict"] == "holds"
+        assert logged_ids(pair) == []
+
+
+def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
+    async def overload(pair):
+        pair.decode.slow_down(1.0)
+        answers = [asyncio.create_task(pair.answer(prompt(40, n), 16)) for n in range(12)]
+        await asyncio.sleep(15)
+        report = await asyncio.to_thread(validated, pair.recordings)
+        pair.decode.slow_down(0)
+        await asyncio.gather(*answers)
+        return report
+
+    with running(StockPair(model, tmp_path)) as pair:
+        asyncio.run(pair.answer(prompt(40), 2))
+        during = asyncio.run(overload(pair))
+        assert "D0" in [wait["node"] for wait in during["waits"]]
+        assert during["verdict"] == "holds"
+        assert validated(pair.recordings)["verdict"] == "holds"
+
+
+@pytest.mark.skipif(not IS_NEWEST, reason="0.32 has no Rust frontend on a CPU")
+def test_behind_rust_the_wrong_answer_is_logged_and_counted_in_a_file(window_model, tmp_path):
+    with running(StockPair(window_model, tmp_path, rust=("prefill", "decode"))) as pair:
+        wrong = wrong_names(pair, (40, 63))
+        report = validated(pair.recordings)
+        counts = "".join(path.read_text() for path in pair.recordings.glob("*.prom"))
+        assert wrong == ["name001"]
+        assert len(logged_ids(pair)) == 1
+        assert report["wrong_kv"] == logged_ids(pair)
+        assert sorted(re.findall(rf"^{WRONG}\S+ (\d+)", counts, re.MULTILINE)) == ["0", "1"]
+
+
+def test_a_folder_that_cannot_be_written_costs_one_log_line(model, tmp_path):
+    (tmp_path / "file").touch()
+    with running(StockPair(model, tmp_path, recordings=tmp_path / "file" / "watch")) as pair:
+        assert not is_wrong(pair, prompt(40), "name000")
+        assert pair.decode.log.read_text().count("kvpoll watch is off") == 1
+
+
+def test_a_killed_prefill_is_listed_as_silent(model, tmp_path):
+    with running(StockPair(model, tmp_path)) as pair:
+        asyncio.run(pair.answer(prompt(40), 2))
+        validated(pair.recordings)
+        pair.prefill.signal(signal.SIGKILL)
+        time.sleep(8)
+        report = validated(pair.recordings)
+        assert [silence["node"] for silence in report["silent"]] == ["P0"]
+        assert report["verdict"] == "holds"
+
+
+def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):
+    code = "from kvpoll.engines.vllm import plugin; plugin.register()"
+    assert loads_the_watcher(code, str(tmp_path))
+    assert not loads_the_watcher(code, None)

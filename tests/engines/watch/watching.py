@@ -1,0 +1,71 @@
+"""Traffic for a watched pair of servers, and `kvpoll validate` on its recordings."""
+
+import asyncio
+import json
+import random
+import time
+from collections import Counter
+
+from support import processes
+
+from kvpoll.engines.watch.recorder import FLUSH_S
+from kvpoll.harness.servers.server import prompt
+
+CLIENTS = 4
+
+
+def validated(folder):
+    """Return the JSON report, once each rank has written what has happened until now."""
+    sizes = {path: path.stat().st_size for path in folder.glob("*.jsonl")}
+    deadline_s = time.monotonic() + 10 * FLUSH_S
+    time.sleep(2 * FLUSH_S)
+    while time.monotonic() < deadline_s:
+        if all(path.stat().st_size > size for path, size in sizes.items()):
+            break
+        time.sleep(FLUSH_S)
+    done = processes.run(processes.kvpoll("validate", str(folder), "--json"), status=None)
+    assert done.stdout, done.stderr
+    return json.loads(done.stdout)
+
+
+def loads_the_watcher(code, folder):
+    """Return whether code that starts an engine's plugin imports any hook of the watcher."""
+    script = f"{code}\nimport sys\nprint('kvpoll.engines.watch.recorder' in sys.modules)"
+    done = processes.run(processes.python("-c", script), variables={"KVPOLL_WATCH": folder})
+    return done.stdout.splitlines()[-1] == "True"
+
+
+def kinds(report):
+    return [finding["kind"] for finding in report["findings"]]
+
+
+def traffic(ask, lengths, count, leaving=0.0):
+    """Send prompts from several clients, half of them with a shared prefix. Return the outcomes.
+
+    * ask: returns the awaitable answer to a prompt.
+    * leaving: the share of the clients that disconnect at a random time.
+    """
+    draw = random.Random(count)
+    numbers = iter(range(count))
+    outcomes = Counter()
+
+    async def client():
+        took_s = 0.2
+        for number in numbers:
+            prefix = prompt(64, draw.randrange(3)) if draw.random() < 0.5 else []
+            answer = asyncio.create_task(ask(prompt(draw.choice(lengths), number, prefix)))
+            began_s = time.monotonic()
+            patience_s = draw.random() * took_s if draw.random() < leaving else None
+            await asyncio.wait([answer], timeout=patience_s)
+            if answer.cancel():
+                outcomes["left"] += 1
+            else:
+                answer.result()
+                outcomes["answered"] += 1
+                took_s = time.monotonic() - began_s
+
+    async def clients():
+        await asyncio.gather(*(client() for _ in range(CLIENTS)))
+
+    asyncio.run(clients())
+    return outcomes
