@@ -39,7 +39,11 @@ from kvpoll.spec.tables import (
 
 SHIPPED: Final = Path(__file__).with_name("defects")
 
+FORMATS: Final = (1, 2)
+"""The values of the optional key ``format``. The second format adds ``needs``."""
+
 _KEYS = {
+    "format": int,
     "title": str,
     "source": str,
     "breaks": list,
@@ -108,6 +112,11 @@ def read_defect(
     if not re.fullmatch(r"[\w.-]+", name):
         raise source.error(
             place, f"a defect name may contain only letters, digits, dots and dashes, got {name!r}"
+        )
+    if entry.get("format", 1) not in FORMATS:
+        raise source.error(
+            (*place, "format"),
+            f"unknown defect format {entry['format']!r}; this kvpoll reads format = 1 or 2",
         )
     source.require_known(place, entry, (*_KEYS, *roles), "key or role")
     forms = _KEYS | dict.fromkeys(roles, dict)

@@ -19,7 +19,13 @@ from kvpoll.spec.source import Source
 Document = dict[str, Any]
 
 FORMAT: Final = 3
-"""The format of today's scenario files. The first two had no key ``format``."""
+"""The format of most of today's scenario files. The first two had no key ``format``."""
+
+WITH_START_UP: Final = 4
+"""This format adds two steps of an ``order``, and defects of format 2.
+
+A file is written with the lowest number that can hold it, as a trace is.
+"""
 
 TIMEOUT_BOUND_S: Final = 240.0
 """The only bound that format 2 put on a request that waits for a lost message: that of L1."""
@@ -83,11 +89,12 @@ def upgraded(source: Source, bundled: Path) -> Document:
     """
     data = source.data
     if "format" in data:
-        if type(data["format"]) is not int or data["format"] != FORMAT:
+        if type(data["format"]) is not int or data["format"] not in (FORMAT, WITH_START_UP):
             raise source.error(
                 ("format",),
                 f"unknown scenario format {data['format']!r}; "
-                f"this kvpoll reads format = {FORMAT}, and older files without that key",
+                f"this kvpoll reads format = {FORMAT} or {WITH_START_UP}, "
+                "and older files without that key",
             )
         return data
     if "model" in data and "workload" not in data:

@@ -80,7 +80,7 @@ def test_a_migrated_scenario_keeps_its_meaning_when_it_is_written_again(released
     assert scenario.as_adapter("vllm").topology.numbers_messages
 
 
-@pytest.mark.parametrize("number", [2, 4, "3", 3.0])
+@pytest.mark.parametrize("number", [2, 5, "3", 3.0])
 def test_another_format_is_refused(number: object) -> None:
     with pytest.raises(BadInput, match=r"unknown scenario format .* reads format = 3"):
         sim.run({"format": number, "workload": {"kind": "synthetic"}})
