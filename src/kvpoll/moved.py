@@ -177,9 +177,10 @@ SPLIT: Final = {
     "kvpoll.commands.engine": ("kvpoll.harness.engine_run",),
     "kvpoll.commands.live": ("kvpoll.harness.supervised",),
     "kvpoll.commands.plan": ("kvpoll.sim.campaigns.plan",),
-    "kvpoll.commands.released.verbs": tuple(
-        f"kvpoll.commands.released.{name}"
-        for name in ("check", "diagram", "matrix", "mutants", "report")
+    "kvpoll.commands.released.diagram": ("kvpoll.commands.diagram",),
+    "kvpoll.commands.released.verbs": (
+        "kvpoll.commands.diagram",
+        *(f"kvpoll.commands.released.{name}" for name in ("check", "matrix", "mutants", "report")),
     ),
     "kvpoll.commands.reproduce": ("kvpoll.sim.campaigns.races",),
     "kvpoll.commands.screen": ("kvpoll.harness.signals",),

@@ -165,6 +165,54 @@ def python_api() -> Json:
     return found
 
 
+def returned() -> Json:
+    """The methods of each class that a public function or method is declared to return.
+
+    That includes what the methods of those classes return. A class is listed by its name alone,
+    since its module is private.
+    """
+    public = [
+        getattr(module, name)
+        for module, names in ((import_module(name), names) for name, names in PUBLIC.items())
+        for name in (module.__all__ if names == "*" else names.split())
+        if hasattr(module, name)
+    ]
+    reached = list(public)
+    found = {}
+    for thing in reached:
+        for kind in _returned_by(thing):
+            if not any(kind is known for known in reached):
+                reached.append(kind)
+                for name, method in _methods(kind).items():
+                    found[f"{kind.__name__}.{name}"] = describe(method)
+    return found
+
+
+def _methods(kind: type) -> dict[str, Any]:
+    internal = {name for base in kind.__mro__ for name in INTERNAL.get(base.__name__, "").split()}
+    members = dict(inspect.getmembers(kind, inspect.isfunction))
+    return {name: members[name] for name in members if name[0] != "_" and name not in internal}
+
+
+def _returned_by(thing: Any) -> Iterator[type]:
+    functions = _methods(thing).values() if inspect.isclass(thing) else [thing]
+    for function in map(inspect.unwrap, filter(inspect.isfunction, functions)):
+        for word in re.findall(r"\w+", str(function.__annotations__.get("return", ""))):
+            kind = function.__globals__.get(word)
+            if inspect.isclass(kind) and kind.__module__.startswith("kvpoll."):
+                yield kind
+
+
+def watcher() -> Json:
+    """The names by which operators' scripts read the watcher's results."""
+    findings = import_module("kvpoll.judge.watched.findings")
+    kinds = [*vars(findings).values(), *findings.BY_MISREAD.values()]
+    return {
+        "kinds": {kind.name: kind.harm for kind in kinds if isinstance(kind, findings.Kind)},
+        "metrics": sorted(import_module("kvpoll.engines.watch.vllm_metrics").HELP),
+    }
+
+
 def trace_events() -> Json:
     return {
         name: describe(event) for name, event in import_module("kvpoll.spec.trace").EVENTS.items()
@@ -568,8 +616,8 @@ def _metrics(text: str) -> Json:
 PARTS = {
     part.__name__: part
     for part in (
-        python_api, trace_events, evidence, results, pytest_settings, flags, json_keys, names, scenario_keys,
-        integration, failure_causes, http_routes, endpoints,
+        python_api, returned, watcher, trace_events, evidence, results, pytest_settings, flags, json_keys,
+        names, scenario_keys, integration, failure_causes, http_routes, endpoints,
     )
 }  # fmt: skip
 

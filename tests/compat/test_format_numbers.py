@@ -14,8 +14,8 @@ from kvpoll.spec.source import BadInput, Source
 @pytest.mark.parametrize(
     ("step", "number"),
     [
-        ("a deadline of P0 passes: bootstrap", 3),
-        ("a deadline of P0 passes before all others: bootstrap", 4),
+        ("a deadline of P0 passes: bootstrap of room 1/0", 3),
+        ("a deadline of P0 passes before all others: bootstrap of room 1/0", 4),
         ("the cluster starts without B0", 4),
     ],
 )
@@ -38,5 +38,7 @@ def test_each_bundled_defect_with_needs_has_format_2():
 def test_a_later_defect_format_is_refused_by_its_number(tmp_path):
     path = tmp_path / "later.toml"
     path.write_text('format = 3\ntitle = "later"\nunknown_key = 1\n')
-    with pytest.raises(BadInput, match="unknown defect format 3; this kvpoll reads format = 1 or 2"):
+    with pytest.raises(
+        BadInput, match="unknown defect format 3; this kvpoll reads format = 1 or 2"
+    ):
         load().read_defect(Source(str(path), path.read_text()))

@@ -50,11 +50,12 @@ VERBS: Final = {
     ),
     "shrink": "Minimize a run that breaks an invariant and write it as a scenario file.",
     "replay": "Repeat a recorded run and compare it byte for byte with its trace.",
-    "validate": "Check a trace against a profile's state machines and the invariants.",
+    "validate": "Check a trace, or the recordings of a stock engine, against the invariants.",
     "view": (
         "Show a race, scenario, counterexample or trace as an HTML page, "
         "a figure or a Perfetto trace."
     ),
+    "diagram": "Print the state machine of a role in Mermaid.",
     "list": (
         "Find the races that match an engine's log; list scenarios, profiles, timeouts, "
         "invariants and more."
@@ -71,7 +72,6 @@ RELEASED_VERBS: Final = {
     ),
     "check": "Check a pair of ranks with TLC and with the explorer, and compare their verdicts.",
     "convert": "Write a model, scenario or spec file of the first release in today's formats.",
-    "diagram": "Print the state machine of a role in Mermaid.",
     "matrix": "Explore every small scenario under every profile.",
     "mutants": "Make deliberate mistakes in the protocol code; an invariant must catch each.",
     "report": "Draw every known race before and after its fix.",
@@ -92,6 +92,7 @@ EXAMPLES: Final = {
     "replay": ("kvpoll run happy --record trace.jsonl", "kvpoll replay trace.jsonl"),
     "validate": ("kvpoll run happy --record trace.jsonl", "kvpoll validate trace.jsonl"),
     "view": ("kvpoll view sglang-24772 --out race.html", "kvpoll view sglang-24772 --out race.png"),
+    "diagram": ("kvpoll diagram sender",),
     "list": (
         "kvpoll list numbers --profile sglang-0.5.23",
         "kvpoll list scenarios pp-abort",
