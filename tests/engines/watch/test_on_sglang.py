@@ -160,6 +160,7 @@ def test_after_prefill_is_killed_the_report_lists_who_waits_for_it(model, tmp_pa
     # Decode's own heartbeat would end the request before the report lists it.
     variables = {"SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "60"}
     with stock_pair(model, tmp_path, variables=variables) as pair:
+        assert validated(pair.recordings)["paired"] == 1
         report = asyncio.run(kill(pair))
     [wait] = report["waits"]
     assert (wait["node"], wait["awaited"], wait["ids"]) == (
