@@ -179,8 +179,19 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.managers.scheduler", "forward_stream", until="0.5.23"),
         Use(
             "srt.managers.scheduler:Scheduler",
-            "enable_overlap device_module schedule_stream",
+            "enable_overlap device_module schedule_stream disaggregation_mode result_queue",
             until="0.5.23",
+        ),
+        Use(
+            "srt.managers.schedule_batch:ScheduleBatch", "reqs req_pool_indices_cpu", until="0.5.23"
+        ),
+        Mention(
+            "srt.mem_cache.allocator.swa",
+            "free_pages full_attn_allocator swa_attn_allocator",
+            until="0.5.23",
+        ),
+        Mention(
+            "srt.disaggregation.decode", "free_slots mamba_allocator req_pool_idx", until="0.5.23"
         ),
         Use("srt.managers.scheduler_pp_mixin:SchedulerPPMixin", "launch_event", until="0.5.23"),
         Use("srt.mem_cache.common", "restore_kv_cache", until="0.5.23"),
