@@ -188,7 +188,8 @@ def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(
 
 
 def test_a_release_gets_only_the_waits_for_the_gpu_that_it_lacks() -> None:
-    streams, scheduler, release = Streams(), mock.Mock(), version("sglang")
+    streams, scheduler, release = Streams(), mock.MagicMock(), version("sglang")
+    scheduler.disaggregation_mode.value = "decode"
     streams.begin_step(scheduler)
     events = (scheduler.device_module.Event.return_value,) * 2
     assert (streams.before_send(None), streams.before_publish()) == (
@@ -223,6 +224,7 @@ def test_deepseek_v4s_reset_follows_the_pass_in_flight_and_precedes_the_publish(
     overlap: bool,
 ) -> None:
     streams, scheduler = Streams(), mock.MagicMock(enable_overlap=overlap)
+    scheduler.disaggregation_mode.value = "decode"
     assert callable(resolve_name(f"sglang.srt.{hooks.RESET_STATE}"))
     streams.begin_step(scheduler)
     streams.before_publish()  # for an earlier request of this step

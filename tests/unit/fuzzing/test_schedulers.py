@@ -3,6 +3,7 @@ tests/tools/upstream.
 """
 
 import gc
+import itertools
 import json
 import tempfile
 from contextlib import closing
@@ -221,21 +222,95 @@ class PublishesAtOnce(Kvpoll):
 def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv(played):
     steps = Request(1, tokens=40, shared=40), Request(2, tokens=40, shared=40)
     options = "async_scheduling", "chunks", "prefix_cache"
-    lagging = Setup(options=(*options, "device_lag"))
-    cases = [Case(steps=steps, setup=lagging), Case(steps=steps, setup=Setup(options=options))]
-    cases.append(Case(steps=(Request(3), Request(4), Wait(until="answer"), *steps), setup=lagging))
+    with_lag = Setup(options=(*options, "device_lag"))
+    cases = [Case(steps=steps, setup=with_lag), Case(steps=steps, setup=Setup(options=options))]
+    cases.append(Case(steps=(Request(3), Request(4), Wait(until="answer"), *steps), setup=with_lag))
     assert [each.broken for each in played(IgnoresEvents, cases)] == [["S5"], [], []]
 
 
-def test_decode_publishes_no_page_that_a_finished_requests_last_pass_still_writes(played):
-    steps = Request(1, tokens=52, answer=5), Wait(until="transfer"), Request(2, tokens=78, answer=5)
-    case = Case(
-        steps=steps, setup=Setup(decode_pages=7, options=("async_scheduling", "device_lag"))
-    )
-    assert [played(backend, [case])[0].broken for backend in (PublishesAtOnce, "kvpoll")] == [
-        ["S5"],
-        [],
+def lagging(decode_pages, *steps, slots=40, options=()):
+    """Return a case with a lagging device. A pair of numbers is a request's prompt and answer."""
+    rooms = itertools.count(1)
+    steps = [
+        Request(next(rooms), tokens=step[0], answer=step[1]) if type(step) is tuple else step
+        for step in steps
     ]
+    options = ("async_scheduling", "device_lag", *options)
+    setup = Setup(decode_pages=decode_pages, slots=slots, options=options)
+    return Case(steps=tuple(steps), setup=setup)
+
+
+def posted(turns=0):
+    return Wait(until="transfer", turns=turns)
+
+
+REUSES = {
+    "pages": lagging(7, (52, 5), posted(), (78, 5)),
+    "evicted prefix": lagging(
+        11, (59, 11), posted(), (53, 9), posted(), (49, 5), (71, 5), (57, 10), posted(2),
+        slots=1, options=["decode_cache"],
+    ),
+    "aborts, pages of one token": lagging(
+        11, (46, 10), (57, 14), (61, 15), posted(2), (78, 8), posted(2), Abort("decode"),
+        (42, 21), posted(), Abort("decode"),
+        slots=2, options=["page_size_1"],
+    ),
+    "window": lagging(
+        11, (25, 15), (52, 15), posted(2), (74, 4), (75, 3), posted(2), (33, 22),
+        options=["window"],
+    ),
+    "Mamba state": lagging(
+        11, (53, 17), posted(5), (31, 20), (34, 11), (68, 24), (61, 16), posted(),
+        slots=1, options=["mamba", "tensor_backups"],
+    ),
+}  # fmt: skip
+"""Cases in which a request gets memory that the pass in flight still writes."""
+
+REUSES_WITH_DRAFTS = {
+    "pages": lagging(11, (16, 21), posted(5), (50, 10), (77, 10), posted(2), (38, 18), (46, 16)),
+    "evicted prefix": lagging(
+        11, (57, 16), posted(), (62, 20), posted(5), (44, 5),
+        slots=1, options=["decode_cache", "tensor_backups"],
+    ),
+    "window": lagging(
+        12, (29, 13), (78, 16), (38, 12), posted(5), (78, 15),
+        slots=1, options=["tensor_backups", "window"],
+    ),
+}  # fmt: skip
+
+
+class Speculates(driver_of(Kvpoll)):
+    """Runs EAGLE on decode."""
+
+    @classmethod
+    def prepare(cls):
+        is_prepared = bool(cls.title)
+        super().prepare()
+        if not is_prepared:
+            import_module("support.sglang_drafts").install()
+
+
+class SpeculatesAndPublishesAtOnce(Speculates):
+    suite = PublishesAtOnce()
+
+
+@pytest.mark.parametrize(
+    ("backend", "cases", "expected"),
+    [
+        pytest.param("kvpoll", REUSES, [], id="kvpoll"),
+        pytest.param(PublishesAtOnce, REUSES, ["S5"], id="no wait"),
+        pytest.param(Speculates, REUSES_WITH_DRAFTS, [], id="kvpoll with drafts"),
+        pytest.param(
+            SpeculatesAndPublishesAtOnce, REUSES_WITH_DRAFTS, ["S5"], id="no wait, drafts"
+        ),
+    ],
+)
+def test_decode_publishes_no_page_that_the_pass_in_flight_still_writes(
+    played, backend, cases, expected
+):
+    findings = played(backend, list(cases.values()))
+    broken = {name: finding.broken for name, finding in zip(cases, findings, strict=True)}
+    assert broken == dict.fromkeys(cases, expected)
 
 
 def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_another_waits(played):

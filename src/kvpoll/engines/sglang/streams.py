@@ -4,7 +4,8 @@ A transfer is not ordered by any CUDA stream, so it must wait for an event befor
 that a queued kernel may still write. Without these waits:
 
 * Before 1.0.1, with overlap scheduling, a finished request's last pass overwrites the KV that has
-  arrived for the next request. It also overwrites the reset of DeepSeek-V4's state.
+  arrived for the next request. It also overwrites the reset of DeepSeek-V4's state. Decode waits
+  only if that pass may use the new pages (``reuse``).
 * Before 1.0.1, a prefill pipeline sends a chunk that its pass is still writing.
 * Before 0.5.23, a last pass overwrites a retracted request that is being restored, and prefill
   sends a cached prefix that HiCache is still loading.
@@ -28,6 +29,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvpoll.engines.sglang import hooks, releases
+from kvpoll.engines.sglang.reuse import Reuse
 
 if TYPE_CHECKING:
     import torch
@@ -53,6 +55,9 @@ class Streams:
         self._sglang_waits_to_publish = releases.waits_to_publish()
         self._sglang_waits_to_send = releases.waits_to_send()
         self._scheduler: Scheduler = None  # The first step sets it.
+        self._reuse = Reuse()
+        self._guards_publish = False
+        self._has_queued_reset = False
         self._before_publish: torch.Event | None = None
         self._launch: torch.Event | None = None
         self._launch_twin: torch.Event | None = None
@@ -80,6 +85,14 @@ class Streams:
         """Forget the last step's events, and give a pipeline's latest launch a twin."""
         self._scheduler = scheduler
         self._before_publish = None
+        self._has_queued_reset = False
+        self._guards_publish = (
+            not self._sglang_waits_to_publish
+            and scheduler.enable_overlap
+            and scheduler.disaggregation_mode.value == "decode"
+        )
+        if self._guards_publish:
+            self._reuse.begin_step(scheduler)
         launch = getattr(scheduler, "launch_event", None)
         if launch is not self._launch:
             self._launch = launch
@@ -97,14 +110,13 @@ class Streams:
         return SleepingEvent(given.query, twin.synchronize)
 
     def before_publish(self) -> torch.Event | None:
-        """Return the event that this step's pages must wait for, or None.
+        """Return the event that a request's new pages must wait for, or None.
 
-        With overlap scheduling, decode frees a finished request's pages while one more pass writes
-        to them.
+        The requests of a step share one event, from the first that needs it on.
         """
-        scheduler = self._scheduler
-        needs_event = not self._sglang_waits_to_publish and scheduler and scheduler.enable_overlap
-        if needs_event and self._before_publish is None:
+        if not self._guards_publish or self._before_publish is not None:
+            return self._before_publish
+        if self._has_queued_reset or self._reuse.is_possible(self._scheduler):
             self._before_publish = self._record()
         return self._before_publish
 
@@ -132,5 +144,6 @@ class Streams:
             return reset(*args, **kwargs)
         # The next publish records a new event, and so waits for the reset too.
         self._before_publish = None
+        self._has_queued_reset = True
         with scheduler.device_module.stream(scheduler.forward_stream):
             return reset(*args, **kwargs)
