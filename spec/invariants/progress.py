@@ -21,6 +21,7 @@ from kvpoll.spec.invariants.monitor import (
     Recent,
     RequestMonitor,
     TimedMonitor,
+    shows_prefill_first,
     with_servers,
 )
 from kvpoll.spec.node_name import NodeName
@@ -111,12 +112,25 @@ class _Moving:
 
     states: the poll of each rank that has opened it, or "Published" once decode sent its pages.
     computed: the prefill ranks that have computed a chunk.
+    informed: the prefill ranks that have had a keep-alive while they waited for decode's pages.
+    is_prefill_first: the router calls decode only after prefill has answered.
     due: the deadline for its next step.
     lost: the ranks that have stopped since the two sides met.
     lost_t: since when the others have been able to notice that.
     """
 
-    __slots__ = ("computed", "decode", "due", "lost", "lost_t", "prefill", "rank_count", "states")
+    __slots__ = (
+        "computed",
+        "decode",
+        "due",
+        "informed",
+        "is_prefill_first",
+        "lost",
+        "lost_t",
+        "prefill",
+        "rank_count",
+        "states",
+    )
 
     def __init__(self, event: trace.Admitted) -> None:
         self.prefill = event.prefill
@@ -124,6 +138,8 @@ class _Moving:
         self.rank_count = len(event.prefill) + len(event.decode)
         self.states: dict[str, str] = {}
         self.computed: set[str] = set()
+        self.informed: set[str] = set()
+        self.is_prefill_first = False
         self.due = 0.0
         self.lost: tuple[str, ...] = ()
         self.lost_t = 0.0
@@ -134,6 +150,14 @@ class _Moving:
         polls = {self.states.get(node) for node in self.prefill}
         has_published = all(self.states.get(node) == "Published" for node in self.decode)
         return has_published and polls <= {"WaitingForInput", "Transferring"}
+
+    def is_known_to_wait(self, node: str) -> bool:
+        """Return whether this is the only decode rank, and prefill knows that it lacks memory.
+
+        A trace does not show which of several decode ranks has sent a keep-alive.
+        """
+        is_waiting = self.decode == (node,) and self.states.get(node) == "WaitingForInput"
+        return is_waiting and self.informed.issuperset(self.prefill) and not self.is_prefill_first
 
     @property
     def needs(self) -> Collection[str]:
@@ -157,7 +181,9 @@ class NoStall(PatientMonitor):
     is not ready.
 
     If a rank stops after the two sides have met, another must fail the request within
-    ``recover_s`` and ``DEATH_HEARTBEATS`` heartbeats. After any other stop, only L1 remains.
+    ``recover_s`` and ``DEATH_HEARTBEATS`` heartbeats. So must prefill if decode's only rank stops
+    after it has reported that it waits for memory, unless the router has prefill's answer already.
+    After any other stop, only L1 remains.
 
     The clock starts again when a heartbeat between two of its ranks, or the answer, is lost. Each
     such loss delays the repair of an earlier one.
@@ -178,6 +204,8 @@ class NoStall(PatientMonitor):
     def heeds(step: Kind) -> bool:
         if step.fact == OPENING and step.was_live:
             return True
+        if _awaits_pages(step):
+            return True
         return step.changes_poll and (step.was_live or step.is_live or step.poll_after == "Failed")
 
     def on_stepped(self, event: trace.Stepped) -> None:
@@ -185,7 +213,9 @@ class NoStall(PatientMonitor):
         if self._requests:
             pair = self.request_of(event.node, event.incarnation)
         poll = event.poll_after
-        if event.fact == OPENING and event.poll_before in LIVE_POLLS:
+        if _awaits_pages(event):
+            self._note_wait(event, pair)
+        elif event.fact == OPENING and event.poll_before in LIVE_POLLS:
             # A request that takes the room from another one is left to S12.
             if REJECTION not in event.actions:
                 in_same_room = [other for other in self._moving if other[0] == pair[0]]
@@ -198,6 +228,15 @@ class NoStall(PatientMonitor):
             if len(moving.states) >= moving.rank_count:  # until then nothing is due
                 self._tally.count(pair)
                 moving.due = self.allow(event.t, pair)
+
+    def _note_wait(self, event: trace.Stepped, pair: Pair) -> None:
+        moving = self._moving.get(pair)
+        if moving is None:
+            return
+        if shows_prefill_first(event.fact, event.poll_after):
+            moving.is_prefill_first = True
+        else:
+            moving.informed.add(event.node)
 
     def _exempt(self, name: str, pair: Pair) -> None:
         moving = self._moving.pop(pair)
@@ -222,7 +261,8 @@ class NoStall(PatientMonitor):
         for pair, moving in list(self._moving.items()):
             if event.node not in (*moving.prefill, *moving.decode):
                 continue
-            if moving.sides_have_met and self.bounds.has_clock:
+            is_noticeable = moving.sides_have_met or moving.is_known_to_wait(event.node)
+            if is_noticeable and self.bounds.has_clock:
                 moving.lost += (event.node,)
                 moving.lost_t = event.t
             else:
@@ -271,6 +311,12 @@ class NoStall(PatientMonitor):
             moving.due = self.allow(t, pair)
             return
         self.violate(t, waiting[0], pair, liveness.DeathUnnoticed(bound_s, moving.lost[0]))
+
+
+def _awaits_pages(step: Kind | trace.Stepped) -> bool:
+    """Return whether a step renews prefill's wait for decode's pages."""
+    is_renewal = step.fact in ("KeepAliveReceived", "ProgressMade")
+    return is_renewal and step.role == "sender" and step.poll_after == "Bootstrapping"
 
 
 def _stall_of(moving: _Moving) -> tuple[str, Evidence] | None:

@@ -61,6 +61,16 @@ class DecodeRanks:
         """Return whether a decode rank knows that this rank has the request."""
         return self.rank.key(own) in self.waiters or self.rank.key(own) in self.destinations
 
+    def waits_only_for(self, own: Incarnation, node: str, epoch: int | None) -> bool:
+        """Return whether a room lacks the pages of this waiter, and has no other replica."""
+        theirs = self.waiters.get(self.rank.key(own), {}).get(node)
+        if theirs is None or epoch not in (None, theirs.epoch):
+            return False
+        if any(destination.node == node for destination in self.of(own)):
+            return False
+        replicas = {(replica_of(name), its_epoch) for name, its_epoch in self.instances(own)}
+        return len(replicas) == 1
+
     def shed(self, own: Incarnation) -> None:
         """Drop an ended room's long page lists. One page stays, to tell each from a dummy's."""
         known = self.destinations.get(self.rank.key(own), {})

@@ -374,10 +374,34 @@ class Sender(Rank):
         if entry is not None and entry.asked and decisions.sends_again(self.host.profile):
             self.chunks.ask(entry)
 
+    def suspect(self, name: str, epoch: int | None = None) -> None:
+        super().suspect(name, epoch)
+        self._lose_waiter("PeerSuspected", name, epoch)
+
     def declare_dead(self, name: str, epoch: int) -> None:
-        """Fail the requests that write to this decode instance."""
+        """Fail the requests that write to this decode instance, or wait for its pages."""
         self.for_rooms(name, epoch, self._lose_decode)
+        self._lose_waiter("PeerDied", name, epoch)
         self.chunks.settle_if_ended(name, epoch)
+
+    def _lose_waiter(self, fact: str, name: str, epoch: int | None) -> None:
+        """Fail the requests for which a decode rank was waiting for memory.
+
+        SGLang's router answers its client only after prefill. A router that calls prefill first
+        has that answer already, and may still give the computed KV to another replica.
+        """
+        if self.attempts.admits_first:
+            return
+
+        def lose(number: int) -> None:
+            room = self.rooms.get(number)
+            if room is None or room.local.poll != "Bootstrapping":
+                return
+            if self.decodes.waits_only_for(room.incarnation, name, epoch):
+                self.deliver(fact, room.incarnation)
+
+        numbers = {key[0] for key, waiters in self.decodes.waiters.items() if name in waiters}
+        self.timers.spread(lose, sorted(numbers))
 
     def _lose_decode(self, room: Room) -> None:
         # A decode rank that wants no pages may simply have finished and left.

@@ -10,6 +10,7 @@ from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill import backlog
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.messages import WriteGrant
 
 GROUP = ("D0/tp0", "D0/tp1")
@@ -199,6 +200,39 @@ def test_a_rank_without_pages_learns_of_a_failure_and_never_of_a_success(outcome
     prefill.take_sent()
     prefill.end_write(outcome)
     assert [each for each in prefill.take_sent() if not each.startswith("D0")] == expected
+
+
+@pytest.mark.parametrize("conclude", [Sender.suspect, Sender.declare_dead])
+def test_a_request_fails_with_the_decode_that_waits_for_memory(conclude):
+    prefill = admitted()
+    prefill.gets_keep_alive()
+    conclude(prefill.rank, "D0", 0)
+    assert prefill.state() == "Failed decode_lost"
+
+
+@pytest.mark.parametrize(("name", "epoch"), [("D1", 0), ("D0", 1)])
+def test_a_waiting_decode_is_not_confused_with_another(name, epoch):
+    prefill = admitted()
+    prefill.gets_keep_alive()
+    prefill.rank.suspect(name, epoch)
+    assert prefill.state() == "Bootstrapping"
+
+
+def test_a_request_outlives_one_of_two_replicas_that_wait_for_it():
+    prefill = admitted()
+    prefill.gets_keep_alive("D0")
+    prefill.gets_keep_alive("D1")
+    prefill.rank.declare_dead("D0", 0)
+    assert prefill.state() == "Bootstrapping"
+
+
+def test_kv_that_was_computed_first_stays_for_another_replica():
+    prefill = Prefill()
+    prefill.admit(is_computing=True)
+    prefill.rank.computed(OWN.pair)
+    prefill.gets_keep_alive()
+    prefill.rank.declare_dead("D0", 0)
+    assert prefill.state() == "Bootstrapping"
 
 
 def test_a_failure_is_reported_to_a_rank_whose_metadata_was_lost():
