@@ -304,8 +304,9 @@ def test_two_prefills_with_equal_flags_do_not_give_one_prompt_the_same_noise(sta
 
     assert [first_token(each, prompt(70)) for each in prefills] == [P, D]
     assert [first_token(each, prompt(70, next(NUMBERS))) for each in prefills] == [P, P]
-    assert first_token(prefills[0], prompt(70)) == P
-    assert engines.reasons() == {"ok": 4, "repeated_noise": 1}
+    # Both have now had two requests. Their noise differs, so other decodes could take both tokens.
+    assert [first_token(each, prompt(70)) for each in prefills] == [P, P]
+    assert engines.reasons() == {"ok": 5, "repeated_noise": 1}
 
 
 @pytest.mark.long

@@ -108,7 +108,7 @@ class DecodeTokens:
             return "parameters"
         if self._scheduler.is_paused:
             return "paused"
-        # Two prefills with equal flags draw alike, if a prompt is the n-th request of both.
+        # Two prefills with equal flags draw alike, as long as both have had the same prompts.
         if offer.seed in self._used_seeds:
             return "repeated_noise"
         if offer.seed is not None:

@@ -13,6 +13,7 @@ keeps its mask, and the workers run the sampler twice (``token_samplers``).
 from __future__ import annotations
 
 import copy
+import hashlib
 import random
 from typing import TYPE_CHECKING
 
@@ -39,20 +40,21 @@ class PrefillTokens:
         self._scheduler = scheduler
         self._ignores_min_tokens = ignores_min_tokens
         self._config = config
-        self._seeded_requests = 0
+        self._history = b""  # A hash of all prompts so far, in their order.
         # The original parameters of the requests that must draw again after a stop token.
         self._masked: dict[str, SamplingParams] = {}
 
     @contained()
     def plan(self, request: Request, prompt_digest: bytes) -> Plan | None:
         """Prepare a new request for handing over its token. Returns None if it cannot."""
+        self._history = hashlib.sha256(self._history + prompt_digest).digest()
         # A longer answer can be aborted for a stop string, so its room would depend on its tokens.
         if request.max_tokens != 1 or self._rules.obstacle(request):
             return None
         digest = self._rules.digest(request.sampling_params)
         if not digest:
             return None
-        seed = self._give_seed(request, prompt_digest)
+        seed = self._give_seed(request)
         sampling = request.sampling_params
         if not sampling.min_tokens:
             return Plan(digest, seed, has_token=True, has_masked_token=False)
@@ -66,19 +68,19 @@ class PrefillTokens:
         _unmask(request)
         return Plan(digest, seed, has_token=True, has_masked_token=True)
 
-    def _give_seed(self, request: Request, prompt_digest: bytes) -> int | None:
+    def _give_seed(self, request: Request) -> int | None:
         """Choose the noise of a request that would take it from the server's generators.
 
         Decode's generators start from the same ``--seed``, so they would repeat that noise in the
-        next token or in another sample. The prompt tells apart prefills with equal flags.
+        next token or in another sample. Nothing but their traffic tells apart prefills with equal
+        flags, if a run is to repeat on another host. One differing prompt does so for good.
         """
         sampling = request.sampling_params
         if sampling.seed is not None or not sampling.temperature:
             return None
-        self._seeded_requests += 1
         server_seed = self._config.model_config.seed
         dp_rank = self._config.parallel_config.data_parallel_index
-        origin = f"{server_seed} {dp_rank} {self._seeded_requests} {prompt_digest.hex()}"
+        origin = f"{server_seed} {dp_rank} {self._history.hex()}"
         seed = random.Random(origin).getrandbits(SEED_BITS)
         seeded = copy.copy(sampling)  # The samples of a call may share the original.
         seeded.extra_args = sampling.extra_args | {SEED_ARGUMENT: seed}
