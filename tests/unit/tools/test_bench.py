@@ -228,6 +228,16 @@ def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:
     assert rows[0].note == "prefill 6, decode 3 ms; built-in 1 and 2 ms"
 
 
+def test_the_gil_share_is_that_of_the_busier_side() -> None:
+    def sides(*percents: float) -> figures.Sides:
+        return figures.Sides(*(figures.Costs(gil_percent=each) for each in percents))
+
+    comparison = figures.Comparison(built_in=sides(1, 2), kvpoll=sides(6, 3))
+    row = figure_row("", figures.GIL_SHARE, None, [comparison])
+    assert row.measured == "6%"
+    assert row.note == "prefill 6, decode 3%; built-in 1 and 2%"
+
+
 def test_the_page_shows_the_committed_figures() -> None:
     page = results.PAGE.read_text(encoding="utf-8")
     generated = results.with_figures(page, results.load(), bench.PARTS)

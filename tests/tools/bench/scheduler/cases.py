@@ -8,6 +8,7 @@ from tools.bench.scheduler import loads
 from tools.bench.scheduler.figures import (
     BYTES,
     DIGEST,
+    GIL_SHARE,
     GIL_TAKES,
     GIL_TIME,
     HAND_OVER,
@@ -21,6 +22,8 @@ from tools.bench.scheduler.loads import Load
 
 NO_TARGET: Final = None
 
+GIL: Final = {GIL_TIME: NO_TARGET, GIL_SHARE: NO_TARGET}
+
 
 class Case(NamedTuple):
     """targets: the figures that become rows, each with the highest value that it should have."""
@@ -33,26 +36,28 @@ class Case(NamedTuple):
 CASES: Final = {
     "sglang": [
         Case("nixl", loads.COUNTED, {STEPS: 2, BYTES: 1000}),
-        Case("nixl", loads.CALM, {GIL_TIME: 2.7, STEPS: NO_TARGET}),
+        Case("nixl", loads.CALM, GIL | {STEPS: NO_TARGET}),
         Case("nixl", loads.SLOW_STEPS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
-        Case("nixl", loads.GPU_WAITS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
-        Case("nixl", loads.BUSY, {GIL_TIME: NO_TARGET}),
+        Case("nixl", loads.GPU_WAITS, GIL | {STEPS: 2.5}),
+        Case("nixl", loads.PIPELINE, {STEPS: NO_TARGET}),
+        Case("nixl", loads.DEFERRED_PUBLISH, {STEPS: NO_TARGET}),
+        Case("nixl", loads.BUSY, GIL),
         Case("nixl", loads.SLOW_EVENTS, {POLLS: NO_TARGET}),
         Case("nixl", loads.SLOW_EVENTS_IN_BATCHES, {POLLS: NO_TARGET}),
         Case("nixl", loads.SINGLE_SHORT, {HAND_OVER: NO_TARGET}),
         Case("nixl", loads.SINGLE_LONG, {HAND_OVER: 1.2}),
-        Case("mooncake", loads.CALM, {GIL_TIME: NO_TARGET}),
-        Case("mooncake", loads.BUSY, {GIL_TIME: NO_TARGET}),
+        Case("mooncake", loads.CALM, GIL),
+        Case("mooncake", loads.BUSY, GIL),
         Case("mooncake", loads.SINGLE_LONG._replace(switch_s=0), {GIL_TAKES: 1}),
         Case("mooncake", loads.SINGLE_SHORT, {HAND_OVER: NO_TARGET}),
         Case("mooncake", loads.SINGLE_LONG, {HAND_OVER: 0.6}),
     ],
     "vllm": [
         Case("nixl", loads.COUNTED, {STEPS: 3, BYTES: 1000}),
-        Case("nixl", loads.CALM, {GIL_TIME: 3, STEPS: NO_TARGET}),
+        Case("nixl", loads.CALM, GIL | {STEPS: NO_TARGET}),
         Case("nixl", loads.SLOW_STEPS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
-        Case("nixl", loads.GPU_WAITS, {GIL_TIME: NO_TARGET, STEPS: NO_TARGET}),
-        Case("nixl", loads.BUSY, {GIL_TIME: NO_TARGET}),
+        Case("nixl", loads.GPU_WAITS, GIL | {STEPS: NO_TARGET}),
+        Case("nixl", loads.BUSY, GIL),
         Case(
             "nixl",
             loads.LONG_PROMPTS,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 
@@ -16,6 +17,7 @@ class Costs(NamedTuple):
     * steps: from the one that admits the request to the one that ends it.
     * control_bytes: what the side sends over ZeroMQ.
     * polls: the queries of a pending device event, for all requests that arrive together.
+    * gil_percent: ``gil_ms`` of all requests, as a share of the stream's time.
     """
 
     gil_ms: float = 0
@@ -27,6 +29,7 @@ class Costs(NamedTuple):
     steps: float = 0
     control_bytes: float = 0
     polls: float = 0
+    gil_percent: float = 0
 
 
 class Sides(NamedTuple):
@@ -58,7 +61,7 @@ class Figure(NamedTuple):
 
     * ratio_unit: the unit of its ratio to the built-in connector. Without one, the row has kvpoll's
       own value.
-    * is_of_decode: only decode's value counts. Otherwise those of both sides are added.
+    * is_of_decode: only decode's value counts. Otherwise ``combine`` joins those of both sides.
     * needs_rounds: False for a count that one round is enough for.
     """
 
@@ -68,12 +71,14 @@ class Figure(NamedTuple):
     ratio_unit: str = ""
     is_of_decode: bool = False
     needs_rounds: bool = True
+    combine: Callable[[Iterable[float]], float] = sum
 
     def of(self, costs: Costs) -> float:
         return getattr(costs, self.field)
 
 
 GIL_TIME: Final = Figure("gil_ms", "GIL time", " ms", ratio_unit="x the time")
+GIL_SHARE: Final = Figure("gil_percent", "GIL share of the busier side", "%", combine=max)
 HOOKS: Final = Figure("hooks_ms", "scheduler hooks", " ms", ratio_unit="x the time")
 DIGEST: Final = Figure("input_ms", "digest in the input thread", " ms")
 PICKLING: Final = Figure("pickling_ms", "pickling", " ms", ratio_unit="x the time")

@@ -22,6 +22,11 @@ class Load(NamedTuple):
     * step_s: the time from one step of a scheduler to the next.
     * event_s: how long a device event is pending.
     * counts_bytes: count what is sent over ZeroMQ. That costs time, so such a load is not timed.
+
+    For a stream of SGLang:
+
+    * has_pipeline: prefill has pipeline stages, so each chunk waits for the latest launch.
+    * defers_publish: decode publishes pages a step after it has allocated them, with any backend.
     """
 
     tokens: int
@@ -34,6 +39,8 @@ class Load(NamedTuple):
     step_s: float = USUAL_STEP_S
     event_s: float = 0.002
     counts_bytes: bool = False
+    has_pipeline: bool = False
+    defers_publish: bool = False
 
     @property
     def is_stream(self) -> bool:
@@ -52,6 +59,10 @@ class Load(NamedTuple):
         lasts_most_of_a_step = self.step_s / 2 < self.event_s <= self.step_s
         if lasts_most_of_a_step:
             words.append(f"device events of {self.event_s * 1e3:g} ms")
+        if self.has_pipeline:
+            words.append("a prefill pipeline")
+        if self.defers_publish:
+            words.append("1.0.1's deferred publish")
         if self.switch_s:
             words.append(f"{self.switch_s * 1e3:g} ms switch interval")
         return ", ".join(words)
@@ -64,13 +75,18 @@ SLOW_STEPS: Final = Load(512, per_s=10, length_s=4, step_s=0.03)
 GPU_WAITS: Final = SLOW_STEPS._replace(length_s=3, event_s=0.025)
 """As with overlap scheduling on a GPU, an event is pending until the step's forward pass ends."""
 
+PIPELINE: Final = GPU_WAITS._replace(has_pipeline=True)
+
+DEFERRED_PUBLISH: Final = GPU_WAITS._replace(defers_publish=True)
+"""The default of SGLang 1.0.1 on CUDA. ``GPU_WAITS`` is that of 0.5."""
+
 LONG_PROMPTS: Final = Load(8192, per_s=20, step_s=0.025)
 """It shows the work that grows with the prompt, such as its digest and its list of pages."""
 
 COUNTED: Final = Load(512, per_s=5, step_s=0.2, counts_bytes=True)
 """Its steps are so long that their number does not depend on the time of the transfer."""
 
-SLOW_EVENTS: Final = Load(512, per_s=4, length_s=0.5, event_s=0.05)
+SLOW_EVENTS: Final = Load(512, per_s=4, length_s=0.5, event_s=0.05, has_pipeline=True)
 SLOW_EVENTS_IN_BATCHES: Final = SLOW_EVENTS._replace(per_s=128, at_once=32)
 """Together, these two show whether the polls of a pending event grow with the waiting requests."""
 

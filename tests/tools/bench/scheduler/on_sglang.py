@@ -11,10 +11,8 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from statistics import median
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -23,7 +21,8 @@ from tools.bench.scheduler import nic
 from tools.bench.scheduler.figures import Costs, Sides
 from tools.bench.scheduler.loads import Load
 from tools.bench.scheduler.meter import Meter, Work
-from tools.bench.scheduler.stream import SHORT_TOMBSTONES, DeviceEvent, Stream, play
+from tools.bench.scheduler.passes import DecodePasses, PrefillPasses
+from tools.bench.scheduler.stream import SHORT_TOMBSTONES, Stream, play
 
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Report, Worker
@@ -168,17 +167,15 @@ class Scheduler(sglang_rank.Rank):
         queued: list[int] = []
         bootstrapping: dict[Transfer, OpenRequest] = {}
         transferring: dict[Transfer, OpenRequest] = {}
-        # What kvpoll's hook at the start of a step reads of SGLang's scheduler.
-        device = SimpleNamespace(Event=partial(DeviceEvent, stream))
-        scheduler = SimpleNamespace(enable_overlap=True, device_module=device, forward_stream=None)
+        deferred: dict[Transfer, OpenRequest] = {}
+        passes = PrefillPasses(stream) if self._is_prefill else DecodePasses(stream, PAGE_TOKENS)
 
         def timed(function: Callable[..., Any], *arguments: object) -> Any:
             return stream.meter.call(Work.BACKEND, function, *arguments)
 
         for arrived in stream.steps():
             if hasattr(self.manager, "streams"):  # Only kvpoll's manager has that hook.
-                scheduler.launch_event = device.Event()
-                timed(self.manager.streams.begin_step, scheduler)
+                timed(self.manager.streams.begin_step, passes.scheduler)
                 timed(self.suite.begin_step, self.manager)
             queued += arrived
             while queued and free_slots:
@@ -186,15 +183,24 @@ class Scheduler(sglang_rank.Rank):
                 stream.admit(request.number)
                 transfer = timed(self._create, self._tokens[: load.tokens])
                 bootstrapping[transfer] = request
+            while deferred:
+                transfer, request = deferred.popitem()
+                timed(self._give_pages, transfer, request.slot)
             for transfer in timed(_that_have_reached, transferring, SUCCESS):
                 request = transferring.pop(transfer)
                 timed(transfer.clear)
                 free_slots.append(request.slot)
+                passes.transferred(request.number)
                 stream.end(request.number)
             for transfer in timed(_that_have_reached, bootstrapping, WAITING_FOR_INPUT):
                 request = bootstrapping.pop(transfer)
                 transferring[transfer] = request
-                timed(self._give_pages, transfer, request.slot)
+                passes.allocate(request.number)
+                if load.defers_publish and not self._is_prefill:
+                    deferred[transfer] = request
+                else:
+                    timed(self._give_pages, transfer, request.slot)
+            passes.launch()
         self._report(stream.costs())
 
     def single_requests(self, load: Load) -> None:

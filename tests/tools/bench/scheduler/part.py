@@ -49,7 +49,7 @@ def _engine_rows(engine: Engine, rounds: Rounds) -> Iterator[Row]:
 
 
 def figure_row(title: str, figure: Figure, most: float | None, rounds: list[Comparison]) -> Row:
-    """Return the row of one figure. Its value adds both sides, and its note names each."""
+    """Return the row of one figure. Its value combines both sides, and its note names each."""
     ours = _medians_by_side(figure, [comparison.kvpoll for comparison in rounds])
     theirs = _medians_by_side(figure, [comparison.built_in for comparison in rounds])
     if figure.is_of_decode:
@@ -59,9 +59,9 @@ def figure_row(title: str, figure: Figure, most: float | None, rounds: list[Comp
     if any(theirs.values()):
         note += f"; built-in {' and '.join(map(number, theirs.values()))}{figure.unit}"
 
-    value = sum(ours.values())
+    value = figure.combine(ours.values())
     if figure.ratio_unit:
-        value /= sum(theirs.values())
+        value /= figure.combine(theirs.values())
     unit = figure.ratio_unit or figure.unit
     return Row(f"{title}: {figure.title}", round(value, 2), unit, note=note, most=most)
 

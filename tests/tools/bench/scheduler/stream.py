@@ -88,6 +88,7 @@ class Stream:
         """Return the result, once the stream has ended."""
         return self._measured._replace(
             steps=mean(self._steps_taken[self._warm_up_count :]),
+            gil_percent=100 * self._measured.gil_ms / 1e3 * self.load.per_s,
             polls=self._measured.polls * self.load.at_once,
         )
 
