@@ -10,7 +10,7 @@ that a queued kernel may still write. Without these waits:
 * Before 0.5.23, a last pass overwrites a retracted request that is being restored, and prefill
   sends a cached prefix that HiCache is still loading.
 
-The fuzzer shows the overwritten KV with ``device_lag``, and so does
+The fuzzer shows the overwritten KV with ``device_lag``, also with drafts, and so does
 ``kvpoll run vllm-45357 --adapter sglang --set step_publish=at_once``. The rest is from SGLang's
 source, and none of it has run on a GPU.
 
