@@ -28,11 +28,13 @@ ADD_NAMES = {
 """The helpers that add names on purpose, and what shows that they have their effect."""
 
 MOONCAKE_SENDER = "sglang.srt.disaggregation.mooncake.conn.MooncakeKVSender"
+PREALLOCATION = "sglang.srt.disaggregation.decode.DecodePreallocQueue"
 SINCE = {
+    f"{PREALLOCATION}.publish_pending_destinations": "1.0.1",
     f"{MOONCAKE_SENDER}.supports_host_tensor_indices": "0.5.23",
     "vllm.v1.sample.ops.topk_topp_sampler.apply_top_k_top_p_cpu": "0.35.0",
 }
-"""The patches that turn a feature off, and the first tested release that has the feature."""
+"""The patches that turn a feature on or off, and the first tested release that has the feature."""
 
 
 def missing(engine, folders=FOLDERS):
