@@ -54,7 +54,8 @@ def test_the_watchers_names_stay():
 
 @pytest.mark.slow
 def test_returned_objects_keep_the_methods_of_the_last_release(tmp_path):
-    folders = [unpacked(LAST_COMMIT, tmp_path) / "src", CHECKOUT / "tests", Path(__file__).parent]
+    release = unpacked(LAST_COMMIT, tmp_path, "reports")
+    folders = [release / "src", CHECKOUT / "tests", Path(__file__).parent]
     code = "import json, snapshot; print(json.dumps(snapshot.returned()))"
     variables = {"PYTHONPATH": ":".join(map(str, folders))}
     released = json.loads(processes.run(processes.python("-c", code), variables=variables).stdout)

@@ -26,9 +26,9 @@ LAST_VERSION = "0.8.0"
 """The last release, which the tests on real servers upgrade from and compare with."""
 
 
-def unpacked(commit: str, folder: Path) -> Path:
+def unpacked(commit: str, folder: Path, *more: str) -> Path:
     """Unpack a commit into a folder. Skips the test in a checkout that lacks the commit."""
-    paths = ["spec", "statemachine", "runtime", "sim", "src"]
+    paths = ["spec", "statemachine", "runtime", "sim", "src", *more]
     archive = subprocess.run(
         ["git", "-C", CHECKOUT, "archive", commit, *paths], capture_output=True, check=False
     )

@@ -129,7 +129,7 @@ def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path
 
 def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
     async def overload(pair):
-        pair.prefill.slow_down(1.0)
+        pair.prefill.slow_down(3.0)
         answers = [asyncio.create_task(pair.answer(prompt(120, n), 2)) for n in range(24)]
         await asyncio.sleep(LISTED_AFTER_S + 3)
         report = await asyncio.to_thread(validated, pair.recordings)

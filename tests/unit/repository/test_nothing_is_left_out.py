@@ -21,7 +21,7 @@ PARTS = check_release.read_parts(ROOT)
 
 NOT_SUITES = {
     "for developers": "lint format clean check-release",
-    "demonstrations": "demo serve-vllm serve-sglang",
+    "demonstrations": "demo serve-vllm serve-sglang watch-vllm",
     "generators, whose output the tests compare": "docs figures matrix-sample",
     "measurements, which neither pass nor fail": "bench recall upstream sameness incidents day fuzz-gate check-recipes",
     "a selection of the suite engines": "test-doctor",
