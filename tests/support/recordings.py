@@ -61,7 +61,6 @@ class SglangStory:
         self.decode.at(t).opened(room, POLL_NUMBERS["WaitingForInput"], room, name, "p:0")
         self.decode.at(t).published(room, np.array(pages), room, [("p", 1)])
         self.prefill.at(t + 0.001).addressed(room, [("d", 1, room)])
-        self.prefill.events.stored(room, POLL_NUMBERS["WaitingForInput"], None)
 
     def post(self, t, room):
         self.prefill.at(t).dequeued(THREAD + room, room, [("d", 1, room)])

@@ -119,10 +119,19 @@ def _logged_statuses(table: Any, log: _Log) -> Any:
     """Log each change of the room -> poll table before any other thread can see it."""
 
     def changed(room: int, poll: int | None) -> None:
-        log.write("status", room=room, frm=POLLS.get(observed.get(room)), to=POLLS.get(poll))
+        log.write("status", room=room, frm=POLLS.get(locked.get(room)), to=POLLS.get(poll))
 
-    observed = statuses.observed(table, changed, log.lock)
-    return observed
+    def under_lock(method: Callable[..., object]) -> Callable[..., object]:
+        def call(*arguments: object) -> object:
+            with log.lock:
+                return method(*arguments)
+
+        return call
+
+    observed = statuses.observed(table, changed)
+    methods = {name: under_lock(getattr(type(observed), name)) for name in ("__setitem__", "pop")}
+    locked = statuses.with_methods(observed, methods)
+    return locked
 
 
 def _logged(method: Callable[..., Any], name: str, log: _Log) -> Callable[..., Any]:

@@ -27,6 +27,8 @@ class StockPair(VLLMPair):
 
     def start(self, name, *more):
         variables = {"KVPOLL_WATCH": str(self.recordings)}
+        # vLLM 0.36 wants a NUMA node for each DP rank, unless this has any value.
+        variables["VLLM_CPU_SIM_MULTI_NUMA"] = "0"
         if name in self.rust:
             variables |= BEHIND_RUST.variables
         arguments = [*FLAGS, *self.arguments.get(name, ()), *more]

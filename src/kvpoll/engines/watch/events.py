@@ -91,20 +91,10 @@ class Events:
     def _step(self, transfer: Transfer, fact: str, poll: str, cause: str | None = None) -> None:
         if poll == transfer.poll:
             return
+        own = transfer.incarnation
+        polls = (transfer.poll, poll, NO_LEASE, NO_LEASE)
         stepped = trace.Stepped(
-            self.t,
-            self.node,
-            role=transfer.role,
-            incarnation=transfer.incarnation,
-            fact=fact,
-            fact_incarnation=transfer.incarnation,
-            detail=None,
-            poll_before=transfer.poll,
-            poll_after=poll,
-            lease_before=NO_LEASE,
-            lease_after=NO_LEASE,
-            cause=cause,
-            actions=(),
+            self.t, self.node, transfer.role, own, fact, own, None, *polls, cause, ()
         )
         self._events.append(stepped)
         transfer.poll = poll

@@ -22,7 +22,7 @@ from kvpoll.engines.watch.events import Events
 from kvpoll.engines.watch.files import Files
 from kvpoll.spec.recording import Header
 
-FLUSH_S: Final = 0.5
+FLUSH_S: Final = 1.0
 """The time between two writes. A killed rank loses the events of this last period."""
 
 QUEUE_BYTES_MAX: Final = 16 << 20
@@ -79,9 +79,11 @@ class Recorder:
         has_dropped = self._has_dropped
         now_s = time.monotonic()
         self._queued_bytes = 0
+        origin_s = self._origin_s
+        next_row = self._rows.popleft
         for _ in range(len(self._rows)):
-            row_s, method, arguments = self._rows.popleft()
-            events.advance(row_s - self._origin_s)
+            row_s, method, arguments = next_row()
+            events.advance(row_s - origin_s)
             method(events, *arguments)
         events.advance(now_s - self._origin_s)
         if has_dropped:
@@ -142,31 +144,36 @@ def observing(
     * raised: called with the observer if the function raises.
     """
 
+    # This runs with cold caches, where each further call would cost about a microsecond.
     def hook(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
         observer = find()
         if observer is None or not observer.recorder.is_on:
             return original(*args, **kwargs)
         if before:
-            call_note(before, observer, args, kwargs)
+            try:
+                before(observer, *args, **kwargs)
+            except Exception as error:
+                observer.recorder.fail(error)
         try:
             result = original(*args, **kwargs)
         except Exception:
             if raised:
-                call_note(raised, observer, (), {})
+                call_note(raised, observer)
             raise
         if after:
-            call_note(after, observer, (result, *args), kwargs)
+            try:
+                after(observer, result, *args, **kwargs)
+            except Exception as error:
+                observer.recorder.fail(error)
         return result
 
     return hook
 
 
-def call_note(
-    note: Note, observer: Observer, args: tuple[object, ...], kwargs: dict[str, object]
-) -> None:
+def call_note(note: Note, observer: Observer, *arguments: object) -> None:
     """Call a method of an observer. An error turns the watcher off."""
     try:
-        note(observer, *args, **kwargs)
+        note(observer, *arguments)
     except Exception as error:
         observer.recorder.fail(error)
 

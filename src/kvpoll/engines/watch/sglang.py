@@ -128,18 +128,22 @@ class Rank:
             self.recorder.add(SglangEvents.opened, room, poll, id(req), req.rid, bootstrap)
 
     def _status_changes(self, room: int, poll: int | None) -> None:
+        recorder = self.recorder
         # A new room is recorded together with its request.
-        if poll != BOOTSTRAPPING and self.recorder.is_on:
-            call_note(Rank._note_status, self, (room, poll), {})
-
-    def _note_status(self, room: int, poll: int | None) -> None:
-        if poll is None:
-            self.recorder.add(SglangEvents.cleared, room)
+        if poll == BOOTSTRAPPING or not recorder.is_on:
             return
-        if poll == WAITING_FOR_INPUT and self._is_prefill and room in self._manager.transfer_infos:
-            self.recorder.add(SglangEvents.addressed, room, self._targets(room))
-        cause = self._manager.failure_records.get(room) if poll == FAILED else None
-        self.recorder.add(SglangEvents.stored, room, poll, cause)
+        try:
+            if poll is None:
+                recorder.add(SglangEvents.cleared, room)
+            elif poll == FAILED:
+                cause = self._manager.failure_records.get(room)
+                recorder.add(SglangEvents.stored, room, poll, cause)
+            elif poll == WAITING_FOR_INPUT and self._is_prefill:
+                recorder.add(SglangEvents.addressed, room, self._targets(room))
+            else:
+                recorder.add(SglangEvents.stored, room, poll, None)
+        except Exception as error:
+            recorder.fail(error)
 
     def _targets(self, room: int) -> list[Target]:
         # This copies the values in one step, because other threads change the table.
@@ -211,7 +215,7 @@ def _create_manager(
 
 def _thread_has_raised(earlier: Callable[..., object], raised: threading.ExceptHookArgs) -> None:
     if Rank.here is not None and Rank.here.recorder.is_on:
-        call_note(Rank.thread_has_raised, Rank.here, (raised,), {})
+        call_note(Rank.thread_has_raised, Rank.here, raised)
     earlier(raised)
 
 

@@ -85,8 +85,11 @@ class SglangEvents(Events):
                 self._step(transfer, "StatusStored", POLLS[poll], cause)
 
     def addressed(self, number: int, targets: Sequence[Target]) -> None:
-        """Prefill has the pages of all decode ranks of a room."""
-        room = self._rooms.get(number) or self._announce(number)
+        """Prefill's room goes to WaitingForInput, because it has the pages of these ranks."""
+        self._receive_offers(self._rooms.get(number) or self._announce(number), targets)
+        self.stored(number, POLL_NUMBERS["WaitingForInput"], None)
+
+    def _receive_offers(self, room: Room, targets: Sequence[Target]) -> None:
         for target in targets:
             if target not in room.targets:
                 host, port, row = target
@@ -131,7 +134,7 @@ class SglangEvents(Events):
         room = self._sending[thread] = self._rooms.get(number)
         # A second request in the room can have replaced them without a change of the poll.
         if room is not None and targets and targets != room.targets:
-            self.addressed(number, targets)
+            self._receive_offers(room, targets)
 
     def posted(self, thread: int) -> None:
         """A thread starts to wait for a write."""

@@ -3,38 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 Changed = Callable[[int, int | None], None]
 """Gets a room and its next poll, or None if its entry is removed. The table is unchanged so far."""
 
 
-def observed(table: Any, changed: Changed, lock: AbstractContextManager[Any] | None = None) -> Any:
+def observed(table: Any, changed: Changed) -> Any:
     """Return the table that the manager should use instead of this one. It may be the same object.
 
     SGLang 1.0 changes the table under a lock, so the calls have the order of the changes. A
     pipeline has a class of its own for the table, which also holds keys that are no rooms.
-
-    lock: held during each call and its change.
     """
-    base = type(table)
-    held = lock or nullcontext()
+    store = type(table).__setitem__
+    pop = type(table).pop
 
-    def store(self: Any, room: object, poll: int) -> None:
-        with held:
-            if isinstance(room, int):
-                changed(room, poll)
-            base.__setitem__(self, room, poll)
+    def observed_store(self: Any, room: object, poll: int) -> None:
+        if isinstance(room, int):
+            changed(room, poll)
+        store(self, room, poll)
 
-    def pop(self: Any, room: object, *default: object) -> object:
-        with held:
-            if isinstance(room, int) and room in self:
-                changed(room, None)
-            return base.pop(self, room, *default)
+    def observed_pop(self: Any, room: object, *default: object) -> object:
+        if isinstance(room, int) and room in self:
+            changed(room, None)
+        return pop(self, room, *default)
 
-    subclass = type(base.__name__, (base,), {"__setitem__": store, "pop": pop})
-    if isinstance(table, dict):
+    return with_methods(table, {"__setitem__": observed_store, "pop": observed_pop})
+
+
+def with_methods(table: Any, methods: dict[str, Callable[..., object]]) -> Any:
+    """Return the table as an instance of a subclass that has these methods."""
+    subclass = type(type(table).__name__, (type(table),), methods)
+    if isinstance(table, dict):  # The class of a plain dict cannot be changed.
         return subclass(table)
     table.__class__ = subclass
     return table

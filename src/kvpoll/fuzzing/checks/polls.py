@@ -18,6 +18,9 @@ from kvpoll.testing.backend_cluster import NAMES
 UNOPENED: Final = ("Absent", "Announced")
 """The states without a sender or receiver. In the second, a message has created the room."""
 
+PIPELINE_TABLE: Final = "PPConsensusStore"
+"""The class of the status table in a prefill pipeline."""
+
 
 class Polls:
     """The senders or receivers of one rank. Requests are identified by their number in ``jobs``."""
@@ -120,5 +123,6 @@ def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:
         if poll is not None:
             stored(room, int(poll))
 
-    if isinstance(getattr(manager, "request_status", None), dict):
-        manager.request_status = statuses.observed(manager.request_status, changed)
+    table = getattr(manager, "request_status", None)
+    if isinstance(table, dict) or type(table).__name__ == PIPELINE_TABLE:
+        manager.request_status = statuses.observed(table, changed)

@@ -13,7 +13,8 @@ Read the files in this order:
 * ``meter`` and ``meter.c``: how the calls and the GIL are timed.
 * ``stream``: the schedule of steps and arrivals, which both engines follow.
 * ``nic``: the stand-ins for the libraries.
-* ``on_sglang``, ``on_vllm``: the two sides of each engine. ``passes`` has SGLang's batches.
+* ``on_sglang``, ``on_vllm``: the two sides of each engine. ``passes`` has SGLang's batches, and
+  ``watched`` the calls by which its scheduler reaches the watcher.
 * ``measure``: plays all cases in an engine's environment.
 * ``part``: the rows. ``tombstones`` adds two, which need no engine.
 """

@@ -26,11 +26,24 @@ GIL: Final = {GIL_TIME: NO_TARGET, GIL_SHARE: NO_TARGET}
 
 
 class Case(NamedTuple):
-    """targets: the figures that become rows, each with the highest value that it should have."""
+    """A load on the built-in connector, and on kvpoll's.
+
+    * targets: the figures that become rows, each with the highest value that it should have.
+    * is_watched: kvpoll only watches a second pair of the built-in connector.
+    """
 
     library: str
     load: Load
     targets: dict[Figure, float | None]
+    is_watched: bool = False
+
+
+def watched(library: str) -> list[Case]:
+    """Return the cases of the watcher, whose streams are longer because its share is small."""
+    return [
+        Case(library, load._replace(length_s=3), {GIL_TIME: 1.1}, is_watched=True)
+        for load in (loads.CALM, loads.BUSY)
+    ]
 
 
 CASES: Final = {
@@ -51,6 +64,8 @@ CASES: Final = {
         Case("mooncake", loads.SINGLE_LONG._replace(switch_s=0), {GIL_TAKES: 1}),
         Case("mooncake", loads.SINGLE_SHORT, {HAND_OVER: NO_TARGET}),
         Case("mooncake", loads.SINGLE_LONG, {HAND_OVER: 0.6}),
+        *watched("nixl"),
+        *watched("mooncake"),
     ],
     "vllm": [
         Case("nixl", loads.COUNTED, {STEPS: 3, BYTES: 1000}),
@@ -63,6 +78,7 @@ CASES: Final = {
             loads.LONG_PROMPTS,
             {HOOKS: 2, PICKLING: 2, DIGEST: NO_TARGET, GIL_TIME: NO_TARGET},
         ),
+        *watched("nixl"),
     ],
 }
 """Consecutive cases of one library run on the same processes."""

@@ -7,18 +7,24 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib import import_module
 from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
+from unittest import mock
 
 from tools.bench import children
 from tools.bench.scheduler.cases import CASES
 from tools.bench.scheduler.figures import Comparison
 from tools.bench.scheduler.loads import CALM
+
+from kvpoll.engines.watch import VARIABLE
+from kvpoll.judge.watched import Recordings
 
 CONNECTING = CALM._replace(length_s=0.5)
 """A first stream, which is not measured."""
@@ -28,10 +34,12 @@ def measure(engine: str, round_count: int) -> Iterator[list[Comparison]]:
     """Yield the rounds of each case. Both pairs stay up, and take turns."""
     start = import_module(f"tools.bench.scheduler.on_{engine}").start
     folder = Path(tempfile.gettempdir())  # ``part.py`` has made a private one.
-    for library, cases in groupby(CASES[engine], key=lambda case: case.library):
+    for (library, is_watched), cases in groupby(CASES[engine], attrgetter("library", "is_watched")):
+        recordings = folder / f"watch-{library}"
         with ExitStack() as stack:
             play_built_in = start(stack, folder, library, is_kvpoll=False)
-            play_kvpoll = start(stack, folder, library, is_kvpoll=True)
+            with mock.patch.dict(os.environ, {VARIABLE: str(recordings) if is_watched else ""}):
+                play_kvpoll = start(stack, folder, library, is_kvpoll=not is_watched)
             play_built_in(CONNECTING)
             play_kvpoll(CONNECTING)
             for case in cases:
@@ -40,6 +48,10 @@ def measure(engine: str, round_count: int) -> Iterator[list[Comparison]]:
                     Comparison(play_built_in(case.load), play_kvpoll(case.load))
                     for _ in range(round_count if needs_rounds else 1)
                 ]
+            if is_watched:
+                report = Recordings([str(recordings)]).finish()
+                assert report.verdict == "holds", report
+                assert not report.silences, "the watcher has not run all the time"
 
 
 if __name__ == "__main__":

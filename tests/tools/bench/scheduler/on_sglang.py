@@ -23,6 +23,7 @@ from tools.bench.scheduler.loads import Load
 from tools.bench.scheduler.meter import Meter, Work
 from tools.bench.scheduler.passes import DecodePasses, PrefillPasses
 from tools.bench.scheduler.stream import SHORT_TOMBSTONES, Stream, play
+from tools.bench.scheduler.watched import WatchedCalls
 
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Report, Worker
@@ -140,6 +141,7 @@ class Scheduler(sglang_rank.Rank):
             KVPOLL_OPTIONS=json.dumps(options), UCX_TLS="self,tcp", UCX_NET_DEVICES="lo"
         )
         nic.install(library, PAGE_BYTES)
+        self._calls = WatchedCalls(library, side)
         super().__init__(suite, side, port, folder)
 
         is_built_in = not hasattr(self.manager, "endpoint")
@@ -182,6 +184,7 @@ class Scheduler(sglang_rank.Rank):
                 request = OpenRequest(queued.pop(0), free_slots.pop())
                 stream.admit(request.number)
                 transfer = timed(self._create, self._tokens[: load.tokens])
+                timed(*self._calls.creation_of(transfer))
                 bootstrapping[transfer] = request
             while deferred:
                 transfer, request = deferred.popitem()
@@ -189,6 +192,7 @@ class Scheduler(sglang_rank.Rank):
             for transfer in timed(_that_have_reached, transferring, SUCCESS):
                 request = transferring.pop(transfer)
                 timed(transfer.clear)
+                timed(*self._calls.release_of(transfer))
                 free_slots.append(request.slot)
                 passes.transferred(request.number)
                 stream.end(request.number)

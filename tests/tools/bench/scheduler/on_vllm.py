@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from vllm.config import VllmConfig
 from vllm.v1.engine import EngineCoreOutput
 from vllm.v1.request import RequestStatus
 
+from kvpoll.engines import watch
 from kvpoll.harness.servers.vllm_on_cpu import keep_nixl_unpinned
 from kvpoll.harness.workers.worker import Report, Worker
 from kvpoll.runtime.transports.plans import parts
@@ -85,6 +87,8 @@ class Side:
         self._request_numbers = itertools.count()
         os.environ.update(UCX_TLS="self,tcp", UCX_NET_DEVICES="lo")
         nic.install(library, PAGE_BYTES)
+        if os.environ.get(watch.VARIABLE):
+            import_module("kvpoll.engines.watch.vllm").install()
         self._engine = _start_engine(model, library, is_kvpoll, side)
 
         in_scheduler = self._engine.scheduler.connector

@@ -43,7 +43,8 @@ def _engine_rows(engine: Engine, rounds: Rounds) -> Iterator[Row]:
     rounds.show_progress(f"{engine.title}, two or three minutes")
     for case, printed in zip(CASES[engine.name], _measure(engine, rounds.count), strict=True):
         comparisons = [Comparison.from_json(fields) for fields in printed]
-        title = f"{engine.title}, {LIBRARY_TITLES[case.library]}, {case.load}"
+        subject = f"the watcher on {engine.title}" if case.is_watched else engine.title
+        title = f"{subject}, {LIBRARY_TITLES[case.library]}, {case.load}"
         for figure, most in case.targets.items():
             yield figure_row(title, figure, most, comparisons)
 

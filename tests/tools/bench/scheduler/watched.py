@@ -1,0 +1,39 @@
+"""Stands in for the calls of SGLang's scheduler that the watcher observes.
+
+The benchmark has no queues and no allocator. So it calls the watcher's hooks of those itself, with
+originals that do nothing. The backend's own hooks are installed as in a server.
+"""
+
+import operator
+import os
+from collections import defaultdict
+from types import SimpleNamespace
+
+from kvpoll.engines.sglang import hooks
+from kvpoll.engines.watch import VARIABLE, sglang
+
+
+class WatchedCalls:
+    """Each method returns a hook with its arguments, so that only the call of the hook is timed."""
+
+    def __init__(self, library, side):
+        # Without the watcher, the originals are timed alone.
+        points = defaultdict(lambda: operator.call)
+        if os.environ.get(VARIABLE):
+            sglang._install(library)
+            points = sglang._points(library)
+        self._create = points[hooks.CREATE_SENDER if side == "prefill" else hooks.CREATE_RECEIVER]
+        self._release = points[hooks.RELEASE_KV]
+        self._requests = {}
+
+    def creation_of(self, transfer):
+        room = transfer.bootstrap_room
+        request = SimpleNamespace(
+            rid=f"{room:032x}", bootstrap_room=room, disagg_kv_sender=transfer
+        )
+        self._requests[transfer] = request
+        entry = SimpleNamespace(req=request, kv_receiver=transfer)
+        return self._create, lambda queue, request: entry, None, request
+
+    def release_of(self, transfer):
+        return self._release, lambda request: None, self._requests.pop(transfer)
