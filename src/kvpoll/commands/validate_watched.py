@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.commands.screen import HOLDS, INCONCLUSIVE, VIOLATED, Screen, plural
-from kvpoll.judge.watched import Finding, Recordings, Report
+from kvpoll.judge.watched import Finding, Recordings, Report, has_recordings
 from kvpoll.judge.watched.findings import New
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.invariants import INVARIANTS
@@ -80,6 +80,10 @@ def _check_arguments(arguments: argparse.Namespace) -> None:
     for name in arguments.traces:
         if not Path(name).exists():
             raise BadInput(f"{name}: no such file or folder; give the folder of KVPOLL_WATCH")
+        is_trace = name.lower().endswith((".jsonl", ".gz")) and Path(name).is_file()
+        if is_trace and not has_recordings([name]):
+            remedy = "validate it alone, and without --follow"
+            raise BadInput(f"{name}: is no recording of KVPOLL_WATCH; {remedy}")
 
 
 def _follow(inputs: Sequence[str], screen: Screen, as_json: bool) -> Report:

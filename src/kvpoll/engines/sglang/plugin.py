@@ -49,6 +49,8 @@ def register() -> None:
         releases.check_plugin()
     except BadInput as error:
         logger.error("--disaggregation-transfer-backend kvpoll is not available: %s", error)
+        if os.environ.get(WATCH_VARIABLE):
+            logger.warning("kvpoll watch is off for the same reason, and the server goes on")
         return
     from sglang.srt.arg_groups.choices import add_disagg_transfer_backend_choices
     from sglang.srt.disaggregation.utils import TransferBackend

@@ -25,6 +25,9 @@ from kvpoll.spec.recording import Header
 FLUSH_S: Final = 1.0
 """The time between two writes. A killed rank loses the events of this last period."""
 
+EXIT_S: Final = 0.5
+"""The longest that the last write delays the exit of a process."""
+
 QUEUE_BYTES_MAX: Final = 16 << 20
 ROW_BYTES: Final = 256
 """About the memory of one observation without pages."""
@@ -56,7 +59,7 @@ class Recorder:
         self._rows: deque[tuple[float, Note, tuple[object, ...]]] = deque()
         self._queued_bytes = 0
         self._has_dropped = False
-        self._is_ending = False
+        self._is_ending = threading.Event()
 
     def start(self) -> None:
         """Start the thread that writes."""
@@ -102,13 +105,13 @@ class Recorder:
 
     def close(self) -> None:
         """End the recording after one more write."""
-        self._is_ending = True
+        self._is_ending.set()
 
     def _write_until_end(self) -> None:
         try:
             self.flush()
-            while self.is_on and not self._is_ending:
-                time.sleep(FLUSH_S)
+            while self.is_on and not self._is_ending.is_set():
+                self._is_ending.wait(FLUSH_S)
                 self.flush()
             self._events.stopped(is_exit=self.is_on)
             self.files.write(self._events.take())
@@ -120,7 +123,7 @@ class Recorder:
 
     def _end(self, thread: threading.Thread) -> None:
         self.close()
-        thread.join(2 * FLUSH_S)
+        thread.join(EXIT_S)
 
 
 class Observer(Protocol):

@@ -79,7 +79,7 @@ def _observed_in(scheduler: Any) -> Any:
     raise NotWatchable(f"it watches NixlConnector, and this server has {name}")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Load:
     """A request that names a lease, until its first step.
 
@@ -105,9 +105,11 @@ class Watcher:
         self._lease_s = min(self._observed._kv_lease_duration, self._observed.decoder_kv_blocks_ttl)
         self._loads: Recent[str, Load] = Recent()
         self._leased_s: Recent[str, float] = Recent()
-        # By lease: the first request that waits to use it, and the first that has read it.
+        # By lease: the first request that waits to use it.
         self._first_loads: Recent[Lease, Load] = Recent()
-        self._readers: Recent[Lease, str] = Recent()
+        self._spent_leases: Recent[Lease, None] = Recent()
+        # The reads that were planned since the workers' last report.
+        self._just_planned: list[Load] = []
         header = self._header(scheduler.vllm_config)
         self.recorder = Recorder(header, VllmEvents(header.node), logger)
         self._counts = vllm_metrics.Counts(self.recorder.files)
@@ -166,8 +168,9 @@ class Watcher:
         if load.filled is None and num_external_tokens and planned:
             load.targets = planned[1]
             load.filled = self.blocks.filled(request_id, load.targets)
-            if load.lease in self._readers:
+            if load.lease in self._spent_leases:
                 load.misuse = load.misuse or READ_TWICE
+            self._just_planned.append(load)
             self.recorder.add(VllmEvents.reads, request_id)
             return
         self._forget(load)
@@ -196,23 +199,27 @@ class Watcher:
             self._end_reads(output)
         if output.finished_sending:
             self._end_leases(output)
+        self._just_planned.clear()
 
     def _end_reads(self, output: Any) -> None:
-        readers = {}
         for request_id in output.finished_recving:
             load = self._loads.get(request_id)
             if load is None or load.filled is None:
                 continue
-            # The samples of one request share a lease by design, and normally read it together.
-            earlier = self._readers.get(load.lease)
-            if earlier is not None and _parent_of(earlier) != _parent_of(request_id):
-                load.misuse = load.misuse or READ_TWICE
             load.is_loaded = not _has_failed(request_id, load, output)
             if load.is_loaded:
-                readers[load.lease] = request_id
+                self._spend_lease(load)
             self.recorder.add(VllmEvents.read, request_id, load.is_loaded)
-        for lease, request_id in readers.items():
-            self._readers.remember(lease, request_id)
+
+    def _spend_lease(self, load: Load) -> None:
+        """Note that a read has ended a lease, also for the reads that this step has only begun."""
+        self._spent_leases.remember(load.lease, None)
+        for other in self._just_planned:
+            if other.lease != load.lease or load in self._just_planned:
+                continue
+            # The samples of one request share a lease by design, and read it at about one time.
+            if _parent_of(other.request.request_id) != _parent_of(load.request.request_id):
+                other.misuse = other.misuse or READ_TWICE
 
     def _end_leases(self, output: Any) -> None:
         for request_id in output.finished_sending:

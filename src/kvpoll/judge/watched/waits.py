@@ -43,13 +43,13 @@ class Silence(NamedTuple):
 def waits_of(ranks: Sequence[Rank], silences: Sequence[Silence]) -> list[Wait]:
     """Return the long waits on all ranks that still record."""
     silent = {silence.node for silence in silences}
-    by_address = {rank.header.node: rank for rank in ranks}
+    peers = _Peers({rank.header.node: rank for rank in ranks}, silent)
     waits = []
     for rank in ranks:
         if rank.has_exited or rank.name in silent:
             continue
         grouped: dict[str, list[tuple[float, str]]] = {}
-        for transfer, awaited in _long_waits(rank, _Peers(by_address, silent)):
+        for transfer, awaited in _long_waits(rank, peers):
             assert transfer.admitted is not None
             grouped.setdefault(awaited, []).append((transfer.since_t, transfer.admitted.rid))
         for awaited, waiting in grouped.items():
@@ -65,6 +65,10 @@ class _Peers:
     def __init__(self, by_address: Mapping[str, Rank], silent: set[str]) -> None:
         self._by_address = by_address
         self._silent = silent
+        self._rooms = {
+            rank: {room for (room, _), transfer in rank.open.items() if transfer.admitted}
+            for rank in by_address.values()
+        }
 
     def named(self, addresses: Sequence[str], room: int) -> str:
         return ", ".join(self._named(address, room) for address in addresses)
@@ -75,7 +79,7 @@ class _Peers:
             return f"{address} (not recorded)"
         if rank.name in self._silent or rank.has_exited:
             return f"{rank.name} (silent)"
-        if not any(pair[0] == room and each.admitted for pair, each in rank.open.items()):
+        if room not in self._rooms[rank]:
             return f"{rank.name} (which does not have the request)"
         return rank.name
 

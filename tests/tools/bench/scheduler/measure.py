@@ -50,7 +50,7 @@ def measure(engine: str, round_count: int) -> Iterator[list[Comparison]]:
                 ]
             if is_watched:
                 report = Recordings([str(recordings)]).finish()
-                assert report.verdict == "holds", report
+                assert report.verdict == "holds", (report.findings[:1], report.missing)
                 assert not report.silences, "the watcher has not run all the time"
 
 
