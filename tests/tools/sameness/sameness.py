@@ -177,8 +177,8 @@ def report(
         "see [the method](../../tests/tools/README.md#compare-with-real-engines).",
         "",
         f"`statemachine/` has {len(present)} branches. The real-engine tests execute {len(measured & present)}, and "
-        f"simulations and explorations execute {len(measured & present & simulations.ran)} of those. Another "
-        f"{len(measured - present)} were measured on engines and have been edited since.",
+        f"simulations and explorations execute {len(measured & present & simulations.ran)} of those. "
+        f"Branches that ran in an engine and no longer exist: {len(measured - present)}.",
         "",
         *_table(
             "| Measurement | Arguments of Python | Exit status | Branches |",
