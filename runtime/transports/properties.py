@@ -23,6 +23,7 @@ class Library(NamedTuple):
     * flaw: what earlier releases do wrong.
     * response: what kvpoll does about that.
     * install: how to install it.
+    * unverified: what the fence assumes of it, and kvpoll can neither enforce nor observe.
     """
 
     title: str
@@ -32,6 +33,7 @@ class Library(NamedTuple):
     flaw: str
     response: str
     install: str = ""
+    unverified: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -37,18 +37,25 @@ test-vllm: $(VLLM)/.installed
 # SGLang has no CPU build, and its declared dependencies include gigabytes of GPU packages. It is installed without
 # them, and a requirements file lists what it needs on a CPU.
 SGLANG := .venv-sglang
-TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.13.post1 nixl-cu12==1.5.1
+TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.13.post1 nixl-cu12==1.6.0
+# The name of a stamp file, so that an environment follows a change of these releases.
+TRANSFER_STAMP := .transfer-$(shell echo $(TRANSFER_ENGINES) | cksum | cut -d' ' -f1)
 SGLANG_NEEDS := tests/engines/sglang/requirements.txt
 $(SGLANG)/.packages: pyproject.toml $(SGLANG_NEEDS)
 	@echo "Installing SGLang and torch for a CPU into $(SGLANG) (2.4 GB, some minutes the first time) ..."
 	@test -x $(SGLANG)/bin/python || '$(PYTHON)' -m venv $(SGLANG)
 	@$(SGLANG)/bin/python -m pip install --disable-pip-version-check torch==2.13.0
 	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-compile torch==2.13.0 -r $(SGLANG_NEEDS)
-	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-compile --no-deps sglang==0.5.23 nixl==1.5.1
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-compile --no-deps sglang==0.5.23
 	@touch $@
 
-$(SGLANG)/.installed: $(SGLANG)/.packages
-	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check -e '.[sim,test]' $(TRANSFER_ENGINES)
+$(SGLANG)/$(TRANSFER_STAMP): $(SGLANG)/.packages
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check $(TRANSFER_ENGINES)
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-deps nixl==1.6.0
+	@touch $@
+
+$(SGLANG)/.installed: $(SGLANG)/.packages | $(SGLANG)/$(TRANSFER_STAMP)
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check -e '.[sim,test]'
 	@touch $@
 
 serve-sglang: $(SGLANG)/.installed
@@ -166,7 +173,8 @@ test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%
 	    tests/engines/sglang/test_workers.py tests/engines/both/test_patched_names.py $(ARGS) || exit 1; done
 
 # Fails if a feature is off, or if a plain model does not serve. NEWEST_OF=vllm selects one engine.
-NEWEST_OF ?= vllm sglang
+# "libraries" are NIXL and Mooncake; see tests/system/cuda/cuda.mk.
+NEWEST_OF ?= vllm sglang libraries
 check-newest: $(NEWEST_OF:%=check-newest-%)
 
 check-newest-vllm: $(VLLM)/.installed
@@ -229,7 +237,7 @@ soak-hosts: $(SGLANG)/.installed
 
 # An environment without torch, whose import takes minutes under emulation.
 RDMA := .venv-rdma
-$(RDMA)/.installed: $(BUILT_FROM)
+$(RDMA)/$(TRANSFER_STAMP): $(BUILT_FROM)
 	@echo "Installing NIXL and Mooncake into $(RDMA) ..."
 	@test -x $(RDMA)/bin/python || '$(PYTHON)' -m venv $(RDMA)
 	@$(RDMA)/bin/python -m pip install -qq --disable-pip-version-check -e '.[testing]'
@@ -237,7 +245,7 @@ $(RDMA)/.installed: $(BUILT_FROM)
 	@touch $@
 
 # PART=writes-nixl runs one of the parts that tests/system/rdma/conftest.py defines.
-test-rdma: $(RDMA)/.installed
+test-rdma: $(RDMA)/$(TRANSFER_STAMP)
 	@$(if $(RDMA_DEVICES),$(RDMA)/bin/python -P -m pytest,$(RDMA)/bin/python tests/system/rdma/guest.py) tests/system/rdma $(PART:%=--part=%) $(ARGS)
 
 # In an environment that sees the packages of PYTHON, so that the engine's own torch, NIXL and Mooncake are tested.

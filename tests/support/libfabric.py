@@ -5,8 +5,9 @@
 
 import ctypes
 import os
-import sys
 from pathlib import Path
+
+from support.emulated_cuda import driver
 
 FOLDER = os.environ.get("KVPOLL_LIBFABRIC")
 IF_INSTALLED = ("libfabric",) if FOLDER else ()
@@ -15,11 +16,8 @@ OPTIONS = {"backend": "LIBFABRIC"}
 
 def load():
     """Load what the backend is linked to, and choose a NIXL that fits this libfabric."""
-    mock = Path(os.environ["KVPOLL_MOCK_CUDA"])
-    sys.path.insert(0, str(mock))
-    if os.environ.get("MOCK_NIXL") == "oldest":
-        sys.path.insert(0, str(mock / "oldest"))
+    driver.choose_libraries()
     for name in ("libcuda.so.1", "libcudart.so.12"):
-        ctypes.CDLL(mock / name)
+        ctypes.CDLL(Path(driver.FOLDER, name))
     for name in ("libfabric.so.1", "libhwloc.so.15"):
         ctypes.CDLL(Path(FOLDER, "lib", name))

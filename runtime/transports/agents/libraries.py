@@ -1,11 +1,14 @@
 """The supported releases of each transfer library, for startup, ``kvpoll doctor`` and the manual.
 
-Only a use that is known to give wrong bytes is refused. An untested or unknown release runs.
+Only a use that is known to give wrong bytes is refused. An untested or unknown release runs, and
+one that is newer than all tested ones gets a warning.
 """
 
 from __future__ import annotations
 
+import logging
 import re
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from types import ModuleType
@@ -13,6 +16,8 @@ from typing import NamedTuple
 
 from kvpoll.runtime.transports import NAMES, properties_of
 from kvpoll.runtime.transports.properties import Library as Library
+
+_log = logging.getLogger("kvpoll.runtime")
 
 
 def libraries() -> dict[str, Library]:
@@ -43,15 +48,43 @@ class Release(NamedTuple):
         """Whether it is known to have the library's flaw."""
         return bool(self.version) and is_before(self.version, self.library.sound_from)
 
+    @property
+    def is_newer(self) -> bool:
+        """Whether it is newer than all tested releases."""
+        return all(is_before(tested, self.version) for tested in self.library.tested)
+
     def __str__(self) -> str:
-        title, _, tested, sound_from, flaw, response, _ = self.library
+        library = self.library
+        name = f"{library.title} {self.version}"
         if self.is_flawed:
-            return f"{title} {self.version} {flaw}, so {response}. Install {sound_from} or later"
+            return (
+                f"{name} {library.flaw}, so {library.response}. "
+                f"Install {library.sound_from} or later"
+            )
         if not self.version:
-            return f"{title} of an unknown release; make sure that it is {sound_from} or later"
-        if self.version in tested:
-            return f"{title} {self.version}"
-        return f"{title} {self.version} (tested: {', '.join(tested)})"
+            return (
+                f"{library.title} of an unknown release; "
+                f"make sure that it is {library.sound_from} or later"
+            )
+        if self.version in library.tested:
+            return name
+        return f"{name} (tested: {', '.join(library.tested)})"
+
+
+@cache
+def warn_if_newer(release: Release) -> None:
+    """Log what is unverified with a release that is newer than all tested ones, once a process."""
+    if release.is_newer:
+        library = release.library
+        _log.warning(
+            "%s %s is newer than the releases that kvpoll was tested with. It is unverified %s. "
+            "If that has changed, a failed request can overwrite the KV of another. "
+            "Install %s, upgrade kvpoll, or run `make check-newest NEWEST_OF=libraries`",
+            library.title,
+            release.version,
+            library.unverified,
+            library.tested[-1],
+        )
 
 
 def release_of(transport: str, module: ModuleType) -> Release:
@@ -77,9 +110,14 @@ def release_of(transport: str, module: ModuleType) -> Release:
 def markdown() -> str:
     """The table as ``docs/transports.md`` has it."""
     rows = [("Library", "Supported", "Tested", "An earlier release"), ("---",) * 4]
-    for title, _, tested, sound_from, flaw, response, _ in libraries().values():
+    for library in libraries().values():
         rows.append(
-            (title, f"{sound_from} and later", ", ".join(tested), f"It {flaw}. So {response}.")
+            (
+                library.title,
+                f"{library.sound_from} and later",
+                ", ".join(library.tested),
+                f"It {library.flaw}. So {library.response}.",
+            )
         )
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
@@ -90,4 +128,8 @@ def is_before(version: str, other: str) -> bool:
 
 
 def _numbers(version: str) -> list[int]:
-    return [*map(int, re.findall(r"\d+", version)), 0, 0][:3]
+    """Return major, minor, patch and post release. A candidate counts as its release."""
+    public = version.partition("+")[0]
+    numbers = [*map(int, re.findall(r"\d+", public)), 0, 0, 0][:3]
+    post = re.search(r"\.post(\d+)", public)
+    return [*numbers, int(post[1]) if post else 0]

@@ -38,6 +38,10 @@ PROPERTIES: Final = Properties(
             "pip install mooncake-transfer-engine for CUDA 12, mooncake-transfer-engine-cuda13 for "
             "CUDA 13, or without a GPU mooncake-transfer-engine-non-cuda"
         ),
+        unverified=(
+            "that destroying an engine stops the writes to it, "
+            "and that it reads without the peer's help"
+        ),
     ),
     # nvidia_peermem may refuse such a cache. vLLM's MooncakeConnector also uses dma-buf for it.
     extensible_cache_variables={"WITH_NVIDIA_PEERMEM": "0"},

@@ -43,7 +43,7 @@ from typing import Any, Final
 from kvpoll.runtime.system.addresses import advertised, resolve
 from kvpoll.runtime.system.linux import leave_network as leave_network
 from kvpoll.runtime.transports.agents.engine import load_engine
-from kvpoll.runtime.transports.agents.libraries import release_of
+from kvpoll.runtime.transports.agents.libraries import release_of, warn_if_newer
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
@@ -147,6 +147,7 @@ class MooncakeTransport(TwoPathTransport):
             self.read_advice = f"; {known_causes()['no-nvlink'].remedy}"
         self._module = load_engine("mooncake.engine", "mooncake")
         self.library = release_of("mooncake", self._module)
+        warn_if_newer(self.library)
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if generation == 0:

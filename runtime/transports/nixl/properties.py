@@ -13,7 +13,7 @@ PROPERTIES: Final = Properties(
     library=Library(
         title="NIXL",
         package="nixl",
-        tested=("1.4.0", "1.5.1", "1.5.2"),
+        tested=("1.4.0", "1.5.1", "1.5.2", "1.6.0"),
         sound_from="1.4.0",
         flaw="keeps a dead prefill's GPU memory mapped although UCX's cache is off",
         response=(
@@ -21,6 +21,10 @@ PROPERTIES: Final = Properties(
             "other peers are read as usual"
         ),
         install="pip install nixl",
+        unverified=(
+            "that destroying an agent stops the writes to it, "
+            "and that another backend than UCX reads without the peer's help"
+        ),
     ),
     # UCX reads its variables once, and loading a model can start it, as with vLLM's --enable-eplb.
     before_model_loads=ipc_cache.choose_early,

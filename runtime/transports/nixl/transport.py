@@ -17,9 +17,9 @@ NIXL's limits, and how this transport handles them:
 - That thread has no CUDA context and can crash a process that writes from a GPU
   (ai-dynamo/nixl#2102). Such a process starts none: its peers' threads, which have selected the
   GPU, make progress when they poll. Decode reads through a second agent without that thread.
-- Without RDMA or a mapping, UCX emulates a read with messages, and the process that serves it can
-  crash if the reader vanishes. The reading agent has that protocol switched off, so such a read
-  fails before it is sent.
+- Without RDMA or a mapping, UCX emulates a read with the peer's help. The peer can then crash if
+  the reader vanishes, or write to it after the fence. The reading agent has no such protocol
+  (``protocols.py``), so that read fails before it is sent.
 - Over TCP, UCX also emulates a write to GPU memory, and aborts the owner if the writer vanishes. So
   a decode without RDMA asks for offers, and what it cannot read arrives over kvpoll's tcp.
 - UCX's cache keeps a peer's GPU memory mapped until this process ends; see ``ipc_cache.py``.
@@ -45,14 +45,14 @@ from typing import Any, Final, TypeVar
 from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.transports.agents.agent import Agent
 from kvpoll.runtime.transports.agents.engine import load_engine
-from kvpoll.runtime.transports.agents.libraries import release_of
+from kvpoll.runtime.transports.agents.libraries import release_of, warn_if_newer
 from kvpoll.runtime.transports.agents.mappings import MappingWriter
 from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake, one_line
-from kvpoll.runtime.transports.nixl import ipc_cache, libfabric, net_devices
+from kvpoll.runtime.transports.nixl import ipc_cache, libfabric, net_devices, protocols
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
 from kvpoll.runtime.transports.nixl.agent_pool import AgentPool
 from kvpoll.runtime.transports.nixl.properties import PROPERTIES
@@ -79,9 +79,6 @@ NON_BLOCKING: Final = "TCP_CONN_NB=y"
 
 IPC_READS: Final = "CUDA_IPC_ENABLE_GET_ZCOPY=on"
 """Without it, UCX reads through CUDA IPC only if the GPUs have NVLink."""
-
-NO_EMULATION: Final = {"PROTOS": "^get/am*", "PROTO_EMULATION_ENABLE": "n"}
-"""Two settings that each forbid emulated reads. The second needs UCX 1.21, and fails clearly."""
 
 TLS_PATTERN: Final = "TL[S]"
 """A pattern that UCX matches to ``TLS``. NIXL would drop the plain name if ``UCX_TLS`` is set."""
@@ -153,6 +150,7 @@ class NixlTransport(TwoPathTransport):
         module = module or ipc_cache.installed_module()
         self._api = load_engine(f"{module}._api", "nixl")
         self.library = release_of("nixl", self._api)
+        warn_if_newer(self.library)
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
         self._device = device
         self._backend = backend
@@ -218,6 +216,8 @@ class NixlTransport(TwoPathTransport):
         settings = [NON_BLOCKING]
         if not is_host_memory:
             settings.append(IPC_READS)
+        if not self.is_written_to:
+            settings.append(protocols.for_writes())
         if "engine_config" in self._parameters:
             settings.append(self._parameters["engine_config"])
         elif is_host_memory:
@@ -264,8 +264,7 @@ class NixlTransport(TwoPathTransport):
         """Start an agent for writes or for reads. Without ``maps``, it does not use CUDA IPC."""
         parameters = dict(self._parameters)
         if reads:
-            for setting, value in NO_EMULATION.items():
-                parameters["engine_config"] += f",{setting}={value}"
+            parameters["engine_config"] += f",{protocols.for_reads()}"
         if not maps:
             parameters["engine_config"] += f",{TLS_PATTERN}=^{self._ipc}"
         has_thread = not (self.needs_progress or reads)
@@ -317,18 +316,13 @@ class NixlTransport(TwoPathTransport):
         return agent
 
     def _refuse_emulated_reads(self) -> None:
-        """Raise TransportError if UCX might emulate a read, which can crash prefill."""
+        """Raise TransportError if UCX might emulate a read."""
         if not self.links:
             raise TransportError(
                 "UCX has neither RDMA nor CUDA IPC here, and would emulate the reads"
             )
-        is_overridden = all(
-            os.environ.get(f"UCX_{name}", value) != value for name, value in NO_EMULATION.items()
-        )
-        if is_overridden or self._setting("PROTO_ENABLE").lower() in OFF:
-            raise TransportError(
-                "UCX might emulate the reads; unset UCX_PROTO_ENABLE and UCX_PROTO_EMULATION_ENABLE"
-            )
+        if self._setting("PROTO_ENABLE").lower() in OFF:
+            raise TransportError("UCX might emulate the reads; unset UCX_PROTO_ENABLE")
 
     def obstacle(self) -> str | None:
         """Report a stuck call in any agent that is in use, since all peers take turns at it."""

@@ -122,6 +122,13 @@ class GpuEngine(Engine):
     def outcome(self, room):
         return self.ended.get(room)
 
+    def has_kv(self, room):
+        """Return whether all bytes of a request are in its pages, even before it has ended."""
+        if room in self.ended:
+            return self.ended[room] == "ok"
+        pages = self.requests[room, 0].pages
+        return bool(pages) and all(self.pages.intact(pages, (room, 0)))
+
     def send_held(self, room):
         """Begin a request that was admitted as held."""
         self._begin((room, 0), self.requests[room, 0])
@@ -246,10 +253,11 @@ def on_another_machine():
 def with_a_nic():
     """Report an RDMA NIC. UCX's emulation stands in, as RDMA cannot reach the mock's memory."""
     from kvpoll.runtime.transports.agents import nics
-    from kvpoll.runtime.transports.nixl import transport
+    from kvpoll.runtime.transports.nixl import protocols
 
     nics.active = lambda names: {"mlx5_0"}
-    transport.NO_EMULATION = {"PROTO_EMULATION_ENABLE": "y"}
+    protocols.READS += ("get/am/bcopy",)
+    protocols.NO_EMULATION = "PROTO_EMULATION_ENABLE=y"
 
 
 def with_nvlink_between_nodes():

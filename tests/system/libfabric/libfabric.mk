@@ -10,17 +10,14 @@ $(LIBFABRIC)/.installed: | $(VENV)/pyvenv.cfg
 	@'$(CONDA)' create -q -y -p $(@D) --override-channels -c conda-forge libfabric=2.6.0 libhwloc=2.15.0
 	@touch $@
 
-# The backend is linked to CUDA 12 even where it moves host memory.
-$(MOCK_CUDA)/libcudart.so.12: $(MOCK_CUDA)/libcuda.so.1
-	@$(call MOCK_LIBRARY,libcudart.so.12) -Wl,--default-symver $(MOCK_SOURCE)/runtime.c $<
-
 # The provider does not start with only loopback.
 WITH_INTERFACE := sh -ec 'ip link add data type veth peer name other; ip address add 10.9.0.1/24 dev data; \
     ip link set data up; ip link set other up; exec "$$@"' -
 
 test-libfabric: export KVPOLL_MOCK_CUDA := $(abspath $(MOCK_CUDA))
 test-libfabric: export KVPOLL_LIBFABRIC := $(LIBFABRIC)
-test-libfabric: $(FULL_STAMP) $(LIBFABRIC)/.installed $(MOCK_CUDA)/libcudart.so.12 $(MOCK_CUDA)/oldest/.unpacked
+# The backend is linked to CUDA even where it moves host memory.
+test-libfabric: $(FULL_STAMP) $(LIBFABRIC)/.installed $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)
 	@$(ALONE) $(WITH_INTERFACE) $(RUN) pytest -m engines $(or $(TESTS),tests/system/libfabric) $(ARGS)
 	@test -n '$(TESTS)' || $(ALONE) $(RUN) pytest -m engines tests/system/hosts -k libfabric $(ARGS)
 

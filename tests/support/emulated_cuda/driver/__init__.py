@@ -14,7 +14,7 @@ import weakref
 from pathlib import Path
 
 FOLDER = os.environ.get("KVPOLL_MOCK_CUDA")
-LIBRARIES = ("libcuda.so.1", "libcudart.so.13", "libnvidia-ml.so.1")
+LIBRARIES = ("libcuda.so.1", "libcudart.so.12", "libcudart.so.13", "libnvidia-ml.so.1")
 
 
 class State(ctypes.Structure):
@@ -42,6 +42,16 @@ class State(ctypes.Structure):
     _fields_ = tuple((name, ctypes.c_long) for name in (*_settings, *_counters))
 
 
+def choose_libraries():
+    """Make the libraries importable. ``MOCK_NIXL`` may ask for the "oldest" or "previous" NIXL."""
+    sys.path.insert(0, FOLDER)
+    release = os.environ.get("MOCK_NIXL", "newest")
+    if release != "newest":
+        folder = Path(FOLDER, release)
+        assert folder.is_dir(), f"make test-cuda unpacks {folder}"
+        sys.path.insert(0, str(folder))
+
+
 def install(**settings):
     """Put the emulator on the driver, and return the driver's ``State`` with these settings.
 
@@ -52,9 +62,7 @@ def install(**settings):
     from support.emulated_cuda import memory, streams, torch_api
 
     torch_api.install()
-    sys.path.insert(0, FOLDER)
-    if os.environ.get("MOCK_NIXL") == "oldest":
-        sys.path.insert(0, f"{FOLDER}/oldest")
+    choose_libraries()
     # UCX patches the machine code of the real driver to see allocations.
     os.environ.update(UCX_MEM_CUDA_HOOK_MODE="none", UCX_MEMTYPE_CACHE="n")
     driver, *_ = (ctypes.CDLL(Path(FOLDER, name), ctypes.RTLD_GLOBAL) for name in LIBRARIES)

@@ -15,6 +15,15 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned number, intptr_t *handle) {
     return SUCCESS;
 }
 
+/* All GPUs of the mock are alike, so any handle serves. */
+int nvmlDeviceGetHandleByUUID(const char *uuid, intptr_t *handle) { return nvmlDeviceGetHandleByIndex_v2(0, handle); }
+
+int nvmlDeviceGetP2PStatus(intptr_t first, intptr_t second, int capability, int *status) {
+    enum { SUPPORTED = 0 };
+    *status = SUPPORTED;
+    return SUCCESS;
+}
+
 int nvmlDeviceGetPciInfo_v3(intptr_t handle, Pci *pci) {
     *pci = (Pci){.bus = FIRST_BUS + handle - 1};
     return SUCCESS;

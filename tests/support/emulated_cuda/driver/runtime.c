@@ -1,4 +1,4 @@
-/* The part of CUDA's runtime API that Mooncake calls, on top of the mock driver. */
+/* The part of CUDA's runtime API that NIXL and Mooncake call, on top of the mock driver. */
 #include "mock.h"
 
 int cuCtxSetCurrent(Context), cuPointerGetAttribute(void *, int, Pointer);
@@ -23,6 +23,7 @@ int cudaDeviceCanAccessPeer(int *can) {
 
 const char *cudaGetErrorString(int status) { return "an error of the mock driver"; }
 
+FORWARD(cudaDeviceSynchronize, cuCtxSynchronize, (void))
 FORWARD(cudaGetDeviceCount, cuDeviceGetCount, (int *count), count)
 FORWARD(cudaDeviceGetPCIBusId, cuDeviceGetPCIBusId, (char *id, int size, int device), id, size, device)
 FORWARD(cudaMalloc, cuMemAlloc_v2, (Pointer *start, size_t size), start, size)

@@ -97,15 +97,11 @@ def test_only_writes_over_tcp_give_way_to_the_fallback_and_only_if_it_is_allowed
     assert link.operations == operations
 
 
-@pytest.mark.parametrize(
-    "variables",
-    [{"UCX_PROTO_ENABLE": "n"}, {"UCX_PROTOS": "all", "UCX_PROTO_EMULATION_ENABLE": "y"}],
-)
-def test_nothing_is_read_if_the_user_keeps_emulation_on(link, monkeypatch, caplog, variables):
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
+def test_nothing_is_read_if_ucx_would_ignore_the_allow_list(link, monkeypatch, caplog):
+    monkeypatch.setenv("UCX_PROTO_ENABLE", "n")
     hand_over(**NIXL)
-    assert not link.operations and "might emulate" in caplog.text
+    assert not link.operations
+    assert "might emulate" in caplog.text
 
 
 @pytest.mark.parametrize(

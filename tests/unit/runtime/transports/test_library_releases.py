@@ -99,3 +99,27 @@ def test_the_manual_has_the_table_and_the_suite_installs_the_tested_releases():
     rules = "".join(path.read_text() for path in ROOT.glob("tests/**/*.mk"))
     for name, library in libraries.libraries().items():
         assert set(re.findall(rf"\b{name}[\w-]*==([\w.]+)", rules)) == set(library.tested)
+
+
+@pytest.mark.parametrize(
+    ("name", "package", "file", "version", "warnings"),
+    [
+        ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.4.1", 0),
+        ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.6.0", 0),
+        ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.6.0+cu12", 0),
+        ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.6.1rc1", 1),
+        ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.10.0", 1),
+        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.3.14", 0),
+        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.3.14.post1", 1),
+        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.4", 1),
+    ],
+)
+def test_a_release_newer_than_the_tested_ones_gets_one_warning(
+    start, tmp_path, caplog, name, package, file, version, warnings
+):
+    libraries.warn_if_newer.cache_clear()
+    module = installed(tmp_path, package, version, file)
+    start(name, module, "host")
+    start(name, module, "host")
+    assert caplog.text.count(f"{version} is newer") == warnings
+    assert caplog.text.count("It is unverified that destroying") == warnings
