@@ -33,10 +33,11 @@ from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import is_loopback
+from kvpoll.runtime.system.bounded_calls import finish_within
 from kvpoll.runtime.system.own_host import begin_life, next_epoch, own_secret, own_token
-from kvpoll.runtime.system.threads import Thread
+from kvpoll.runtime.system.threads import Thread, starting_with
 from kvpoll.runtime.transports import listens
-from kvpoll.runtime.transports.gpu.cuda_device import selected
+from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, Stream, Violated
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
 
 CLOSE_LIMIT_S: Final = 5.0
 """``close`` returns within this time, plus the two seconds that a transport may take."""
+
+TRANSPORT_LIMIT_S: Final = 1.8
+"""Those two seconds, less a margin. The transport also gets what is left of ``CLOSE_LIMIT_S``."""
 
 ORDERLY_LIMIT_S: Final = 3.0
 """Queued calls, aborts and the Goodbye get this much of ``CLOSE_LIMIT_S``.
@@ -398,7 +402,8 @@ class Endpoint(RankClient, ABC):
         detect the exit themselves, and the remaining transfers fail without being logged or
         counted. Pages of this rank that are not free by then never will be: the process must keep
         that memory allocated, or exit. The pool stays readable as long as something refers to it. A
-        pending DNS lookup can outlast the call.
+        pending DNS lookup can outlast the call. So can the transport's shutdown, if the GPU or its
+        library hangs; it then keeps the pool allocated, and a warning is logged.
         """
         if os.getpid() != self._process:  # A forked child must leave its parent's sockets alone.
             return
@@ -412,21 +417,30 @@ class Endpoint(RankClient, ABC):
             self._close()
 
     def _close(self) -> None:
+        until_s = clock.wall_s() + CLOSE_LIMIT_S + TRANSPORT_LIMIT_S
         # A signal handler may have interrupted a log call, whose lock our threads would wait for.
         with self.log.held(Thread):
             self.do(self._end)
             self._thread.join(ORDERLY_LIMIT_S)
             self.host.loop.stop()
             self._thread.join(CLOSE_LIMIT_S - ORDERLY_LIMIT_S)
-        closers = [self._close_transport, *self._metrics_closes]
+            with starting_with(selector(self.pool.regions())):
+                is_released = finish_within(until_s - clock.wall_s(), "kvpoll-close", self._release)
+        if not is_released:
+            text = "%s: %s is still closing, and keeps the KV memory; its GPU or library may hang"
+            _log.warning(text, self.node, self.transport.name)
+        self.log("closed")
+
+    def _release(self) -> None:
+        # The transport comes last, since it is the one that may never return.
+        closers = self._metrics_closes.copy()
         if self._trace:
             closers.append(self._trace.close)
-        for close in closers:
+        for close in (*closers, self._close_transport):
             try:
                 close()
             except Exception as error:  # The others must still be closed.
                 self.host.loop.note(error)
-        self.log("closed")
 
     def _close_transport(self) -> None:
         self.transport.close()

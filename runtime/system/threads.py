@@ -173,6 +173,13 @@ class Thread(threading.Thread):
         super().__init__(name=name, target=work, daemon=daemon)
         self._recover, self._defects = recover, defects or current()
         self._prepare: Callable[[], None] | None = getattr(_local, "prepare", None)
+        self._kept: list[object] | None = []
+
+    def keep(self, memory: object) -> None:
+        """Keep an object alive until this thread has ended. Any thread may call it."""
+        kept = self._kept
+        if kept is not None:
+            kept.append(memory)
 
     def run(self) -> None:
         """Do the work, and record any exception."""
@@ -190,6 +197,8 @@ class Thread(threading.Thread):
                 if not _has_recovered(recover, note(error)):
                     self._defects.broken.add(self)
                     _log.error("%s: thread %r has died", self._defects.owner, self.name)
+            finally:
+                self._kept = None
 
 
 def _has_recovered(recover: Callable[[str], None] | None, reason: str) -> bool:

@@ -78,8 +78,8 @@ CLOSING_S: Final = 1.0
 _LEFT_BEHIND: list[object] = []
 """Transports that were closed while their library was still at work, and must never be freed.
 
-An unsettled part may still read our memory, and destroying a library under a running call crashes
-the process.
+An unsettled part may still read our memory, an agent that was not destroyed may write to it, and
+destroying a library under a running call crashes the process.
 """
 
 
@@ -127,7 +127,10 @@ class LibraryTransport(PostingTransport[LibraryPeer[Any, Any]]):
     # -- for subclasses
 
     def _shut_down(self) -> None:
-        """Shut the library down. It has no part in flight any more."""
+        """Shut the library down. It has no part in flight any more.
+
+        It may block for good, since ``close`` limits the wait for it.
+        """
 
     def _cut(self, ranges: Planned) -> Iterator[Plan]:
         return cut(ranges, self.part_ranges, self.part_bytes)
@@ -138,8 +141,10 @@ class LibraryTransport(PostingTransport[LibraryPeer[Any, Any]]):
         return self.peer(self, body, self.writes)
 
     def _close(self) -> None:
-        if not self._end_peers(linger_s=0, limit_s=CLOSING_S):
+        has_shut_down = False
+        if self._end_peers(linger_s=0, limit_s=CLOSING_S):
+            with contextlib.suppress(Exception):
+                self._shut_down()
+                has_shut_down = True
+        if not has_shut_down:
             _LEFT_BEHIND.append(self)
-            return
-        with contextlib.suppress(Exception):  # Nothing depends on a clean shutdown.
-            self._shut_down()

@@ -10,6 +10,7 @@ A writer replaces its own agent to get its source pages back (``renewal.py``).
 
 from __future__ import annotations
 
+import threading
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -24,7 +25,7 @@ from kvpoll.runtime.system.open_files import listeners, open_files
 from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.agents.agent import Agent
 from kvpoll.runtime.transports.agents.agent_peer import AgentPeer
-from kvpoll.runtime.transports.agents.engine import CLOSING_S, LibraryTransport
+from kvpoll.runtime.transports.agents.engine import LibraryTransport
 from kvpoll.runtime.transports.agents.renewal import Renewal
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.bounce import Bounce, Bounces
@@ -93,6 +94,8 @@ class AgentTransport(LibraryTransport):
         self.agents: dict[int, Agent] = {}
         self.descriptor_of: WeakKeyDictionary[Agent, bytes] = WeakKeyDictionary()
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
+        # A fence and ``close`` run in threads of their own, and both change the agents.
+        self._changing = threading.Lock()
 
     def capabilities(self) -> Capabilities:
         return replace(
@@ -229,18 +232,25 @@ class AgentTransport(LibraryTransport):
 
     def open_generation(self, generation: int) -> None:
         """Register the memory with a new agent. Blocks, up to seconds. Raises TransportError."""
-        former = self.agent
-        try:
-            self.start_agent()
-            self._export(self.regions, generation)
-        except BaseException:
-            if self.agent is not former:
-                self.agent.close()
-                self._newest = former
-            raise
+        with self._changing:
+            if self._closed:
+                raise TransportError(f"{self.name}: the transport is closed")
+            former = self.agent
+            try:
+                self.start_agent()
+                self._export(self.regions, generation)
+            except BaseException:
+                if self.agent is not former:
+                    self.agent.close()
+                    self._newest = former
+                raise
 
     def close_generation(self, generation: int) -> None:
         """Destroy a generation's agent. Blocks until nothing can be written through it."""
+        with self._changing:
+            self._close_agents(generation)
+
+    def _close_agents(self, generation: int) -> None:
         if generation in self.agents:
             self.agents[generation].close()
             del self.agents[generation]
@@ -275,11 +285,14 @@ class AgentTransport(LibraryTransport):
     def _close(self) -> None:
         if self._watch is not None:
             self._watch.close()
-        if self.renewal is not None and self.renewal.close(CLOSING_S):
-            # ``_shut_down`` closes what is in this table.
-            self.agents = dict(enumerate([*self.renewal.former, self.renewal.current]))
+        if self.renewal is not None:
+            self.renewal.stop()
         super()._close()
 
     def _shut_down(self) -> None:
-        for agent in self.agents.values():
-            agent.close()
+        """Destroy all agents, after a fence or a renewal that is under way."""
+        if self.renewal is not None:
+            self.agents = dict(enumerate(self.renewal.last_agents()))
+        with self._changing:
+            for generation in list(self.agents):
+                self._close_agents(generation)

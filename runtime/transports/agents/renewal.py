@@ -124,12 +124,15 @@ class Renewal(Generic[A]):
         self._is_stale = True
         self._wakeup.set()
 
-    def close(self, limit_s: float) -> bool:
-        """End the thread. False if it is still starting or destroying an agent."""
+    def stop(self) -> None:
+        """Replace no more agents."""
         self._closed.set()
         self._wakeup.set()
-        self._thread.join(limit_s)
-        return not self._thread.is_alive()
+
+    def last_agents(self) -> list[A]:
+        """Return the agents that are left after ``stop``. Waits for one that is being replaced."""
+        self._thread.join()
+        return [*self.former, self.current]
 
     def _is_open(self) -> bool:
         return not self._closed.is_set()

@@ -22,6 +22,8 @@ NIXL's limits, and how this transport handles them:
   (``protocols.py``), so that read fails before it is sent.
 - Over TCP, UCX also emulates a write to GPU memory, and aborts the owner if the writer vanishes. So
   a decode without RDMA asks for offers, and what it cannot read arrives over kvpoll's tcp.
+- Where a NIC cannot reach the GPU, the owner's UCX may take a write in host memory and queue the
+  copy to the GPU (``put/rndv``). So a fence after writes waits for the GPU.
 - UCX's cache keeps a peer's GPU memory mapped until this process ends; see ``ipc_cache.py``.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer
   reaches the memory by itself (``BYPASSES``).
@@ -159,6 +161,7 @@ class NixlTransport(TwoPathTransport):
         self._progress_thread = progress_thread
         self._wanted_nics = nics
         self._ipc = ""  # The transport by which UCX may map GPU memory, if any.
+        self.stages_writes = backend == "UCX"
         if backend != "UCX":
             self.read_advice = ""
         # Decode's reading agents, by generation and by whether they may map memory.
@@ -216,8 +219,6 @@ class NixlTransport(TwoPathTransport):
         settings = [NON_BLOCKING]
         if not is_host_memory:
             settings.append(IPC_READS)
-        if not self.is_written_to:
-            settings.append(protocols.for_writes())
         if "engine_config" in self._parameters:
             settings.append(self._parameters["engine_config"])
         elif is_host_memory:

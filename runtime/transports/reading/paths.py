@@ -121,6 +121,8 @@ class TwoPathTransport(AgentTransport):
     """Why a mapping would leak, if it would. Decode then maps no memory."""
     has_detour = False
     """Decode can fall back to a reading agent that maps nothing, and goes through a NIC."""
+    stages_writes = False
+    """Even with a NIC, the library may place a peer's write by a copy that it queues on the GPU."""
 
     def __init__(
         self,
@@ -406,7 +408,7 @@ class TwoPathTransport(AgentTransport):
 
         That has to take turns with the engine's graph captures, so it is done only if a copy may be
         queued: after a read of pages, samples or a test that has not completed, or after writes
-        over TCP.
+        that may have passed through host memory.
         """
         peers = [] if self.reader is None else self.reader.end_peers(generation)
         until_s = clock.wall_s() + STOP_LIMIT_S
@@ -417,9 +419,9 @@ class TwoPathTransport(AgentTransport):
         has_copies = self._has_lost_tests(generation) or any(peer.holds for peer in peers)
         if has_copies:
             self._await_device()
-        self._close_agents(generation)
-        had_tcp_writes = generation in self._written and not self._nics
-        if has_copies or had_tcp_writes:
+        super().close_generation(generation)
+        had_staged_writes = generation in self._written and (self.stages_writes or not self._nics)
+        if has_copies or had_staged_writes:
             self._await_device()
         self._written.discard(generation)
         if self.reader is not None:
@@ -427,9 +429,6 @@ class TwoPathTransport(AgentTransport):
 
     def _has_lost_tests(self, generation: int) -> bool:
         return self.reader is not None and self.reader.has_lost_tests(generation)
-
-    def _close_agents(self, generation: int) -> None:
-        super().close_generation(generation)
 
     def _await_device(self) -> None:
         if self._select_device is not None:
@@ -444,16 +443,15 @@ class TwoPathTransport(AgentTransport):
 
     def _close(self) -> None:
         if self.reader is not None:
-            self.reader.receiver.close(limit_s=0.5)
+            self.reader.receiver.close(limit_s=0.5, memory=self.regions)
             for generation in list(self.agents):
                 self._ended += self.reader.end_peers(generation)
         super()._close()
 
     def _shut_down(self) -> None:
-        if any(map(self._has_lost_tests, self.agents)):
+        if any(map(self._has_lost_tests, list(self.agents))):
             self._await_device()
-        for generation in list(self.agents):
-            self._close_agents(generation)
+        super()._shut_down()
 
     # -- prefill
 

@@ -34,7 +34,7 @@ from kvpoll.runtime.transports.shm.writer import ShmPeer
 from kvpoll.runtime.transports.writing.posting_transport import PostingTransport
 
 __all__ = ["ShmTransport", "allocate", "as_array", "as_tensor"]
-_CLOSE_LIMIT_S: Final = 2.0
+_CLOSE_LIMIT_S: Final = 1.5
 
 
 WHY_NOT_COMPILED: Final = (
@@ -106,6 +106,5 @@ class ShmTransport(PostingTransport[ShmPeer]):
     def _close(self) -> None:
         if self._listener is not None:
             self._listener.close()  # Its writers stop at their next piece.
-        # The regions keep their memory alive, so they must stay while a thread may read it.
-        if self._end_peers(linger_s=0, limit_s=_CLOSE_LIMIT_S):
-            self.regions = ()
+        self._end_peers(linger_s=0, limit_s=_CLOSE_LIMIT_S)
+        self.regions = ()

@@ -206,16 +206,19 @@ class Receiver:
         for lane in lanes:
             lane.stop_placing(incarnation)
 
-    def close(self, limit_s: float) -> None:
+    def close(self, limit_s: float, memory: object = None) -> None:
         """End all connections, and then the listener.
 
         In this order, a refused connection proves that nothing is placed any more.
+
+        memory: stays allocated until a lane that outlasts the limit has ended.
         """
         self.closing = True
         until_s = clock.wall_s() + limit_s
         with self._lock:
             lanes = list(self._open)
         for lane in lanes:
+            lane.thread.keep(memory)
             lane.end(limit_s=0)
         for lane in lanes:
             lane.end(max(0.0, until_s - clock.wall_s()))

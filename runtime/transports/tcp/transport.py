@@ -445,6 +445,10 @@ class TwoConnections(TcpPeer):
         super().nudge()
         self._second.nudge()
 
+    def keep(self, memory: object) -> None:
+        super().keep(memory)
+        self._second.keep(memory)
+
     def end(self, reason: str, linger_s: float = math.inf) -> None:
         super().end(reason, linger_s)
         self._second.end(reason, linger_s)
@@ -548,4 +552,4 @@ class TcpTransport(PostingTransport[TcpPeer]):
     def _close(self) -> None:
         self._end_peers(_LINGER_S, CLOSE_LIMIT_S)
         if self._receiver is not None:
-            self._receiver.close(limit_s=0.5)
+            self._receiver.close(limit_s=0.5, memory=self.regions)

@@ -8,12 +8,14 @@ each peer's own thread (``writer_thread.py``).
 from __future__ import annotations
 
 import contextlib
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from kvpoll.runtime.system import clock, threads
+from kvpoll.runtime.system.bounded_calls import finish_within
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
 from kvpoll.runtime.transports.interface import (
@@ -34,6 +36,11 @@ from kvpoll.runtime.transports.writing.discards import Discards
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Peer
 from kvpoll.spec.vocabulary import Incarnation
+
+CLOSE_LIMIT_S: Final = 2.0
+"""How long ``close`` blocks at most, as ``interface.Transport`` promises."""
+
+_log = logging.getLogger("kvpoll.runtime")
 
 P = TypeVar("P", bound=Peer[Any, Any])
 
@@ -230,13 +237,18 @@ class PostingTransport(ABC, Generic[P]):
         self.writes.forget(handle)
 
     def close(self) -> None:
-        """End threads, sockets and mappings. A second call does nothing."""
+        """End threads, sockets and mappings. A second call does nothing.
+
+        What is not done within ``CLOSE_LIMIT_S`` goes on in a thread, which keeps the memory.
+        """
         with self.writes.lock:
             if self._closed:
                 return
             self._closed = True
-        with selected(self.regions):
-            self._close()
+        with threads.starting_with(self._select_device):
+            has_ended = finish_within(CLOSE_LIMIT_S, "kvpoll-close", self._close)
+        if not has_ended:
+            _log.warning("%s: %s is still closing, and keeps its memory", self.node, self.name)
 
     def _end_peers(self, linger_s: float, limit_s: float) -> bool:
         """Fail all writes. Returns whether nothing reads this process's memory any more.
@@ -247,6 +259,7 @@ class PostingTransport(ABC, Generic[P]):
         until_s = clock.wall_s() + limit_s
         peers = [*self.peers, *self._ended]
         for peer in peers:
+            peer.keep(self.regions)
             peer.end("the transport is closed", linger_s)
         joined = [peer.join(until_s - clock.wall_s()) for peer in peers]
         self.writes.fail_all("the transport is closed", settled=all(joined))

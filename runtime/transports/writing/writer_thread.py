@@ -101,7 +101,7 @@ class Peer(ABC, Generic[PartT, TicketT]):
         self._lock = threading.Lock()
         self._queue: deque[Write] = deque()
         self._end_reason: str | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: threads.Thread | None = None
         self._wake_fd = -1
 
         # Other threads set these, in ``end``, ``settle_fenced`` and ``drop``.
@@ -193,6 +193,11 @@ class Peer(ABC, Generic[PartT, TicketT]):
         self.nudge()
         # The thread may be blocked in the library, and would fail them too late.
         self._fail_all()
+
+    def keep(self, memory: object) -> None:
+        """Keep memory allocated for as long as the thread runs. It knows only addresses."""
+        if self._thread is not None:
+            self._thread.keep(memory)
 
     def settle_fenced(self, reason: str) -> None:
         """Fail and settle all writes, because the owner has closed this generation."""

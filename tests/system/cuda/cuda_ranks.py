@@ -153,6 +153,9 @@ class GpuEngine(Engine):
     def resume_gpu(self):
         self._resumed.set()
 
+    def close_endpoint(self):
+        self.endpoint.close()
+
     def held(self):
         """Return how many pages are not free."""
         return LAYOUT.pages - len(self.pages.free)

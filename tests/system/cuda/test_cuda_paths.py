@@ -33,6 +33,8 @@ MAPPED = pytest.mark.parametrize(
     [(ONE_NODE, {}, {}), (GB200, FABRIC, NEIGHBOUR), (NVLINK, {}, {})],
     ids=["nixl", "nixl-gb200", "mooncake"],
 )
+STALE_CACHE = {"UCX_CUDA_IPC_CACHE": "y", "MOCK_NIXL": "previous"}
+"""The cache of NIXL 1.6.0 no longer mistakes a process for a dead one with the same id."""
 BOTH = pytest.mark.parametrize("recipe", [ONE_NODE, NVLINK], ids=["nixl", "mooncake"])
 
 
@@ -163,8 +165,8 @@ def without_any_check():
         ({"MOCK_NIXL": "oldest"}, int, "tcp", {"ok"}),
         ({"MOCK_NIXL": "oldest"}, with_a_nic, "rdma_reads", {"ok"}),
         ({"UCX_CUDA_IPC_CACHE": "y"}, with_a_nic, "rdma_reads", {"ok"}),
-        ({"UCX_CUDA_IPC_CACHE": "y"}, without_claims, "tcp", {"ok"}),
-        ({"UCX_CUDA_IPC_CACHE": "y"}, without_any_check, "reads", {"ok", "wrong bytes"}),
+        (STALE_CACHE, without_claims, "tcp", {"ok"}),
+        (STALE_CACHE, without_any_check, "reads", {"ok", "wrong bytes"}),
     ],
     ids=["default", "oldest", "oldest-nic", "cached-nic", "only-samples", "mutant"],
 )

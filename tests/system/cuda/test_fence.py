@@ -68,16 +68,17 @@ def test_no_read_needs_prefill_to_run(tmp_path, transport, variables, machines, 
         assert paths(decode) == [way]
 
 
-def with_every_protocol():
+def pausing_with_every_protocol(pid):
     from kvpoll.runtime.transports.nixl import protocols
 
     protocols.pattern = lambda names: "all"
+    pausing_before_each_read(pid)
 
 
 def test_control_without_the_allow_list_a_read_waits_for_prefill(tmp_path):
     """If this fails with a new NIXL, its UCX no longer has ``get/rndv`` on by default."""
     with Cluster(tmp_path, "nixl", {}) as cluster:
-        prefill = cluster.prefill(prepare=with_every_protocol, **UNMAPPABLE[0])
+        prefill = cluster.prefill(**UNMAPPABLE[0])
         prepare = partial(pausing_with_every_protocol, prefill.pid)
         decode = cluster.decode(prepare=prepare, **UNMAPPABLE[1])
         room = cluster.begin(prefill, decode, chunks=1)
@@ -86,40 +87,15 @@ def test_control_without_the_allow_list_a_read_waits_for_prefill(tmp_path):
         assert not decode.call("has_kv", room)
 
 
-def pausing_with_every_protocol(pid):
-    with_every_protocol()
-    pausing_before_each_read(pid)
-
-
-def test_prefill_does_not_write_for_the_read_of_a_decode_without_the_allow_list(tmp_path):
-    """So an upgrade of prefill also protects a decode of kvpoll 0.8.0."""
-    with Cluster(tmp_path, "nixl", {}) as cluster:
-        prefill = cluster.prefill(**UNMAPPABLE[0])
-        decode = cluster.decode(prepare=with_every_protocol, **UNMAPPABLE[1])
-        assert cluster.serve(prefill, decode) == {"ok"}
-        assert paths(decode) == ["tcp"]
-
-
-def test_the_allow_lists_match_only_protocols_whose_source_was_read():
-    """The patterns are wider than the lists, so a new protocol with a similar name would match."""
+def test_the_allow_list_matches_no_other_protocol_of_this_ucx():
+    """Its pattern is wider than the list, so a new protocol with a similar name would match."""
     from kvpoll.runtime.transports.nixl import protocols
 
     (library,) = Path(driver.FOLDER).glob("nixl_cu12.libs/libucp*")
-    strings = library.read_bytes().decode("latin-1")
-    names = set(re.findall(r"(?<=\0)(?:\w+/[\w/]+|reconfig)(?=\0)", strings))
-    reads = protocols.pattern((protocols.PLACEHOLDER, *protocols.READS))
-    writes = protocols.pattern((protocols.PLACEHOLDER, *protocols.WRITES))
-    assert set(matching(names, reads)) == {"reconfig", "get/bcopy", "get/zcopy"}
-    assert set(matching(names, writes)) == {
-        "reconfig",
-        "put/am/bcopy",
-        "put/offload/bcopy",
-        "put/offload/short",
-        "put/offload/zcopy",
-        "put/sgl/am/bcopy",
-        "put/sgl/offload",
-        "put/sgl/offload_sw",
-    }
+    strings = library.read_bytes().decode("latin-1").split("\0")
+    names = {each for each in strings if re.fullmatch(r"[\w/]+", each)}
+    allowed = {protocols.PLACEHOLDER, *protocols.READS}
+    assert set(matching(names, protocols.pattern(sorted(allowed)))) == allowed
 
 
 def as_a_remote_writer_that_pauses():
@@ -155,7 +131,22 @@ def test_a_paused_writer_reaches_no_page_after_the_fence(tmp_path, transport, va
 
         decode.call("abort_request", (room, 0))
         until(lambda: decode.call("held") == 0, "the fence")
+        assert decode.call("count", "device_waits"), "for the copies that the library has queued"
         prefill.resume()
         assert outcome(prefill, room) != "ok"
         time.sleep(QUIET_S)
         assert decode.call("overwritten") == 0
+
+
+@pytest.mark.parametrize(
+    ("transport", "variables"), [("nixl", {}), ("mooncake", {"MC_INTRANODE_NVLINK": "1"})]
+)
+def test_close_returns_while_a_read_waits_for_a_hung_gpu(tmp_path, transport, variables):
+    with Cluster(tmp_path, transport, variables) as cluster:
+        prefill = cluster.prefill()
+        decode = cluster.decode()
+        decode.call("stall_gpu")
+        cluster.begin(prefill, decode, chunks=1)
+        until(lambda: decode.call("count", "queued") > 1, "the test read")
+        decode.call("close_endpoint")
+        assert decode.call("count", "imported_bytes"), "which the queued copy still reads"
