@@ -26,6 +26,7 @@ from kvpoll.runtime.hosting.codec import Codec, FailureReasons, wire_types
 from kvpoll.runtime.hosting.device_waiter import DeviceWaiter
 from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.guard import DataPath, Guard
+from kvpoll.runtime.hosting.liveness import Liveness
 from kvpoll.runtime.hosting.lookups import Lookups
 from kvpoll.runtime.hosting.lookups import rank_info as rank_info
 from kvpoll.runtime.hosting.lookups import server_name as server_name
@@ -207,6 +208,9 @@ class Host:
         self._received = wire_types(self.rank.MESSAGES)
         if isinstance(self.rank, Sender):
             self.writes.rank = self.rank
+        self._liveness = Liveness(self.loop, self.rank.peers)
+        if self.capabilities.agents is not None:
+            self.capabilities.agents.liveness = self._liveness
         self.peer_watch = PeerWatch(self.rank, self.profile, self.loop, is_decode=self.info is None)
         # A lost peer's rooms can keep it watched for minutes, so the transport disconnects earlier.
         self.peer_watch.on_lost = self.writes.forget
@@ -376,6 +380,8 @@ class Host:
             kind = wire.KeepAlive
         elif kind is wire.Ping:
             self._take_ping(envelope)
+        elif kind is wire.Pong:
+            self._liveness.take_pong(envelope, message)
         elif kind is wire.Closed:
             self.writes.fenced(envelope.node, epoch, message.below)
         elif kind is wire.Missed:
@@ -439,6 +445,7 @@ class Host:
         if hint is None:
             self.on_command(envelope, command)
         elif type(hint) is wire.Probe:
+            self._liveness.add_guest(envelope)
             self._probes.answer(envelope, hint)
         elif type(hint) is wire.FitQuery:
             self._answer_fit(envelope, hint)

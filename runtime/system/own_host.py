@@ -1,5 +1,5 @@
-"""State that the kvpoll processes of one user on one host share: a secret, the latest epoch, and
-who has exited.
+"""State that the kvpoll processes of one user on one host share: a secret, the latest epoch, who
+has exited, and the ports that were in use.
 
 As in Jupyter, it is kept in small files that only this user can read. Anyone who can read them
 already controls the user's processes. Nothing is shared between hosts, so there the secret must be
@@ -14,7 +14,8 @@ import logging
 import os
 import secrets
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, Final
@@ -26,6 +27,9 @@ from kvpoll.spec.source import BadInput
 SECRET_BYTES: Final = 32
 LIVES_MAX: Final = 1024
 """How many of the newest lock files are kept, besides those of running instances."""
+
+PORTS_MAX: Final = 64
+"""How many of the latest ports are kept: two each for four starts of a server with eight ranks."""
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -62,6 +66,23 @@ def next_epoch() -> int:
             "epoch %d is the wall clock's: what was given before cannot be kept: %s", now, error
         )
         return now
+
+
+def recent_ports(adding: Collection[int]) -> set[int]:
+    """Return the ports that were added last on this host, and then add these.
+
+    The result is empty if the file cannot be kept.
+    """
+    former: list[int] = []
+
+    def add(known: bytes) -> bytes:
+        former.extend(int(word) for word in known.split() if word.isdigit())
+        latest = [*(port for port in former if port not in adding), *adding][-PORTS_MAX:]
+        return " ".join(map(str, latest)).encode()
+
+    with suppress(OSError, BadInput):
+        _kept("ports", add)
+    return set(former)
 
 
 _lives: Final[set[IO[bytes]]] = set()

@@ -47,15 +47,27 @@ class Fence(Protocol):
         """Block until no byte can be placed through a generation. Raises TransportError."""
 
 
+class Liveness(Protocol):
+    """Shows that an owner's instance is still running (``agents/owner_check.py``)."""
+
+    def ask(self, node: str, epoch: int) -> None:
+        """Send it a question. Its answer raises ``alive_s`` to the time of this call, or later."""
+
+    def alive_s(self, node: str, epoch: int) -> float:
+        """Return the latest ``clock.wall_s()`` after which it is known to have run, or 0."""
+
+
 class Agents(Protocol):
     """The transport replaces its library's agent when that has broken off writes, or lacks a link.
 
     is_written_to: cleared before ``register`` on prefill.
     on_link_restored: called when the agent should be replaced.
+    liveness: set on prefill, before the first write.
     """
 
     is_written_to: bool
     on_link_restored: Callable[[], None]
+    liveness: Liveness | None
 
     def write_only(self, delay_s: float) -> None:
         """Prefill may replace its agent once a write has been broken for ``delay_s``."""

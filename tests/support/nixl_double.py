@@ -50,7 +50,7 @@ class Library:
         monkeypatch.setitem(sys.modules, "nixl_double._api", api)
         # These agents listen on no port, and the kernel takes long to list all sockets of the
         # machine.
-        monkeypatch.setattr("kvpoll.runtime.transports.agents.generations.listeners", dict)
+        monkeypatch.setattr("kvpoll.runtime.transports.agents.ports.listeners", dict)
 
 
 class Native:

@@ -41,6 +41,9 @@ class Agent(Protocol):
     def describe(self, regions: Sequence[Region], **common: Any) -> Body:
         """Return the descriptor's body. ``common`` has node, epoch, generation and scratch."""
 
+    def connection(self, body: Any) -> int:
+        """Return a number that only the present connection to a peer has; 0 if none is known."""
+
     def start(self, body: Any, part: Part, is_read: bool, is_test: bool = False) -> Any:
         """Start to write or read a part, and return its ticket. Raises Refused or Broken.
 

@@ -23,7 +23,9 @@ from numpy.typing import NDArray
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
 from kvpoll.runtime.transports.agents.engine import LibraryPeer
+from kvpoll.runtime.transports.agents.owner_check import RECENT_S, OwnerCheck
 from kvpoll.runtime.transports.agents.renewal import Renewal
+from kvpoll.runtime.transports.capabilities import Liveness
 from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce, Bounces
 from kvpoll.runtime.transports.interface import Region, Tag, one_line
 from kvpoll.runtime.transports.plans.compact import Staging
@@ -85,6 +87,8 @@ class AgentSource(Protocol):
     growth_max: int
     mixes_memory: bool
     keeps_connections: bool
+    reconnects: bool
+    liveness: Liveness | None
     read_advice: str
     scratch: Region
     read_scratch: Region
@@ -153,9 +157,15 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         self._connection_number = 0
         self._answered_s = -IDLE_S
         self._is_silent = False  # The last test has ended without an answer.
+        self._owner_check: OwnerCheck | None = None
+        if reader is None and transport.liveness is not None:
+            self._owner_check = OwnerCheck(transport.liveness, body.node, body.epoch)
+        self._checked_connection = -1  # The last one that is known to lead to the owner.
 
     def connect(self) -> None:
         """Test the connection if it is new or has been idle."""
+        if self._owner_check is not None and self.transport.reconnects:
+            self._owner_check.refresh()  # Its answer then comes during the test.
         has_new_agent = self._last_agent is not (self._reader or self.transport.agent)
         is_due = has_new_agent or clock.wall_s() > self._answered_s + IDLE_S
         can_test = self._reader is not None or self.body.scratch != 0
@@ -293,12 +303,42 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
             yield from _copy(bounce, part.staging, scatters=True)
 
     def _transfer(self, part: Part, ticket: Ticket) -> Iterator[None]:
-        """Hand a part to the library, and yield until it has landed. Raises Refused or Broken."""
+        """Move a part as soon as that is safe. Raises Refused or Broken."""
+        # The test of a connection that may lead to a successor by now must not write.
+        is_harmless_test = ticket.write is None and self.transport.reconnects
+        is_read = self._reader is not None or is_harmless_test
+        if not is_read:
+            yield from self._check_owner(ticket)
+        yield from self._hand_to_library(part, ticket, is_read)
+
+    def _check_owner(self, ticket: Ticket) -> Iterator[None]:
+        """Yield until a write would reach the owner, and no successor (``owner_check.py``)."""
+        check = self._owner_check
+        if check is None:
+            return
+        if self.transport.reconnects:
+            yield from self._while_wanted(check.wait(RECENT_S), ticket)
+            return
+        while ticket.agent.connection(self.body) != self._checked_connection:
+            yield from self._hand_to_library(self._scratch_part(nbytes=0), ticket, is_read=False)
+            connection = ticket.agent.connection(self.body)
+            yield from self._while_wanted(check.wait(age_max_s=0), ticket)
+            if connection:
+                self._checked_connection = connection
+
+    def _while_wanted(self, waits: Iterator[None], ticket: Ticket) -> Iterator[None]:
+        """Go through a wait during which a part moves nothing. Raises Refused."""
+        for _ in waits:
+            _refuse_aborted(ticket)
+            if clock.wall_s() > max(ticket.begun_s, self._heard_s) + LOST_AFTER_S:
+                raise Refused(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
+            yield
+
+    def _hand_to_library(self, part: Part, ticket: Ticket, is_read: bool) -> Iterator[None]:
+        """Start a part, and yield until it has landed. Raises Refused or Broken."""
         agent = ticket.agent
         write = ticket.write
-        if write is not None and not write.is_pending:
-            raise Refused("it has been aborted")
-        is_read = self._reader is not None
+        _refuse_aborted(ticket)
         # The read of a single sample counts as a connection test too.
         is_test = write is None and len(part.nbytes) == 1
         if write is None:
@@ -378,22 +418,25 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         raise Refused(f"{self._owner} cannot be reached: {why}")
 
     def _test_part(self) -> Part:
-        """Return a write to the peer's scratch memory, or a read of its first bytes.
+        """Return a transfer with the owner's scratch memory, or a read of prefill's first bytes.
 
-        The read uses no host memory beside a GPU, because NVLink would not reach that.
+        The latter uses no host memory beside a GPU, because NVLink would not reach that.
         """
         if self._reader is None:
-            return Part.single(
-                own=(self.transport.scratch.address, False),
-                theirs=(self.body.scratch, False),
-                nbytes=TEST_WRITE_BYTES,
-            )
+            return self._scratch_part(TEST_WRITE_BYTES)
         scratch = self.transport.read_scratch
         address, region_bytes = self.body.regions[0]
         return Part.single(
             own=(scratch.address, scratch.kind == "cuda"),
             theirs=(address, bool(self._on_device[0])),
             nbytes=min(region_bytes, SCRATCH_BYTES),
+        )
+
+    def _scratch_part(self, nbytes: int) -> Part:
+        return Part.single(
+            own=(self.transport.scratch.address, False),
+            theirs=(self.body.scratch, False),
+            nbytes=nbytes,
         )
 
     def _await_answer(self, ticket: Ticket) -> bool:
@@ -419,6 +462,11 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
     def _is_wanted(self) -> bool:
         waiting = [self._current] if self._current is not None else self._queue.copy()
         return self._end_reason is None and any(write.is_pending for write in waiting)
+
+
+def _refuse_aborted(ticket: Ticket) -> None:
+    if ticket.write is not None and not ticket.write.is_pending:
+        raise Refused("it has been aborted")
 
 
 def _copy(bounce: Bounce, staging: Staging, scatters: bool) -> Iterator[None]:

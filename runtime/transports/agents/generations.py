@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import threading
 from abc import abstractmethod
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
@@ -21,25 +20,20 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime.system.open_files import listeners, open_files
+from kvpoll.runtime.system.open_files import open_files
 from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.agents.agent import Agent
 from kvpoll.runtime.transports.agents.agent_peer import AgentPeer
 from kvpoll.runtime.transports.agents.engine import LibraryTransport
+from kvpoll.runtime.transports.agents.ports import UsedPorts
 from kvpoll.runtime.transports.agents.renewal import Renewal
-from kvpoll.runtime.transports.capabilities import Capabilities
+from kvpoll.runtime.transports.capabilities import Capabilities, Liveness
 from kvpoll.runtime.transports.gpu.bounce import Bounce, Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans import parts
 from kvpoll.runtime.transports.writing.descriptors import Body, encode
 from kvpoll.spec.vocabulary import Incarnation
-
-PORTS_REMEMBERED: Final = 256
-"""Most ports of former agents that a new agent avoids."""
-
-OPEN_ATTEMPTS: Final = 50
-"""Most agents to start in search of one with unused ports."""
 
 SAMPLES_BYTES: Final = 1 << 20
 """Size of the scratch memory for connection tests and samples."""
@@ -52,6 +46,7 @@ class AgentTransport(LibraryTransport):
     * renewal: replaces the agent on prefill, which has no generations.
     * on_link_restored: called repeatedly, from the link watch's thread, while a link works that
       the newest agent has seen down. It has the agent replaced, and so also serves a full one.
+    * liveness: shows that an owner still runs. Without it, a write could reach a successor.
     * scratch: host memory from and to which connection tests write.
     * read_scratch: where decode reads tests and samples to. It is on the GPU if the pages are.
     * bounces: the staging buffers, which are on the GPU if the pages are.
@@ -74,6 +69,8 @@ class AgentTransport(LibraryTransport):
     """The library has no thread that serves a peer's reads."""
     read_advice = ""
     """What to check if a read fails, as the end of the error message."""
+    reconnects = True
+    """The library may replace a connection without reporting it."""
     growth_max = 1
     """The largest factor by which a fast link may raise the limits of a part."""
     mixes_memory = False
@@ -93,7 +90,8 @@ class AgentTransport(LibraryTransport):
         self.pinned: Bounces | None = None
         self.agents: dict[int, Agent] = {}
         self.descriptor_of: WeakKeyDictionary[Agent, bytes] = WeakKeyDictionary()
-        self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
+        self._ports = UsedPorts(self.name)
+        self.liveness: Liveness | None = None
         # A fence and ``close`` run in threads of their own, and both change the agents.
         self._changing = threading.Lock()
 
@@ -141,23 +139,8 @@ class AgentTransport(LibraryTransport):
         self._newest = self._new_agent()
 
     def _new_agent(self, make: Callable[[], Agent] | None = None) -> Agent:
-        """Start an agent on ports that no recent one had.
-
-        Fenced writers may still connect to the old ports, and would reach the memory again.
-        """
-        make = make or self._agent_with_nics
-        for _ in range(OPEN_ATTEMPTS):
-            before = listeners()
-            agent = make()
-            ports = listeners().keys() - before.keys()
-            if ports.isdisjoint(self._ports):
-                self._ports.extend(ports)
-                return agent
-            agent.close()
-        raise TransportError(
-            f"{self.name}: every new agent listens on the port of a former one; "
-            "widen its port range"
-        )
+        """Start an agent on ports that no recent one had."""
+        return self._ports.start_agent(make or self._agent_with_nics, self.reconnects)
 
     def _agent_with_nics(self) -> Agent:
         """Start an agent that has RDMA if the first one had. Raises TransportError.

@@ -136,6 +136,10 @@ class MooncakeAgent:
             **common,
         )
 
+    def connection(self, body: Descriptor) -> int:
+        """Return 0: Mooncake reconnects by itself."""
+        return 0
+
     def start(
         self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False
     ) -> int | None:

@@ -8,6 +8,7 @@ refer to it, so none of them may outlive ``close``.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import threading
@@ -44,6 +45,8 @@ STUCK_S: Final = 10.0
 
 LOCAL: Final = ""
 """NIXL's name for the calling agent in a prepared list."""
+
+_connection_numbers = itertools.count(1)
 
 
 @decodable
@@ -124,7 +127,7 @@ class NixlAgent:
         self._lock = _TimedLock()
         self._is_closing = False
         self._registered: list[object] = []
-        self._remotes: set[str] = set()
+        self._remotes: dict[str, int] = {}  # The number of the connection to each.
         self._lists: dict[str, Lists] = {}
         self._can_view = backend == "UCX" and allows_views(parameters)
         self._views: dict[str, int | None] = {}  # By remote agent; None if there can be no view.
@@ -189,6 +192,9 @@ class NixlAgent:
     def _device_number(self, kind: Kind) -> int:
         return (self._device or 0) if kind == "cuda" else 0
 
+    def connection(self, body: Descriptor) -> int:
+        return self._remotes.get(body.agent, 0)
+
     def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> _Ticket:
         with self._lock:
             try:
@@ -206,7 +212,7 @@ class NixlAgent:
 
     def _add_remote(self, body: Descriptor) -> None:
         self._agent.add_remote_agent(body.metadata)
-        self._remotes.add(body.agent)
+        self._remotes[body.agent] = next(_connection_numbers)
         self._lists[body.agent] = Lists(body.agent, body.regions, body.device)
 
     def landed(self, ticket: _Ticket) -> bool:
@@ -303,7 +309,7 @@ class NixlAgent:
                 self._agent.release_mem_view(view)
         # If the connection has broken, NIXL has already removed the remote agent, and raises.
         with contextlib.suppress(Exception):
-            self._remotes.remove(remote)
+            del self._remotes[remote]
             self._agent.remove_remote_agent(remote)
 
     def progress(self) -> None:

@@ -114,6 +114,10 @@ class AgentPool:
 
     # -- transfers
 
+    def connection(self, body: Descriptor) -> int:
+        """Return 0: the backend reconnects by itself."""
+        return 0
+
     def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> _Ticket:
         try:
             member = self._borrow(body.agent) or self._grow(body.agent)

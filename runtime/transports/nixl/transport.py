@@ -162,6 +162,7 @@ class NixlTransport(TwoPathTransport):
         self._wanted_nics = nics
         self._ipc = ""  # The transport by which UCX may map GPU memory, if any.
         self.stages_writes = backend == "UCX"
+        self.reconnects = backend != "UCX"
         if backend != "UCX":
             self.read_advice = ""
         # Decode's reading agents, by generation and by whether they may map memory.

@@ -1,0 +1,62 @@
+"""Keeps a write from reaching the process that has taken a dead owner's address.
+
+Neither library checks whom it has reached, and a successor would take the bytes or crash. So a
+writer first has the owner's instance answer over the control plane:
+
+- UCX never replaces a connection by itself. So the writer connects without moving a byte, and then
+  asks once. If the owner is still running, the connection is the owner's for good.
+- Mooncake and LIBFABRIC reconnect unseen. So each part needs a recent answer. That leaves a writer
+  that is paused for a whole restart after it has begun a part, against which the successor avoids
+  its predecessors' ports (``ports.py``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from kvpoll.runtime.system import clock
+from kvpoll.runtime.transports.capabilities import Liveness
+
+RECENT_S: Final = 1.0
+"""Age up to which an answer is recent. No engine restarts that fast."""
+
+REPEAT_S: Final = RECENT_S / 2
+"""Interval of the questions. A busy writer so has the next answer before it needs it."""
+
+
+class OwnerCheck:
+    """What one peer's thread knows of its owner's instance."""
+
+    def __init__(self, liveness: Liveness, node: str, epoch: int) -> None:
+        self._liveness = liveness
+        self._instance = (node, epoch)
+        self._asked_s = -math.inf
+
+    def refresh(self) -> None:
+        """Ask the owner, unless that was done within ``REPEAT_S``."""
+        if clock.wall_s() > self._asked_s + REPEAT_S:
+            self._ask()
+
+    def wait(self, age_max_s: float) -> Iterator[None]:
+        """Yield until the owner is known to have run at most so long before this call."""
+        polled_s = clock.wall_s()
+        since_s = polled_s - age_max_s
+        while True:
+            if self._asked_s < since_s:
+                self._ask()
+            self.refresh()
+            alive_s = self._liveness.alive_s(*self._instance)
+            now_s = clock.wall_s()
+            was_paused = now_s > polled_s + RECENT_S
+            polled_s = now_s
+            if was_paused:
+                since_s = now_s - age_max_s
+            if alive_s >= since_s:
+                return
+            yield
+
+    def _ask(self) -> None:
+        self._asked_s = clock.wall_s()
+        self._liveness.ask(*self._instance)
