@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvpoll.runtime.api.metrics import EndpointMetrics, serve
 from kvpoll.runtime.api.rank_client import RankClient
-from kvpoll.runtime.api.settings import Settings, check, resolved
+from kvpoll.runtime.api.settings import Settings, check, resolved, warn_of_unreachable_address
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
@@ -99,6 +99,7 @@ class Endpoint(RankClient, ABC):
     def __init__(self, settings: Settings) -> None:
         settings = resolved(settings)
         check(settings, self.side)
+        warn_of_unreachable_address(settings)
         self.settings = settings
         self._allowed = AllowedPrefills(settings.allowed_prefills)
         self._allowed.warn_of_typos()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -18,10 +20,13 @@ from kvpoll.runtime.system.addresses import (
     is_loopback,
     listening_host,
     parse_address,
+    resolve,
 )
 from kvpoll.spec.protocol import labelled
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
+
+_log = logging.getLogger("kvpoll.runtime")
 
 
 class _Default(str):
@@ -156,6 +161,26 @@ def resolved(settings: Settings) -> Settings:
         transport="tcp" if needs_network else settings.transport,
         on_pages_free=_callback_release(settings),
     )
+
+
+def warn_of_unreachable_address(settings: Settings) -> None:
+    """Warn if only one of ``host`` and ``advertise`` is loopback. settings: resolved ones."""
+    host = settings.host
+    own = settings.advertise
+    if own is None:
+        return
+    if is_loopback(own) and not is_loopback(host):
+        text = "kvpoll listens on %s but advertises %s, which no other host reaches; fix advertise"
+        _log.warning(text, host, own)
+    elif is_loopback(host) and not _leads_to_loopback(own):
+        text = "kvpoll advertises %s but listens only on %s; set host, for example to 0.0.0.0"
+        _log.warning(text, own, host)
+
+
+def _leads_to_loopback(host: str) -> bool:
+    with suppress(BadInput):  # Only the peers may be able to resolve a name.
+        return is_loopback(resolve(host))
+    return False
 
 
 def _callback_release(settings: Settings) -> str:

@@ -33,9 +33,11 @@ class Liveness:
         self._guests: dict[Instance, str] = {}  # The addresses of the owners that are no peers.
 
     def ask(self, node: str, epoch: int) -> None:
+        """Ping an instance."""
         self._loop.post(self._ping, node, epoch)
 
     def alive_s(self, node: str, epoch: int) -> float:
+        """Return when the latest ping that an instance has answered was sent, or 0."""
         return self._alive_s.get((node, epoch), 0.0)
 
     def add_guest(self, sender: Envelope) -> None:

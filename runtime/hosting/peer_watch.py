@@ -15,6 +15,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile
@@ -180,18 +181,37 @@ class PeerWatch:
     def _missed(self, peer: PeerInstance) -> None:
         """Report a missed heartbeat."""
         is_refused = self._plane.is_refused(peer.address)
-        if self._is_decode and not self.heartbeats.has_answered(peer):
-            self._explain_silence(peer)
+        is_unanswered = self._is_decode and not self.heartbeats.has_answered(peer)
+        if is_unanswered and self._plane.is_rejected(peer.address):
+            text = f"{peer.name} rejects this rank's secret; give both sides the same one"
+            self._rank.refuse_peer(peer, Problem(reason=text, cause="wrong_secret"))
         was_lost = peer.state.state == "Lost"
         self._rank.missed(peer, is_refused)
         if peer.state.state == "Lost" and not was_lost:
+            if is_unanswered and peer.problem is None:
+                self._explain_silence(peer)
             self.on_lost(peer.name, peer.epoch)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
-        """Diagnose a prefill rank that has never answered, which suggests a wrong setting."""
-        if self._plane.is_rejected(peer.address):
-            text = f"{peer.name} rejects this rank's secret; give both sides the same one"
-            self._rank.refuse_peer(peer, Problem(reason=text, cause="wrong_secret"))
-        elif peer.state.misses + 1 == self._profile.number("heartbeat_max_silent"):
-            text = "%s: %s has never answered; run `kvpoll doctor --peer %s` on this host"
-            _log.warning(text, self._plane.node, peer.name, engine_of(peer.name))
+        """Warn of a prefill rank that has never answered, which suggests a wrong address."""
+        server = engine_of(peer.name)
+        text = "%s: %s has never answered; %s; run `kvpoll doctor --peer %s` on this host"
+        advice = _address_advice(self._plane.endpoint, peer.address, server)
+        _log.warning(text, self._plane.node, peer.name, advice, server)
+
+
+def _address_advice(own: str, theirs: str, server: str) -> str:
+    """Name the advertised addresses of a silent prefill and of this rank, or the wrong one.
+
+    server: the address of prefill's bootstrap server, which has answered.
+    """
+    is_local = _is_local(server)
+    if _is_local(theirs) and not is_local:
+        return f"it advertises {theirs}, which only its own host reaches: set its host or advertise"
+    if _is_local(own) and not is_local:
+        return f"this rank advertises {own}, which only this host reaches: set host or advertise"
+    return f"it advertises {theirs} and this rank {own}, and each must reach the other"
+
+
+def _is_local(address: str) -> bool:
+    return is_loopback(address.removeprefix("tcp://").rpartition(":")[0])

@@ -78,6 +78,10 @@ class HostEngine(Engine):
         for room, count in rooms.items():
             self.admit_request(room, None, self.bootstrap, Script(count, is_held=is_held))
 
+    def send_held(self, room):
+        """Begin a request that was admitted as held."""
+        self._begin((room, 0), self.requests[room, 0])
+
     def abort(self, rooms):
         for room in rooms:
             self.abort_request((room, 0))

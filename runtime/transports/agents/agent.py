@@ -19,6 +19,7 @@ class AgentDescriptor(Protocol):
     * generation: the number of the agent that it describes (``generations.py``).
     * scratch: the address that connection tests write to; 0 if the agent reaches no host memory.
     * process: the ``process_id`` of its process; "" from kvpoll 0.3.0 and earlier.
+    * library: its library's release and kind of link; "" from kvpoll 0.8.0 and earlier.
     """
 
     node: str
@@ -27,6 +28,7 @@ class AgentDescriptor(Protocol):
     generation: int
     scratch: int
     process: str
+    library: str
 
 
 class Agent(Protocol):
@@ -39,10 +41,13 @@ class Agent(Protocol):
         """Register more memory. Raises TransportError."""
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Body:
-        """Return the descriptor's body. ``common`` has node, epoch, generation and scratch."""
+        """Return the descriptor's body. ``common`` has the fields that the transport knows."""
 
     def connection(self, body: Any) -> int:
         """Return a number that only the present connection to a peer has; 0 if none is known."""
+
+    def is_wanted_by_others(self, body: Any) -> bool:
+        """Return whether others wait for a peer's parts to end, so that it must start no more."""
 
     def start(self, body: Any, part: Part, is_read: bool, is_test: bool = False) -> Any:
         """Start to write or read a part, and return its ticket. Raises Refused or Broken.

@@ -99,6 +99,7 @@ class AgentSource(Protocol):
     def agent(self) -> Agent: ...
     def take_agent(self) -> Agent: ...
     def give_back(self, agent: Agent) -> None: ...
+    def mismatch(self, body: AgentDescriptor) -> str: ...
 
 
 @dataclass(eq=False)
@@ -288,9 +289,8 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
                 yield
                 bounce = bounces.take(self._peer_engine)
             ticket.bounce = bounce
-            if bounce is not None and ticket.agent not in bounce.known_to:
-                ticket.agent.register([bounce.region])
-                bounce.known_to.add(ticket.agent)
+            if bounce is not None:
+                register_buffer(ticket.agent, bounce)  # It knows all but the spare ones.
         if bounce is None:
             for each in part.unstaged:
                 yield from self._transfer(each, ticket)
@@ -307,6 +307,9 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         # The test of a connection that may lead to a successor by now must not write.
         is_harmless_test = ticket.write is None and self.transport.reconnects
         is_read = self._reader is not None or is_harmless_test
+        while ticket.agent.is_wanted_by_others(self.body):
+            _refuse_aborted(ticket)
+            yield
         if not is_read:
             yield from self._check_owner(ticket)
         yield from self._hand_to_library(part, ticket, is_read)
@@ -415,7 +418,7 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         if self._reader is not None:
             kind = Refused if errors else Unanswered
             raise kind(f"{self._owner} cannot be read ({why}){self.transport.read_advice}")
-        raise Refused(f"{self._owner} cannot be reached: {why}")
+        raise Refused(f"{self._owner} cannot be reached: {why}{self.transport.mismatch(self.body)}")
 
     def _test_part(self) -> Part:
         """Return a transfer with the owner's scratch memory, or a read of prefill's first bytes.
@@ -462,6 +465,13 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
     def _is_wanted(self) -> bool:
         waiting = [self._current] if self._current is not None else self._queue.copy()
         return self._end_reason is None and any(write.is_pending for write in waiting)
+
+
+def register_buffer(agent: Agent, bounce: Bounce) -> None:
+    """Register a staging buffer with an agent, once. Raises TransportError."""
+    if agent not in bounce.known_to:
+        agent.register([bounce.region])
+        bounce.known_to.add(agent)
 
 
 def _refuse_aborted(ticket: Ticket) -> None:

@@ -10,6 +10,7 @@ A writer replaces its own agent to get its source pages back (``renewal.py``).
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -22,9 +23,10 @@ from numpy.typing import NDArray
 
 from kvpoll.runtime.system.open_files import open_files
 from kvpoll.runtime.transports.agents import nics
-from kvpoll.runtime.transports.agents.agent import Agent
-from kvpoll.runtime.transports.agents.agent_peer import AgentPeer
+from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
+from kvpoll.runtime.transports.agents.agent_peer import AgentPeer, register_buffer
 from kvpoll.runtime.transports.agents.engine import LibraryTransport
+from kvpoll.runtime.transports.agents.libraries import Release
 from kvpoll.runtime.transports.agents.ports import UsedPorts
 from kvpoll.runtime.transports.agents.renewal import Renewal
 from kvpoll.runtime.transports.capabilities import Capabilities, Liveness
@@ -55,6 +57,8 @@ class AgentTransport(LibraryTransport):
 
     peer = AgentPeer
 
+    library: Release
+    """The release of the library that this process has imported."""
     on_device: NDArray[np.bool_]
     """Whether each registered region is on a GPU."""
     can_fence = False
@@ -132,6 +136,28 @@ class AgentTransport(LibraryTransport):
     def _make_agent(self) -> Agent:
         """Return a new agent without memory. Raises TransportError."""
 
+    @abstractmethod
+    def _link(self) -> str:
+        """Return the library's backend or protocol, which both sides must have in common."""
+
+    # -- the peer's library
+
+    def _library_in_use(self) -> str:
+        version = self.library.version or "of an unknown release"
+        return f"{self.library.library.title} {version} over {self._link()}"
+
+    def mismatch(self, body: AgentDescriptor) -> str:
+        """Return how a peer's library differs from ours, as the end of an error message; or "".
+
+        Most releases work together, so a difference is named only after a failure.
+        """
+        own = self._library_in_use()
+        if body.library == own:
+            return ""
+        if not body.library:
+            return f"; {self.node} has {own}: check that {body.node} has the same"
+        return f"; {body.node} has {body.library} and {self.node} has {own}: give both the same"
+
     # -- agents
 
     def start_agent(self) -> None:
@@ -178,7 +204,19 @@ class AgentTransport(LibraryTransport):
             self._make_buffers(regions)
         body = self._register_with(self.agent, regions, generation)
         self.agents[generation] = self.agent
+        if not self.is_written_to:
+            self._prepare_transfers(self.agent)
         return body
+
+    def _prepare_transfers(self, agent: Agent) -> None:
+        """Register all else that an agent needs to write or read, so that no request waits for it.
+
+        What fails here is tried again by the first request that needs it, and reported then.
+        """
+        if self.bounces is not None:
+            with contextlib.suppress(TransportError, RuntimeError, MemoryError):
+                for bounce in self.bounces.allocate_all():
+                    register_buffer(agent, bounce)
 
     def _make_buffers(self, regions: Sequence[Region]) -> None:
         self.on_device = np.array([region.kind == "cuda" for region in regions])
@@ -199,7 +237,12 @@ class AgentTransport(LibraryTransport):
         agent.register(memory)
         scratch = self.scratch.address if self.reaches_host else 0
         body = agent.describe(
-            regions, node=self.node, epoch=self.epoch, generation=generation, scratch=scratch
+            regions,
+            node=self.node,
+            epoch=self.epoch,
+            generation=generation,
+            scratch=scratch,
+            library=self._library_in_use(),
         )
         self.descriptor_of[agent] = encode(self.name, body)
         return body
@@ -224,8 +267,9 @@ class AgentTransport(LibraryTransport):
                 self._export(self.regions, generation)
             except BaseException:
                 if self.agent is not former:
-                    self.agent.close()
+                    self.agents[generation] = self.agent
                     self._newest = former
+                    self._close_agents(generation)
                 raise
 
     def close_generation(self, generation: int) -> None:
@@ -249,6 +293,7 @@ class AgentTransport(LibraryTransport):
         agent = self._new_agent()
         try:
             self._register_with(agent, self.regions)
+            self._prepare_transfers(agent)
         except BaseException:
             agent.close()
             raise

@@ -70,6 +70,13 @@ class Bounces:
         """Return whether any of these regions is GPU memory."""
         return self.device is not None and bool(self.on_device[regions].any())
 
+    def allocate_all(self) -> list[Bounce]:
+        """Return all buffers, after allocating those of the usual number that are missing."""
+        with self._lock:
+            while len(self._free) + len(self._lent) < self._count:
+                self._free.append(Bounce(self, self.nbytes))
+            return [*self._free, *self._lent]
+
     @contextmanager
     def borrowed(self) -> Iterator[Bounce]:
         """Borrow a buffer for a ``with`` block. Waits until one is free."""

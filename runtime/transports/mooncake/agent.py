@@ -65,6 +65,7 @@ class Descriptor(Body, omit_defaults=True):
     scratch: int = 0
     data_port: int = 0
     process: str = ""
+    library: str = ""
 
 
 class MooncakeAgent:
@@ -139,6 +140,10 @@ class MooncakeAgent:
     def connection(self, body: Descriptor) -> int:
         """Return 0: Mooncake reconnects by itself."""
         return 0
+
+    def is_wanted_by_others(self, body: Descriptor) -> bool:
+        """Return False: all peers use it together."""
+        return False
 
     def start(
         self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False

@@ -218,6 +218,13 @@ class MooncakeTransport(TwoPathTransport):
         """Return whether this variable of ``NVLINK`` is set, and the build can follow it."""
         return setting in os.environ and getattr(self._module, NVLINK[setting], True)
 
+    def _link(self) -> str:
+        if self._uses_tcp():
+            return "TCP"
+        if not self.reaches_host:
+            return "NVLink"
+        return "RDMA" if self._protocol in ("tcp", "rdma") else self._protocol
+
     def _uses_tcp(self) -> bool:
         # Mooncake falls back to TCP when it finds no NIC, also with the protocol "rdma".
         has_no_other = self.reaches_host and not self._nics and self._protocol in ("tcp", "rdma")

@@ -71,6 +71,7 @@ class Descriptor(Body, omit_defaults=True):
     process: str = ""
     cached_as: str = ""
     is_mapped: bool = False
+    library: str = ""
 
 
 class _Ticket:
@@ -194,6 +195,10 @@ class NixlAgent:
 
     def connection(self, body: Descriptor) -> int:
         return self._remotes.get(body.agent, 0)
+
+    def is_wanted_by_others(self, body: Descriptor) -> bool:
+        """Return False: all peers use it together."""
+        return False
 
     def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> _Ticket:
         with self._lock:

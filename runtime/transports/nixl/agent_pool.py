@@ -2,12 +2,16 @@
 
 ``libfabric.py`` says why peers cannot use an agent together. An agent for each peer would be too
 expensive, because each opens all NICs and registers all memory. So a peer *borrows* an agent for as
-long as it has parts in flight, and another one is started only if a peer has to wait.
+long as it has parts in flight, and peers that are more than the agents take turns, part by part.
+
+The start of an agent takes seconds, so it is never left to a request. The pool has some from the
+beginning, and starts another in the background for each that a silent peer holds or has broken.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -23,14 +27,17 @@ from kvpoll.runtime.transports.plans.parts import Part
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
 from kvpoll.spec.bounded import put_newest
 
-PATIENCE_S: Final = 0.1
-"""Wait after which a peer starts another agent.
+READY_AGENTS: Final = 2
+"""Agents that are kept available, so that one is left when a peer falls silent."""
 
-It doubles with each agent that is moving bytes, since more of them do not speed up a full link.
-"""
+STALLED_S: Final = 0.5
+"""Time without a landed part after which a borrowed agent no longer counts as available."""
 
-MOVING_S: Final = 1.0
-"""An agent counts as moving bytes for this long after a part has landed."""
+RETRY_S: Final = 5.0
+"""Pause after an agent has failed to start, unless a peer has no other."""
+
+WAIT_STEP_S: Final = 0.1
+"""Interval at which a waiting peer looks for stalled agents."""
 
 DEPARTED_MAX: Final = 64
 """Departed peers after which an agent is destroyed, which alone frees what it keeps for them."""
@@ -45,6 +52,7 @@ class _Member:
 
     * registered: how many of the pool's regions it has.
     * borrower: the peer that has used it last, and has it to itself while ``parts`` is not 0.
+    * active_s: when a part has last landed, or else when it was borrowed.
     * is_retired: it takes no more calls, and is to be destroyed.
     """
 
@@ -52,10 +60,15 @@ class _Member:
     registered: int = 0
     borrower: str = ""
     parts: int = 0
-    landed_s: float = -MOVING_S
+    active_s: float = 0.0
     peers: set[str] = field(default_factory=set)
     departed: set[str] = field(default_factory=set)
     is_retired: bool = False
+
+    def is_available(self, now_s: float) -> bool:
+        """Return whether any peer can have it, now or after the parts in flight."""
+        is_stalled = self.parts > 0 and now_s > self.active_s + STALLED_S
+        return not (self.is_retired or is_stalled or len(self.peers) >= libfabric.PEERS_MAX)
 
 
 @dataclass(eq=False)
@@ -80,10 +93,14 @@ class AgentPool:
         self._target = make(has_thread)
         self._regions: list[Region] = []
         self._describe: Callable[[FabricAgent], Descriptor]
-        self._changed = threading.Condition()  # It guards the next three, and the members.
+        self._changed = threading.Condition()  # It guards the next six, and the members.
         self._members: list[_Member] = []
         self._suspects: dict[str, None] = {}  # The peers that have broken their last agent.
-        self._is_growing = False
+        self._waiting: list[str] = []  # The peers that wait for an agent, in order.
+        self._starter: threads.Thread | None = None  # It starts an agent in the background.
+        self._failure = ""  # Why the last start has failed.
+        self._failed_s = -math.inf
+        self._ready_agents = 0  # How many to keep available.
         self._closed = threading.Event()
         self._watch = threads.Thread(
             "kvpoll-nixl-watch", lambda: threads.repeat(self._check_agents, self._pause)
@@ -102,6 +119,16 @@ class AgentPool:
         self._watch.start()
         return self._describe(self._target)
 
+    def fill(self, is_sure: bool) -> None:
+        """Start the agents for transfers, after ``describe``. Blocks.
+
+        is_sure: it will start transfers. Otherwise one agent must do until the first.
+        """
+        count = READY_AGENTS if is_sure else 1
+        for _ in range(count):
+            self._add_member()
+        self._ready_agents = count
+
     def progress(self) -> None:
         self._target.progress()
 
@@ -118,9 +145,19 @@ class AgentPool:
         """Return 0: the backend reconnects by itself."""
         return 0
 
+    def is_wanted_by_others(self, body: Descriptor) -> bool:
+        if not self._waiting:
+            return False
+        with self._changed:
+            for member in self._members:
+                if member.parts and member.borrower == body.agent:
+                    others = [peer for peer in self._waiting if peer != body.agent]
+                    return any(self._may_serve(member, peer) for peer in others)
+        return False
+
     def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> _Ticket:
         try:
-            member = self._borrow(body.agent) or self._grow(body.agent)
+            member = self._borrow(body.agent)
             with self._calling(member):
                 self._register_rest(member)
                 transfer = member.agent.start(body, part, is_read)
@@ -140,7 +177,7 @@ class AgentPool:
                 return False
         with self._changed:
             member.parts -= 1
-            member.landed_s = clock.wall_s()
+            member.active_s = clock.wall_s()
             self._suspects.pop(member.borrower, None)
             self._changed.notify_all()
         return True
@@ -183,42 +220,80 @@ class AgentPool:
 
     # -- lending
 
-    def _borrow(self, peer: str) -> _Member | None:
-        """Wait for an agent. Returns None if the caller is to start one."""
+    def _borrow(self, peer: str) -> _Member:
+        """Wait for an agent, behind the peers that came first. Raises TransportError."""
         began_s = clock.wall_s()
         with self._changed:
-            while True:
-                usable = [each for each in self._members if self._may_serve(each, peer)]
-                ready = [each for each in usable if not each.parts or each.borrower == peer]
-                if ready:
-                    # The best is the one that it has now, and then one that needs no new contact.
-                    best = max(ready, key=lambda each: (each.parts, peer in each.peers))
-                    return self._lend(best, peer)
-                now_s = clock.wall_s()
-                moving = sum(now_s < each.landed_s + MOVING_S for each in usable)
-                has_waited = now_s >= began_s + PATIENCE_S * 2**moving
-                if (has_waited or not usable) and not self._is_growing:
-                    self._is_growing = True
-                    return None
-                self._changed.wait(PATIENCE_S)
+            self._ready_agents = READY_AGENTS
+            self._waiting.append(peer)
+            try:
+                while (member := self._next_for(peer)) is None:
+                    if self._closed.is_set():
+                        raise TransportError("nixl: the agent is closed")
+                    if self._failed_s > began_s and not self._usable_by(peer):
+                        raise TransportError(self._failure)
+                    self._replenish()
+                    self._changed.wait(WAIT_STEP_S)
+                return self._lend(member, peer)
+            finally:
+                self._waiting.remove(peer)
+                if self._waiting:
+                    self._changed.notify_all()
+
+    def _next_for(self, peer: str) -> _Member | None:
+        """Return the agent that a waiting peer can have now, if any."""
+        ahead = self._waiting[: self._waiting.index(peer)]
+        free = []
+        for member in self._usable_by(peer):
+            if member.parts and member.borrower == peer:
+                return member
+            if not member.parts and not any(self._may_serve(member, each) for each in ahead):
+                free.append(member)
+        # The best one needs no new contact. The unused ones are kept for suspects.
+        return max(free, key=lambda each: (peer in each.peers, len(each.peers)), default=None)
+
+    def _usable_by(self, peer: str) -> list[_Member]:
+        return [member for member in self._members if self._may_serve(member, peer)]
 
     def _may_serve(self, member: _Member, peer: str) -> bool:
         if member.is_retired:
             return False
         if peer in self._suspects:
             # It would probably break this agent too, whose other peers would have to reconnect.
-            return member.peers == {peer}
+            if member.peers:
+                return member.peers == {peer}
+            now_s = clock.wall_s()
+            return any(each.is_available(now_s) for each in self._members if each is not member)
         return peer in member.peers or len(member.peers) < libfabric.PEERS_MAX
 
     def _lend(self, member: _Member, peer: str) -> _Member:
+        if not member.parts:
+            member.active_s = clock.wall_s()
         member.borrower = peer
         member.parts += 1
         member.peers.add(peer)
         member.departed.discard(peer)
         return member
 
-    def _grow(self, peer: str) -> _Member:
-        """Start an agent, and lend it to a peer. Raises TransportError."""
+    # -- starting agents
+
+    def _replenish(self) -> None:
+        """Start an agent in the background, if one is missing. The caller holds the lock."""
+        if self._closed.is_set() or (self._starter is not None and self._starter.is_alive()):
+            return
+        now_s = clock.wall_s()
+        available = sum(member.is_available(now_s) for member in self._members)
+        lacks_spare = available < self._ready_agents and now_s > self._failed_s + RETRY_S
+        if lacks_spare or not all(map(self._usable_by, self._waiting)):
+            starter = threads.Thread("kvpoll-nixl-start", self._add_member, self._note_failure)
+            try:
+                starter.start()
+            except RuntimeError as error:
+                self._note_failure(f"nixl: no agent can start: {one_line(error)}")
+            else:
+                self._starter = starter
+
+    def _add_member(self) -> None:
         try:
             member = _Member(self._make(False))
             try:
@@ -227,11 +302,18 @@ class AgentPool:
             except BaseException:
                 member.agent.close()
                 raise
-            with self._changed:
-                self._members.append(member)
-                return self._lend(member, peer)
-        finally:
-            self._is_growing = False
+        except TransportError as error:
+            self._note_failure(one_line(error))
+            return
+        with self._changed:
+            self._members.append(member)
+            self._changed.notify_all()
+
+    def _note_failure(self, reason: str) -> None:
+        with self._changed:
+            self._failure = reason
+            self._failed_s = clock.wall_s()
+            self._changed.notify_all()
 
     def _register_rest(self, member: _Member) -> None:
         if missing := self._regions[member.registered :]:
@@ -253,12 +335,13 @@ class AgentPool:
         return has_calls
 
     def _check_agents(self) -> None:
-        """Interrupt the calls that are blocked, and destroy the agents that are retired."""
+        """Interrupt the calls that are blocked, and replace the agents that are retired."""
         with self._changed:
             members = self._members.copy()
             for member in members:
                 if not member.parts and len(member.departed) >= DEPARTED_MAX:
                     member.is_retired = True
+            self._replenish()
         for agent in self._agents():
             if agent.is_blocked:
                 with contextlib.closing(self._make(True)) as helper:
@@ -276,6 +359,11 @@ class AgentPool:
             self._watch.join(WATCH_PAUSE_S)
 
     def close(self) -> None:
+        with self._changed:
+            self._closed.set()
+            starter = self._starter
+        if starter is not None:
+            starter.join()
         for agent in self._agents():
             agent.close()
         self.end_watch()

@@ -34,6 +34,7 @@ GPU.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import secrets
@@ -253,6 +254,9 @@ class NixlTransport(TwoPathTransport):
                     "mappings_kept", level=logging.WARNING, remedy=str(self.library), text=KEPT
                 )
 
+    def _link(self) -> str:
+        return self._backend
+
     def _setting(self, name: str) -> str:
         return ipc_cache.setting(name, self._parameters)
 
@@ -291,31 +295,49 @@ class NixlTransport(TwoPathTransport):
             text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
             raise TransportError(f"{text}; {advice('start', str(error))}") from None
 
-    def reading_agent(self, generation: int, maps: bool = True) -> Agent:
-        """Return a generation's reading agent.
+    def _prepare_transfers(self, agent: Agent) -> None:
+        super()._prepare_transfers(agent)
+        if isinstance(agent, AgentPool):
+            # Prefill writes only to a decode whose options rule out reads.
+            agent.fill(is_sure=self.is_written_to)
 
-        It starts only at the first read, because it registers all memory a second time.
-        """
+    def _prepare_reads(self, regions: Sequence[Region], generation: int) -> None:
+        """Start the reading agents. That of the detour is left out until a path has needed it."""
+        if self._backend != "UCX":
+            super()._prepare_reads(regions, generation)
+            return
+        has_taken_detour = any(not maps for _, maps in self._reading.copy())
+        needs_detour = self.has_detour and (has_taken_detour or bool(self.leak))
+        # After an error, the first read tries again, and reports it as the reason of its fallback.
+        with contextlib.suppress(TransportError):
+            self._ensure_reading_agent(regions, generation, maps=True)
+            if needs_detour:
+                self._ensure_reading_agent(regions, generation, maps=False)
+
+    def reading_agent(self, generation: int, maps: bool = True) -> Agent:
         if self._backend != "UCX":
             return super().reading_agent(generation)
-        key = (generation, maps)
         # Taking the lock here would hold up this agent's reads while another agent starts.
-        if (started := self._reading.get(key)) is not None:
+        if (started := self._reading.get((generation, maps))) is not None:
             return started
-        with self._starting:
-            if key not in self._reading:
-                self._reading[key] = self._start_reading_agent(generation, maps)
-            return self._reading[key]
+        return self._ensure_reading_agent(self.regions, generation, maps)
 
-    def _start_reading_agent(self, generation: int, maps: bool) -> Agent:
-        self._refuse_emulated_reads()
-        agent = self._new_agent(partial(self._make_agent, reads=True, maps=maps))
-        try:
-            self._register_with(agent, self.regions, generation)
-        except BaseException:
-            agent.close()
-            raise
-        return agent
+    def _ensure_reading_agent(
+        self, regions: Sequence[Region], generation: int, maps: bool
+    ) -> Agent:
+        with self._starting:
+            if (generation, maps) in self._reading:
+                return self._reading[generation, maps]
+            self._refuse_emulated_reads()
+            agent = self._new_agent(partial(self._make_agent, reads=True, maps=maps))
+            try:
+                self._register_with(agent, regions, generation)
+                self._prepare_transfers(agent)
+            except BaseException:
+                agent.close()
+                raise
+            self._reading[generation, maps] = agent
+            return agent
 
     def _refuse_emulated_reads(self) -> None:
         """Raise TransportError if UCX might emulate a read."""

@@ -250,7 +250,13 @@ class TwoPathTransport(AgentTransport):
         self.links = self._find_links(regions)
         if is_first and self.is_written_to:
             self._prepare_decode(regions)
+        if self.reader is not None:
+            self._prepare_reads(regions, generation)
         return body
+
+    def _prepare_reads(self, regions: Sequence[Region], generation: int) -> None:
+        """Make a new generation ready to read, before a request can use it."""
+        self._prepare_transfers(self.agents[generation])
 
     def _prepare_decode(self, regions: Sequence[Region]) -> None:
         if self.can_fence and index_of(regions) is not None:
@@ -419,7 +425,8 @@ class TwoPathTransport(AgentTransport):
         has_copies = self._has_lost_tests(generation) or any(peer.holds for peer in peers)
         if has_copies:
             self._await_device()
-        super().close_generation(generation)
+        with self._changing:
+            self._close_agents(generation)
         had_staged_writes = generation in self._written and (self.stages_writes or not self._nics)
         if has_copies or had_staged_writes:
             self._await_device()

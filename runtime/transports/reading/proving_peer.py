@@ -200,6 +200,7 @@ class ProvingPeer(AgentPeer):
         reason = " ".join(reason.split())
         if not self._maps:
             reason = f"{self.detour_reason}; over RDMA: {reason}"
+        reason += self.transport.mismatch(self.body)
         self._note_path("tcp" if self.transport.may_send else "refused", reason)
         if not self.body.process:
             self.transport.withhold_links(self.body.node)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import socket
 import sys
@@ -28,6 +29,8 @@ from kvpoll.spec import file_limits
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
+
+_log = logging.getLogger("kvpoll.runtime")
 
 AS_THEY_ARE: Final = (
     "transport",
@@ -191,6 +194,14 @@ def start_bootstrap(given: Mapping[str, Any], address: Address, option: str) -> 
         raise BadInput(
             f"{error}; each prefill server needs a port of its own: set {option}"
         ) from None
+    if is_loopback(address.host) and not is_loopback(host(given)):
+        _log.warning(
+            "kvpoll listens on %s, but its bootstrap server only on %s, where no decode on another "
+            "host finds it; to serve those, give 0.0.0.0 as the host in %s",
+            host(given),
+            address.host,
+            option,
+        )
     return server
 
 
