@@ -241,5 +241,7 @@ class Transport(Protocol):
     def close(self) -> None:
         """End all threads, sockets and mappings, within two seconds. Pending writes fail.
 
+        Whatever may still use the registered memory after that must keep it allocated.
+
         If the transport proves death, the owners that were written to get ``on_death``.
         """

@@ -45,6 +45,7 @@ LIMITS = {
     "LIMIT_S": silences,
     "REMEMBERED_S": outages,
     "LOST_AFTER_S": agent_peer,
+    "TEST_LIMIT_S": agent_peer,
     "STALL_S": tcp_wire,
 }
 """The constants that a test can change, and the module of each."""
@@ -186,10 +187,11 @@ class Fleet(Network):
         self.members = []
         self.ended = {}
 
-    def add(self, side, prefill=None):
+    def add(self, side, prefill=None, variables=None):
         """Start a process, on a host of its own if the transport allows that.
 
         prefill: the member that a decode process uses first.
+        variables: more of its environment.
         """
         if self.transport in ONE_HOST and self.hosts:
             member = self.hosts[0].beside()
@@ -197,6 +199,7 @@ class Fleet(Network):
             member = self.add_host()
             # Linux's default: a quarter of an hour
             member.sh("echo 15 > /proc/sys/net/ipv4/tcp_retries2")
+        member.environment.update(variables or {})
         self.members.append(member)
         member.address = "127.0.0.1" if self.transport in ONE_HOST else f"10.0.0.{len(self.hosts)}"
         port = next(self._ports)

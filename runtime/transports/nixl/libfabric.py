@@ -1,6 +1,6 @@
 """One agent of NIXL's backend LIBFABRIC, which serves AWS's EFA.
 
-That backend's limits (NIXL 1.4 and 1.5), and how they are handled:
+That backend's limits (NIXL 1.4 to 1.6), and how they are handled:
 
 - A first contact waits a minute for the peer's handshake. Any post is retried without a limit
   while the provider cannot take it. So peers do not use an agent together (``agent_pool.py``), and

@@ -77,8 +77,10 @@ def _fix_ports():
         MC_MIN_RPC_PORT=str(PORT),
         MC_MAX_RPC_PORT=str(PORT + 1),
         FI_TCP_PORT_LOW_RANGE=str(PORT),
-        FI_TCP_PORT_HIGH_RANGE=str(PORT + 9),
+        FI_TCP_PORT_HIGH_RANGE=str(PORT + 1),
     )
+    # As in a new container, there is no record of the former ports.
+    os.environ["XDG_STATE_HOME"] += f"-{os.getpid()}"
     receiver = tcp.Receiver
     tcp.Receiver = lambda space, lane, host, _, discards: receiver(
         space, lane, host, PORT, discards
@@ -140,7 +142,7 @@ def test_a_write_does_not_reach_a_successor(transport, connection):
         time.sleep(WRITE_S)
 
         assert successor.call("changed_bytes") == 0
-        # shm has written to the mapping of the dead process, or will find that gone.
+        # With shm, a write may succeed into the mapping of the dead process.
         if transport != "shm":
-            assert prefill.call("poll", room) != "Success"
+            assert prefill.call("collect").get(room) != "ok"
         fleet.serve(prefill, successor)

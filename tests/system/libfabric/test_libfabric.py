@@ -1,6 +1,6 @@
 """The conformance suite on NIXL's backend LIBFABRIC, and the limits that only that backend has."""
 
-import time
+import threading
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,6 @@ from kvpoll.runtime import (
     Settings,
 )
 from kvpoll.runtime.transports import make
-from kvpoll.runtime.transports.agents import agent_peer
 from kvpoll.runtime.transports.nixl.libfabric import FabricAgent
 from kvpoll.testing import TransportConformance
 
@@ -118,19 +117,33 @@ def hand_over(prefill, decode, room):
         assert (decode.pool.get(0, "k", 2) == room % 256).all()
 
 
-def test_the_slow_start_of_an_agent_is_not_taken_for_a_silent_peer(monkeypatch):
+@pytest.mark.parametrize("options", [{}, {"fence": True}], ids=["reads", "writes"])
+def test_the_first_request_waits_for_no_registration(monkeypatch, options):
     """Real NICs take seconds to register a large cache."""
+    is_served = threading.Event()
     register = FabricAgent.register
 
-    def register_slowly(agent, regions):
-        time.sleep(3 * agent_peer.FRESH_AFTER_S)
+    def register_afterwards(agent, regions):
+        is_served.wait(60)
         register(agent, regions)
 
     libfabric.load()
-    with DecodeEndpoint(settings()) as decode, new_prefill() as prefill:
-        monkeypatch.setattr(agent_peer, "FRESH_AFTER_S", 1.0)
-        monkeypatch.setattr(FabricAgent, "register", register_slowly)
+    with DecodeEndpoint(settings(options)) as decode, new_prefill() as prefill:
+        monkeypatch.setattr(FabricAgent, "register", register_afterwards)
         hand_over(prefill, decode, room=1)
+        is_served.set()
+
+
+@pytest.mark.parametrize("options", [{}, {"fence": True}], ids=["reads", "writes"])
+def test_releases_that_cannot_connect_are_named(options):
+    with Fleet("libfabric", options=options, TEST_LIMIT_S=2) as fleet:
+        prefill = fleet.add("prefill")
+        decode = fleet.add("decode", prefill, variables={"MOCK_NIXL": "previous"})
+        (room,) = fleet.admit(prefill, decode)
+        fleet.finish(decode, [room])
+        reasons = f"{fleet.ended[room]} {decode.call('health')['paths']}"
+        assert "NIXL 1.6.0 over LIBFABRIC" in reasons
+        assert "NIXL 1.5.2 over LIBFABRIC" in reasons
 
 
 def outlive_peers(new_peer, serve):
