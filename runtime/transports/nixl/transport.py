@@ -350,13 +350,16 @@ class NixlTransport(TwoPathTransport):
 
     def obstacle(self) -> str | None:
         """Report a stuck call in any agent that is in use, since all peers take turns at it."""
-        # Other threads add and remove agents, which would break an iteration over the tables.
-        agents = [self.agent, *self.agents.copy().values(), *self._reading.copy().values()]
-        if self.renewal is not None:
-            agents += self.renewal.former
-        if any(isinstance(agent, NixlAgent) and agent.is_stuck for agent in agents):
+        if any(isinstance(agent, NixlAgent) and agent.is_stuck for agent in self._all_agents()):
             return f"a call into NIXL has not returned for {STUCK_S:g} s"
         return super().obstacle()
+
+    def _all_agents(self) -> list[Agent]:
+        # Other threads add and remove agents, which would break an iteration over the tables.
+        agents = [*self.agents.copy().values(), *self._reading.copy().values()]
+        if self.renewal is not None:
+            agents += [self.renewal.current, *self.renewal.former]
+        return agents
 
     def _close_agents(self, generation: int) -> None:
         for key in ((generation, True), (generation, False)):
@@ -370,7 +373,7 @@ class NixlTransport(TwoPathTransport):
     def _close(self) -> None:
         super()._close()
         # These are left if a part has not settled.
-        for agent in self.agents.copy().values():
+        for agent in self._all_agents():
             if isinstance(agent, AgentPool):
                 agent.end_watch()
 

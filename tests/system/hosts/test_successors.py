@@ -22,6 +22,10 @@ PORT = 4000
 POOL_ADDRESS = 0x6000_0000_0000
 SCRATCH_ADDRESS = 0x6100_0000_0000
 MAP_FIXED_NOREPLACE = 0x100000
+AWAIT_FREE_PORTS = (
+    f"timeout 30 sh -c 'while ss -Htan sport = {PORT} or sport = {PORT + 1} | grep -q .; "
+    "do sleep 0.1; done'"
+)
 WRITE_S = 3.0
 PATIENT = {"heartbeat_max_silent": 300, "heartbeat_max_failure": 300}
 
@@ -108,9 +112,11 @@ class AlikeFleet(Fleet):
     def replace(self, decode):
         """Kill a decode rank, and start another in its place, on the same ports."""
         ports = decode.call("data_ports")
-        decode.sh("echo 0 > /proc/sys/net/ipv4/tcp_max_tw_buckets")  # A real restart is slower.
+        # A real restart outlasts the dead process's sockets.
+        decode.sh("cd /proc/sys/net/ipv4; echo 0 > tcp_max_tw_buckets; echo 1 > tcp_fin_timeout")
         for _ in range(20):
             decode.kill()
+            decode.sh(AWAIT_FREE_PORTS)
             decode = decode.beside()
             self.members.append(decode)
             settings = {"numbers": self.numbers, "limits": {}, "skips_check": True}
