@@ -205,7 +205,7 @@ def test_a_poll_of_a_write_that_raises_fails_its_request(fault: Fault) -> None:
 def test_the_closing_thread_closes_the_rest_after_an_exception(fault: Fault) -> None:
     endpoint = DecodeEndpoint(Settings(LAYOUT, name="D", transport="tcp"))
     url = f"http://127.0.0.1:{endpoint.serve_metrics(0)}/metrics"
-    fault.inject(endpoint.transport, "close", f"kvpoll {endpoint.node} closing")
+    fault.inject(endpoint.transport, "close", "kvpoll-close")
     endpoint.do(endpoint.close)
     fault.assert_reported(lambda: endpoint.health()["defects"])
     until(lambda: status_of(url) is None, "the metrics server is closed")
