@@ -18,12 +18,14 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, REFERENCE, SOON, Stage, over
 from support.manual_clock import ManualClock
 from support.markers import quick
+from support.own_process import listening
 from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.runtime.bootstrap import client
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.hosting.guard import Guard
+from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.plans.whole import WholePlan
 from kvpoll.runtime.transports.shm import owner as shm_owner
@@ -202,15 +204,16 @@ def test_a_poll_of_a_write_that_raises_fails_its_request(fault: Fault) -> None:
         stage.served()
 
 
-def test_the_closing_thread_closes_the_rest_after_an_exception(fault: Fault) -> None:
-    endpoint = DecodeEndpoint(Settings(LAYOUT, name="D", transport="tcp"))
-    url = f"http://127.0.0.1:{endpoint.serve_metrics(0)}/metrics"
-    fault.inject(endpoint.transport, "close", "kvpoll-close")
+def test_the_closing_thread_closes_the_rest_after_an_exception(fault: Fault, tmp_path) -> None:
+    before = listening()
+    endpoint = DecodeEndpoint(Settings(LAYOUT, name="D", transport="tcp", trace=tmp_path / "trace"))
+    endpoint.serve_metrics(0)
+    fault.inject(TraceFile, "close", "kvpoll-close")
     endpoint.do(endpoint.close)
     fault.assert_reported(lambda: endpoint.health()["defects"])
-    until(lambda: status_of(url) is None, "the metrics server is closed")
+    until(lambda: listening() <= before, "the end of all listeners")
     assert (endpoint.health()["ok"], endpoint.health()["state"]) == (False, "closed")
-    endpoint.transport.close()
+    endpoint._trace.close()
 
 
 def test_health_is_not_ok_if_the_closing_thread_cannot_start(fault: Fault) -> None:
