@@ -152,8 +152,9 @@ def test_a_silent_prefill_leaves_an_agent_for_the_others_and_its_own_is_made_up_
                 prefills.begin(prefill, (10 + number,))
                 until(lambda node=prefill.node: node in prefills.polled, "the silent read")
                 stage.served()
-            until(lambda count=agents + 1: len(library.agents) == count, "a new agent")
+            until(lambda count=agents: len(library.agents) > count, "a new agent")
             until(lambda: "kvpoll-nixl-start" not in thread_names(), "its registration")
+            assert len(library.agents) == agents + 1
         prefills.silent.clear()
 
 
