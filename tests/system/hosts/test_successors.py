@@ -112,8 +112,6 @@ class AlikeFleet(Fleet):
     def replace(self, decode):
         """Kill a decode rank, and start another in its place, on the same ports."""
         ports = decode.call("data_ports")
-        # A real restart outlasts the dead process's sockets.
-        decode.sh("cd /proc/sys/net/ipv4; echo 0 > tcp_max_tw_buckets; echo 1 > tcp_fin_timeout")
         for _ in range(20):
             decode.kill()
             decode.sh(AWAIT_FREE_PORTS)
@@ -134,6 +132,8 @@ def test_a_write_does_not_reach_a_successor(transport, connection):
     with AlikeFleet(transport, numbers=PATIENT) as fleet:
         prefill = fleet.add("prefill")
         decode = fleet.add("decode", prefill)
+        # A real restart outlasts the dead process's sockets.
+        decode.sh("cd /proc/sys/net/ipv4; echo 0 > tcp_max_tw_buckets; echo 1 > tcp_fin_timeout")
         if connection == "used":
             fleet.serve(prefill, decode)
         room = next(fleet.rooms)
