@@ -33,6 +33,9 @@ READY_AGENTS: Final = 2
 STALLED_S: Final = 0.5
 """Time without a landed part after which a borrowed agent no longer counts as available."""
 
+SURPLUS_S: Final = 30.0
+"""Time without use after which an agent beyond those is destroyed."""
+
 RETRY_S: Final = 5.0
 """Pause after an agent has failed to start, unless a peer has no other."""
 
@@ -52,7 +55,7 @@ class _Member:
 
     * registered: how many of the pool's regions it has.
     * borrower: the peer that has used it last, and has it to itself while ``parts`` is not 0.
-    * active_s: when a part has last landed, or else when it was borrowed.
+    * active_s: when a part has last landed, or else when it was borrowed or started.
     * is_retired: it takes no more calls, and is to be destroyed.
     """
 
@@ -60,7 +63,7 @@ class _Member:
     registered: int = 0
     borrower: str = ""
     parts: int = 0
-    active_s: float = 0.0
+    active_s: float = field(default_factory=clock.wall_s)
     peers: set[str] = field(default_factory=set)
     departed: set[str] = field(default_factory=set)
     is_retired: bool = False
@@ -341,6 +344,7 @@ class AgentPool:
             for member in members:
                 if not member.parts and len(member.departed) >= DEPARTED_MAX:
                     member.is_retired = True
+            self._retire_surplus()
             self._replenish()
         for agent in self._agents():
             if agent.is_blocked:
@@ -351,6 +355,15 @@ class AgentPool:
                 member.agent.close()
                 with self._changed:
                     self._members.remove(member)
+
+    def _retire_surplus(self) -> None:
+        """Retire an agent that was started for a peer that has answered again."""
+        now_s = clock.wall_s()
+        available = [member for member in self._members if member.is_available(now_s)]
+        if len(available) > READY_AGENTS:
+            oldest = min(available, key=lambda member: member.active_s)
+            if not oldest.parts and now_s > oldest.active_s + SURPLUS_S:
+                oldest.is_retired = True
 
     def end_watch(self) -> None:
         """End the thread, as soon as there is no call that it may have to interrupt."""

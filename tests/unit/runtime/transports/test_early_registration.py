@@ -155,7 +155,11 @@ def test_a_silent_prefill_leaves_an_agent_for_the_others_and_its_own_is_made_up_
             until(lambda count=agents: len(library.agents) > count, "a new agent")
             until(lambda: "kvpoll-nixl-start" not in thread_names(), "its registration")
             assert len(library.agents) == agents + 1
+
         prefills.silent.clear()
+        monkeypatch.setattr(agent_pool, "SURPLUS_S", 0.1)
+        until(lambda: len(library.agents) == agents - 1, "the end of both further agents")
+        stage.served()
 
 
 def thread_names():
