@@ -226,10 +226,20 @@ sameness-simulations: $(FULL_STAMP) $(COVERAGE)/.unpacked
 sameness-report: $(VENV)/pyvenv.cfg
 	@$(SAMENESS) report out/sameness.json
 
+# The fuzzer's stand-in for NIXL is compared with the release that it models.
+STAND_INS := tests/integration/conformance/test_stand_ins.py
+MODELLED_NIXL := $(SGLANG)/modelled-nixl
+$(MODELLED_NIXL)/.unpacked: | $(SGLANG)/.installed
+	@$(SGLANG)/bin/python $(BESIDE) $(@D) nixl-cu12==1.5.1 nixl==1.5.1
+	@touch $@
+
+# pytest's status is 5 if ARGS selects no test, which may be so for one of the first two calls.
 ENGINES_MARKERS ?= engines
-engines: $(SGLANG)/.installed
+engines: $(SGLANG)/.installed $(MODELLED_NIXL)/.unpacked
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal -m '$(ENGINES_MARKERS)' $(ARGS) \
-	    tests/system/hosts tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py
+	    tests/system/hosts tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py --ignore=$(STAND_INS) || test $$? = 5
+	@PYTHONPATH='$(abspath $(MODELLED_NIXL))' $(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal \
+	    -m '$(ENGINES_MARKERS)' $(ARGS) $(STAND_INS) || test $$? = 5
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/sglang/pools/test_beside_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed
