@@ -18,9 +18,9 @@ from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.runtime_context import get_disagg
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang import hooks, releases, rust_frontend
 from kvpoll.engines.sglang.samples import FAKE_HOST
-from kvpoll.engines.sglang.transfers import ABORTED, Transfer
+from kvpoll.engines.sglang.transfers import ABORTED, Transfer, decline_on_prefill
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.bounded import put_newest
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from sglang.srt.managers.io_struct import BaseReq
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.managers.scheduler import Scheduler
-    from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
     from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 
     from kvpoll.engines.sglang.hooks import Hook
@@ -133,6 +132,9 @@ class Endings:
         by_target[hooks.PROCESS_INPUT] = self._process_input
         by_target[hooks.STREAM_OUTPUT] = self._stream_output
         by_target[hooks.SEND_OUTPUT] = self._send_output
+        if rust_frontend.is_in_use() and releases.plugin_has(releases.RUST_ABORTS):
+            # The rank with the frontend passes its aborts there. The other ranks still send them.
+            by_target[hooks.PUSH_ABORT] = self._send_output
         return by_target
 
     def opened(self, req: Req) -> None:
@@ -175,7 +177,7 @@ class Endings:
     def _send_output(
         self,
         send: Callable[..., object],
-        sender: SenderWrapper,
+        sender: object,
         output: object,
         *args: object,
         **kwargs: object,
@@ -218,9 +220,6 @@ class Endings:
             name, _, details = cause.partition(": ")
             endpoint.do(endpoint.rank.decline, leg.room, name, details, leg.dp)
         elif leg.host:
-            # Decode opens a transfer only to send its abort to prefill.
             port = leg.port or get_disagg().disaggregation_bootstrap_port
             prefill = Address(leg.host.strip("[]"), port)
-            transfer = endpoint.admit(leg.room, str(prefill), prefill_dp=leg.dp)
-            transfer.abort(cause)
-            transfer.release()
+            decline_on_prefill(endpoint, leg.room, str(prefill), leg.dp, cause)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Final
 
-from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
+from kvpoll.engines.patching import HEALTH_GAP, LOAD_WEIGHTS, Covered, Gap, Patch, Patches, Process
 from kvpoll.spec.source import BadInput
 
 Hook = Callable[..., object]
@@ -57,6 +57,8 @@ STREAM_OUTPUT: Final = (
     f"{_COMPONENTS}.output_streamer.SchedulerOutputStreamer._stream_output_generation"
 )
 SEND_OUTPUT: Final = f"{_COMPONENTS}.output_sender.SenderWrapper.send_output"
+PUSH_ABORT: Final = "rust_server.server.RustServer.push_abort"
+DRAIN: Final = "rust_server.server.RustServer.drain"
 FILL_ROW: Final = "disaggregation.utils.MetadataBuffers.set_buf"
 TOKENIZER: Final = "managers.tokenizer_manager.TokenizerManager"
 INIT_STATES: Final = f"{TOKENIZER}._init_req_state"
@@ -110,36 +112,42 @@ PATCHES: Final = Patches(
         when="every server",
         why="Registers the backend, and learns whether the server has chosen it.",
         upstream="A registry of transfer backends, which calls the chosen one in each process",
+        process=Process.EVERY,
     ),
     Patch(
         (CHECK_ARGUMENTS,),
         when="every server with SGLANG_DISAGG_STAGING_BUFFER",
         why="SGLang refuses that variable with kvpoll, which needs no staging buffer.",
         upstream="A warning instead of the error",
+        process=Process.LAUNCHER,
     ),
     Patch(
         (SETUP_STATE,),
         when="kvpoll",
         why="The addresses in KVArgs do not show how a page is laid out.",
         upstream="The KV pools in KVArgs",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (CREATE_SENDER, CREATE_RECEIVER),
         when="kvpoll",
         why="A transfer needs its request's prompt, adapter and DP rank.",
         upstream="The request as an argument of the sender and the receiver",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (RELEASE_KV, IS_FULLY_IDLE),
         when="kvpoll",
         why="SGLang frees a failed request's pages while a write may still land.",
         upstream="Deferred release that asks the backend, and has no deadline",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (INGEST_REQUESTS,),
         when="kvpoll",
         why="Reports progress, frees quarantined pages, and finds the scheduler's streams.",
         upstream="A call of the manager in each step",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (PREPARE_ABORT,),
@@ -148,48 +156,90 @@ PATCHES: Final = Patches(
             "A client's mistake or abort would get HTTP 500, which routers hold against the server."
         ),
         upstream="A status code in KVTransferError",
+        process=Process.SCHEDULER,
     ),
     Patch(
-        (PROCESS_INPUT, STREAM_OUTPUT, SEND_OUTPUT, INIT_STATES, RELEASE_STATES, MIDDLEWARE),
-        when="kvpoll",
-        why="The other server would wait for a request that this one has rejected.",
+        (PROCESS_INPUT, STREAM_OUTPUT, SEND_OUTPUT, PUSH_ABORT),
+        when="kvpoll; the last only behind the Rust frontend",
+        why="The other server would wait for a request that this scheduler has rejected.",
         upstream="A call of the backend for each rejected request",
+        process=Process.SCHEDULER,
+    ),
+    Patch(
+        (INIT_STATES, RELEASE_STATES, MIDDLEWARE),
+        when="kvpoll",
+        why="The other server would wait for a request that this API has rejected.",
+        upstream="A call of the backend for each rejected request",
+        process=Process.FRONTEND,
+        behind_rust=Gap(
+            effect="The other server waits until its timeout for a request that only this "
+            "frontend rejects",
+            remedy="run the same frontend and limits on both servers, or have the router cancel "
+            "one leg when the other fails",
+        ),
     ),
     Patch(
         (FILL_ROW,),
         when="kvpoll",
         why="A value that does not fit the metadata row would end the server.",
         upstream="Validation of the request",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (ADD_REQUEST, ADD_REQUEST_0_5),
         when="prefill",
         why="A prompt that does not fit into the empty pools would block all others.",
         upstream="A check on arrival against every budget of the admission",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (NORMALIZE,),
         when="kvpoll",
         why="With n > 1, all samples get the same room.",
         upstream="A room for each sample",
+        process=Process.FRONTEND,
+        behind_rust=Gap(
+            effect="Only /v1/completions serves n > 1 with every router and beside a Python "
+            "frontend",
+            remedy="on other routes, send each sample as a request of its own",
+        ),
+    ),
+    Patch(
+        (DRAIN,),
+        when="behind the Rust frontend",
+        why="With n > 1, all samples of a completion get the same room.",
+        upstream="A room for each sample",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (FINISH_ANSWER,),
         when="kvpoll",
         why="A stream would wait for the further samples of a prompt that was rejected.",
         upstream="An abort of the other samples, as without streaming",
+        process=Process.FRONTEND,
+        behind_rust=Covered(by="That frontend aborts the other samples itself."),
     ),
     Patch(
-        (LAUNCH_SCHEDULERS, MIDDLEWARE),
+        (LAUNCH_SCHEDULERS,),
+        when="kvpoll",
+        why="Opens the board to which the schedulers report the transfers' health.",
+        upstream="A health check of the backend",
+        process=Process.LAUNCHER,
+    ),
+    Patch(
+        (MIDDLEWARE,),
         when="kvpoll",
         why="Adds the transfers' health to /health and /ready.",
         upstream="A health check of the backend",
+        process=Process.FRONTEND,
+        behind_rust=HEALTH_GAP,
     ),
     Patch(
         (CREATE_MODEL,),
         when="kvpoll",
         why="The backend is created only after the weights are loaded.",
         upstream="A plugin hook before and after a model is loaded",
+        process=Process.SCHEDULER,
     ),
     LOAD_WEIGHTS,
     Patch(
@@ -204,60 +254,70 @@ PATCHES: Final = Patches(
         when="kvpoll",
         why="KV of other weights would be accepted after an update.",
         upstream="A call of the backend before and after the weights change, with their version",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (RELEASE_MEMORY,),
         when="the memory saver",
         why="A release can discard the weights, and all DP ranks must count the releases alike.",
         upstream="A call of the backend for each release, with its tags",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (TAKE_ADAPTER_TENSOR, LOAD_LORA, LOAD_LORA_TENSORS),
         when="kvpoll; the last two only with LoRA",
         why="One name may stand for different adapters on the two servers.",
         upstream="A digest of the tensors in LoRARef",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (MATCH_PREFIX, MATCH_PREFIX_0_5_21),
         when="decode's prefix cache",
         why="A transfer needs at least one page, with which the first token arrives.",
         upstream="A limit of the cache hit that the backend can set",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (RETIRE_TRANSFERS, SPLIT_INPUT),
         when="pipelines",
         why="All stages must learn of a failed transfer, and end it in the same step.",
         upstream="A backend's own data in the messages between stages",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (PLAN_DECODE, UPDATE_BATCH, RETRACT, RETRACT_0_5),
         when="decode with Mamba state and overlap scheduling",
         why="A retraction saves a state that is one token ahead.",
         upstream="Retraction after the pass in flight has ended",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (PROCESS_QUEUES,),
         when="decode before 1.0",
         why="No transfer ends while a retracted request waits, which can deadlock.",
         upstream="Fixed in 1.0",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (RESTORE_KV,),
         when="decode of 0.5.21",
         why="A finished request's last pass can overwrite a request that is restored.",
         upstream="Fixed in 0.5.23",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (RESET_STATE,),
         when="decode of 0.5 with DeepSeek-V4",
         why="A finished request's last pass can overwrite the reset of the next request's state.",
         upstream="Fixed in 1.0",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (SEND_PREFIX,),
         when="prefill of 0.5.21 with HiCache",
         why="A cached prefix is sent while it is still being loaded from the host.",
         upstream="Fixed in 0.5.23",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (CREATE_MANAGER, STATUS_TABLE, CREATE_SENDER, CREATE_RECEIVER),

@@ -175,7 +175,7 @@ def separate_samples(
         from sglang.srt.runtime_context import get_serving
 
         preferred = get_serving().preferred_sampling_params or {}
-        samples.make_batch(request, default_seed=preferred.get("sampling_seed"))
+        samples.make_batch(request, preferred.get("sampling_seed"), preferred.get("custom_params"))
     return result
 
 

@@ -1,11 +1,15 @@
 """Asks prefill to recompute a request that decode has retracted for a weight update.
 
 No router takes part. Decode posts the request to prefill's own API, whose port the bootstrap server
-lists.
+lists. Behind the Rust frontend that port serves only the first DP rank, and refuses a request for
+another, which is then posted to that rank's own port.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -13,11 +17,14 @@ import requests
 
 from kvpoll.engines.sglang.transfers import Receiver
 from kvpoll.runtime.bootstrap.client import ANSWER_BYTES_MAX, BootstrapClient, ask
-from kvpoll.runtime.system.addresses import parse_address
+from kvpoll.runtime.system.addresses import Address, parse_address
 from kvpoll.spec.protocol import Profile
 
 THREADS: Final = 16
 """How many requests wait for prefill's answer at a time."""
+
+OTHER_LISTENER: Final = re.compile(rb"DP rank \d+'s listener")
+"""Part of that refusal. After any other, the next port may belong to an unrelated server."""
 
 
 def recompute(receiver: Receiver, payload: dict[str, object], profile: Profile) -> None:
@@ -43,16 +50,53 @@ def _post(bootstrap: str, payload: dict[str, object], profile: Profile) -> str |
             "or its kvpoll needs an upgrade"
         )
     api = parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)
-    url = f"http://{api}/generate"
-    timeouts_s = (profile.number("http_timeout_s"), profile.limit_s)
+    dp = payload.get("routed_dp_rank")
     try:
-        # The request has named this host, so it may neither redirect nor send without end.
-        with requests.post(
-            url, json=payload, timeout=timeouts_s, allow_redirects=False, stream=True
-        ) as answer:
-            start = next(answer.iter_content(ANSWER_BYTES_MAX), b"")
+        status, start = _generate(api, payload, profile)
+        if status == HTTPStatus.BAD_REQUEST and type(dp) is int and OTHER_LISTENER.search(start):
+            hosts = _hosts_of_dp_ranks(bootstrap, dp + 1, profile)
+            if hosts is None:
+                return f"the bootstrap server {bootstrap} does not list DP rank {dp}"
+            api = listener(api, hosts)
+            status, start = _generate(api, payload, profile)
     except requests.RequestException as error:
-        return f"{url}: {type(error).__name__}"
-    if answer.status_code == HTTPStatus.OK:
+        return f"http://{api}/generate: {type(error).__name__}"
+    if status == HTTPStatus.OK:
         return None
-    return f"{url} answered {answer.status_code}: {start[:200].decode(errors='replace')}"
+    return f"http://{api}/generate answered {status}: {start[:200].decode(errors='replace')}"
+
+
+def listener(first: Address, hosts: Sequence[str]) -> Address:
+    """Return where the Rust frontend of a DP rank listens, given the hosts of the ranks up to it.
+
+    On each node, the ranks take the ports from that of the ``first`` rank on.
+    """
+    *earlier, own = hosts
+    host = first.host if own == hosts[0] else own
+    return Address(host, first.port + earlier.count(own))
+
+
+def _hosts_of_dp_ranks(bootstrap: str, count: int, profile: Profile) -> list[str] | None:
+    """Return the hosts of the first DP ranks, or None unless the bootstrap server lists all."""
+    hosts = []
+    for dp in range(count):
+        look_up = partial(BootstrapClient.endpoint, dp=dp, cp=0, tp=0, pp=0)
+        reply = ask(BootstrapClient(bootstrap, profile), look_up)
+        if reply.status != HTTPStatus.OK:
+            return None
+        hosts.append(reply.body.rank_ip)
+    return hosts
+
+
+def _generate(api: Address, payload: dict[str, object], profile: Profile) -> tuple[int, bytes]:
+    """Return the status and the start of the answer. Raises RequestException."""
+    timeouts_s = (profile.number("http_timeout_s"), profile.limit_s)
+    # The request has named this host, so it may neither redirect nor send without end.
+    with requests.post(
+        f"http://{api}/generate",
+        json=payload,
+        timeout=timeouts_s,
+        allow_redirects=False,
+        stream=True,
+    ) as answer:
+        return answer.status_code, next(answer.iter_content(ANSWER_BYTES_MAX), b"")

@@ -27,9 +27,6 @@ if TYPE_CHECKING:
 
 HTTP_SERVER: Final = "sglang.srt.entrypoints.http_server"
 
-SAMPLE_LEGS_MAX: Final = 1024
-"""No more samples of a rejected call are reported, because nothing has checked its ``n``."""
-
 _current_call: ContextVar[Call | None] = ContextVar("kvpoll_call", default=None)
 
 
@@ -94,7 +91,7 @@ def _legs_in(body: dict[str, object]) -> list[endings.Leg]:
         for leg in legs
         for sample in range(1, count)
     )
-    return [*legs, *islice(further, SAMPLE_LEGS_MAX)]
+    return [*legs, *islice(further, samples.SAMPLES_MAX)]
 
 
 def _prompt_count(body: dict[str, object]) -> int:

@@ -166,6 +166,11 @@ WATCHING: Final = _feature("comparing the weights", "", {hooks.CREATE_MODEL: ("m
 HEALTH: Final = _feature(
     "reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)}
 )
+# The startup check leaves these two out, because a server with the Python frontend needs neither.
+RUST_SAMPLES: Final = _feature("n > 1 behind the Rust frontend", "", {hooks.DRAIN: ("self",)})
+RUST_ABORTS: Final = _feature(
+    "relaying rejections behind the Rust frontend", "", {hooks.PUSH_ABORT: ("self", "abort", "req")}
+)
 MEMORY_SAVER: Final = _feature(
     "the memory saver",
     "drop --enable-memory-saver",

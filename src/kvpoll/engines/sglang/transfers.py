@@ -17,7 +17,7 @@ from sglang.srt.disaggregation.common.conn import KVTransferError
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
-from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang import hooks, samples
 from kvpoll.engines.sglang.streams import SleepingEvent
 from kvpoll.engines.weights import stamps
 from kvpoll.runtime import DecodeTransfer, KVPoll, PrefillTransfer, Stamp
@@ -103,6 +103,7 @@ class Transfer(Generic[EndpointTransfer]):
     row: the request's index in SGLang's metadata buffers.
     prompt: the digest of the request's prompt.
     adapter: identifies the weights of its LoRA adapter, if it has one.
+    numbering: how this server's frontend chooses the rooms of further samples (``samples``).
     cause: why the adapter has failed the request (see ``give_up``), or None.
     was_given_pages: the scheduler has called ``send`` or ``send_metadata``.
     was_dropped: the scheduler has called ``abort`` or ``failure_exception``.
@@ -117,6 +118,7 @@ class Transfer(Generic[EndpointTransfer]):
         self.row = -1
         self.prompt = b""
         self.adapter: stamps.Adapter | None = None
+        self.numbering: int | None = None
         self.cause: str | None = None
         self.verdict: Verdict | None = None
         self.transfer: EndpointTransfer | None = None
@@ -451,6 +453,8 @@ class Sender(Transfer[PrefillTransfer], BaseKVSender):
             self.admitted.send(
                 missing,
                 is_last,
+                # SGLang's own row has the first token, which leaves this field free.
+                first_token=self.numbering,
                 payload=self.prompt + payload,
                 optional_payload=draft_payload,
                 stamp=row.stamp,
@@ -493,6 +497,15 @@ class Sender(Transfer[PrefillTransfer], BaseKVSender):
         return 0 if wanted is None else int(self.kv_mgr.pages.total_bytes(wanted))
 
 
+def decline_on_prefill(
+    endpoint: DecodeEndpoint, room: int, bootstrap: str, prefill_dp: int | None, cause: str
+) -> None:
+    """Make prefill fail a request that decode does not have, by opening a transfer to abort it."""
+    transfer = endpoint.admit(room, bootstrap, prefill_dp=prefill_dp)
+    transfer.abort(cause)
+    transfer.release()
+
+
 class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
     """Receives the KV of one request on decode."""
 
@@ -501,6 +514,7 @@ class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
     ) -> None:
         self.has_reported_success = False
         self.bootstrap_addr = bootstrap_addr
+        self.prefill_dp = mgr.prefill_dp
         self._stamp: bytes | None = None
         super().__init__(mgr, bootstrap_room or 0)
 
@@ -511,7 +525,7 @@ class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
             self.room,
             self.bootstrap_addr,
             on_poll=manager.causes.polled,
-            prefill_dp=manager.prefill_dp,
+            prefill_dp=self.prefill_dp,
         )
 
     def init(self, prefill_dp_rank: int) -> None:
@@ -566,7 +580,8 @@ class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
 
     def _check_and_commit(self) -> None:
         """Check the prompt, the weights and the row of the KV that has arrived, and accept it."""
-        payload = cast("AuxRow", self.admitted.aux()).payload  # Success implies a row.
+        aux = cast("AuxRow", self.admitted.aux())  # Success implies a row.
+        payload = aux.payload
         rows = self.kv_mgr.rows
         data = payload[identity.DIGEST_BYTES :]
         self._stamp = self.admitted.stamp()
@@ -577,6 +592,16 @@ class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
             self.give_up(problem)
         elif problem := rows.problem(data):
             self.give_up(f"layout_mismatch: {problem}")
+        elif unpaired := samples.unpaired_rooms(self.room, aux.first_token, self.numbering):
+            self._refuse_samples(unpaired)
         else:
             rows.write(self.row, data)
             self.admitted.commit()
+
+    def _refuse_samples(self, prefill_rooms: list[int]) -> None:
+        """Fail this first sample, with which decode's call ends, and prefill's further ones."""
+        cause = samples.OTHER_NUMBERING
+        self.give_up(cause)
+        endpoint = cast("DecodeEndpoint", self.kv_mgr.endpoint)
+        for room in prefill_rooms:
+            decline_on_prefill(endpoint, room, self.bootstrap_addr, self.prefill_dp, cause)

@@ -293,8 +293,13 @@ USES: Final[dict[str, list[Use]]] = {
     "making a batch of a request's samples": [
         Use("srt.arg_groups.fields.serving:Serving", "preferred_sampling_params"),
         Mention("srt.managers.io_struct", "_sub_obj_cache"),
-        Use("srt.sampling.sampling_params:SamplingParams", "sampling_seed"),
+        Use("srt.sampling.sampling_params:SamplingParams", "sampling_seed custom_params"),
         Use("srt.sampling.sampling_params:SamplingParams", "for_sample", since="1.0.1"),
+    ],
+    "serving behind the Rust frontend": [
+        Use("srt.environ:Envs", "SGLANG_RUST_SERVER"),
+        Use("srt.rust_server.server:RustServer", "drain"),
+        Use("srt.rust_server.server:RustServer", "push_abort", since="0.5.23"),
     ],
     "reaching the tokenizer workers": [
         Use("srt.environ:Envs", "SGLANG_HTTP_SERVER_APP_PATH", since="0.5.23"),

@@ -50,6 +50,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 
 from kvpoll.engines import library_settings, options, recipes
 from kvpoll.engines.containment import contained, logged
+from kvpoll.engines.patching import Deployment
 from kvpoll.engines.vllm import (
     balancing,
     dynamo,
@@ -60,6 +61,7 @@ from kvpoll.engines.vllm import (
     plugin,
     prompts,
     refusals,
+    rust_frontend,
     timeouts,
     weights,
 )
@@ -67,7 +69,7 @@ from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
-from kvpoll.engines.vllm.patches import Owners
+from kvpoll.engines.vllm.patches import PATCHES, Owners
 from kvpoll.engines.vllm.pauses import Pause
 from kvpoll.engines.vllm.queued_kernels import QueuedKernels
 from kvpoll.engines.vllm.scheduler import Scheduler
@@ -153,6 +155,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         self.extra = self._read_options(role)
         self.kv_role = self._kv_transfer_config.kv_role
+        if role is KVConnectorRole.SCHEDULER and rust_frontend.is_in_use():
+            self._warn_of_gaps()
         internals.check_hooks(KvpollConnector)
         internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
@@ -187,6 +191,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.transfer_changed = threading.Event()
         self.snapshots = SnapshotSchedule(self.scheduler, core)
         self._is_snapshot_due = False
+
+    def _warn_of_gaps(self) -> None:
+        """Log what this server lacks behind the Rust frontend, once on each node."""
+        if self._vllm_config.parallel_config.data_parallel_rank_local:
+            return
+        deployment = Deployment(is_decode=self.kv_role != "kv_producer", options=self.extra)
+        if warning := PATCHES.rust_warning(deployment):
+            logger.warning("%s", warning)
 
     def _make_planners(self) -> tuple[Sends, Loads]:
         config = self._vllm_config

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
+from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases, rust_frontend
 from kvpoll.engines.vllm.overtaking import Overtaking
 from kvpoll.engines.vllm.padding import Padding
 from kvpoll.engines.vllm.scheduler import Scheduler
@@ -135,6 +135,7 @@ class Loads:
         self._held_back = kinds.held_back(vllm_config, self._groups)
         self._prompt_blocks = kinds.PromptBlocks(self._groups)
         self._takes_media = prompts.takes_media(vllm_config)
+        self._is_behind_rust = rust_frontend.is_in_use()
         self._padding = Padding(vllm_config, self._groups, scheduler)
         self.pool: BlockPool  # vLLM binds it after the connector is created.
         self.loads: dict[str, Load] = {}
@@ -167,9 +168,21 @@ class Loads:
             window_blocks=asked.window_blocks,
         )
         self.loads[rid] = load
+        if self._is_behind_rust and self._is_later_prompt(request, asked, tokens):
+            return
         self._claim_room(request, asked, load)
         if self._held_back and prompt:
             self._check_last_token(rid, prompt, asked)
+
+    def _is_later_prompt(self, request: Request, asked: params.Params, tokens: int) -> bool:
+        """Return whether the parameters are certainly those of an earlier prompt of its list."""
+        rid = request.request_id
+        if not (asked.digest and rust_frontend.may_be_later_prompt(rid)):
+            return False
+        if rid in self.lacking_media:
+            return False
+        digest = prompts.digest(request, tokens, prompts.media_items(request), asked.adapter)
+        return params.short_digest(digest) != asked.digest
 
     def _check_last_token(self, rid: str, prompt: list[int], asked: params.Params) -> None:
         """Refuse a prompt to which a proxy has appended the token of a shortened prompt."""
@@ -191,15 +204,20 @@ class Loads:
         claimant = Claimant(api_call=api_call, prompt_hash=prompt_hash)
         owner = self.claimants.get(asked.room)
         is_of_same_call = owner is not None and owner.api_call == api_call
+        sample = rust_frontend.sample_number(request.request_id) if self._is_behind_rust else 0
         if is_of_same_call:
             load.first_sample = self.loads.get(self._choice.claims.get(asked.room, ""))
+        if sample:
+            # The other samples may be on other DP ranks, so each takes the room of its number.
+            rooms = asked.more_rooms[sample - 1 : sample]
+        elif is_of_same_call:
             # The further rooms hold samples of the call's first prompt, and of no other prompt.
             rooms = asked.more_rooms if owner == claimant else ()
         else:
             load.fallback_cause = f"{ROOM_IN_USE}: another request had these kv_transfer_params"
             rooms = (asked.room,)
 
-        for index, room in enumerate(rooms):
+        for room in rooms:
             is_claimed = self._choice.claim(room, request.request_id)
             if not is_claimed:
                 continue
@@ -209,7 +227,9 @@ class Loads:
             put_newest(self.claimants, room, claimant, KNOWN_MAX)
             self._next_step.expect[request.request_id] = room, asked.bootstrap
             if room != asked.room:
-                checksums.select_further_room(request.kv_transfer_params, index)
+                checksums.select_further_room(
+                    request.kv_transfer_params, asked.more_rooms.index(room)
+                )
             return
 
     def matched(self, request: Request, cached: int) -> int | None:

@@ -16,7 +16,9 @@ From 0.3.0 on, prefill also describes what it has computed. An older decode igno
 * ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest;
 * ``kv_window_blocks``, from 0.6.0 on: the block sizes of the sliding windows, if there are any.
   From 0.7.0 on they also come with the KV, so only a peer of 0.6.0 needs this key;
-* ``prompt_token_ids``, with the option ``tokenize_once``: a chat's prompt, which vLLM itself reads.
+* ``prompt_token_ids``, with the option ``tokenize_once``: a chat's prompt, which vLLM itself reads;
+* ``kv_digest``, from 0.9.0 on, for what may be the first prompt of a list: the start of its digest,
+  by which the list's other prompts learn on any DP rank that the room is not theirs.
 
 A proxy may drop any key. So the absence of one must never be taken as a fact about prefill.
 """
@@ -40,6 +42,7 @@ DRAWN_BELOW: Final = 10**14
 FLOAT_EXACT_MAX: Final = 2**53
 
 WINDOW_BLOCKS: Final = "kv_window_blocks"
+DIGEST: Final = "kv_digest"
 
 ADDRESS_MAX: Final = 300
 """The longest HOST:PORT that is accepted, in characters."""
@@ -52,7 +55,8 @@ class Params(NamedTuple):
     * loads: ``do_remote_prefill`` is set, so this server is its decode.
     * room: the room, or 0 if the request names none.
     * bootstrap: the address of prefill's bootstrap server.
-    * tokens, more_rooms, early_token, adapter, window_blocks: the keys that the module describes.
+    * tokens, more_rooms, early_token, adapter, window_blocks, digest: the keys that the module
+      describes.
     """
 
     sends: bool = False
@@ -64,6 +68,7 @@ class Params(NamedTuple):
     early_token: int | None = None
     adapter: str = ""
     window_blocks: str = ""
+    digest: str = ""
 
     def covered(self, prompt_tokens: int, held_back: int) -> int:
         """Return how many tokens the KV covers.
@@ -102,6 +107,11 @@ def of_prompt(tokens: int, items: Sequence[MediaItem], adapter: str = "") -> Jso
     described = [f"{item.offset}:{item.length}:{item.hash}" for item in items]
     more = {"kv_media": described, "kv_adapter": adapter}
     return {"kv_tokens": tokens, **{key: value for key, value in more.items() if value}}
+
+
+def short_digest(digest: bytes) -> str:
+    """Return the value of ``kv_digest``. The transfer itself compares the whole digest."""
+    return digest[:8].hex()
 
 
 def of_samples(more_rooms: Sequence[int], early_token: int | None) -> Json:
@@ -171,6 +181,7 @@ def read(given: object, role: str) -> Params:
         early_token=early_token,
         adapter=adapter,
         window_blocks=str(given.get(WINDOW_BLOCKS) or ""),
+        digest=str(given.get(DIGEST) or ""),
     )
 
 

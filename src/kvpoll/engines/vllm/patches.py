@@ -18,7 +18,7 @@ import sys
 import traceback
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
+from kvpoll.engines.patching import HEALTH_GAP, LOAD_WEIGHTS, Gap, Patch, Patches, Process
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
@@ -43,6 +43,7 @@ PATCHES: Final = Patches(
             "so this learns whether the worker uses kvpoll."
         ),
         upstream="A class method of the connector that each worker calls before it loads its model",
+        process=Process.WORKER,
     ),
     Patch(
         ("base_loader.initialize_model", "base_loader.process_weights_after_loading"),
@@ -52,24 +53,29 @@ PATCHES: Final = Patches(
             "kernels."
         ),
         upstream="A hook before and after a model is loaded",
+        process=Process.WORKER,
     ),
     LOAD_WEIGHTS,
     Patch(
-        (
-            *(f"Worker.{name}" for name in FOLLOWED),
-            "Worker.kvpoll_updates",
-            "EngineCore.collective_rpc",
-            "EngineCore.set_weight_version",
-        ),
+        (*(f"Worker.{name}" for name in FOLLOWED), "Worker.kvpoll_updates"),
         when="kvpoll",
         why="KV of other weights would be accepted after an update.",
-        upstream="A call of the connector before and after the weights change, with their version",
+        upstream="A call of the connector before and after the weights change",
+        process=Process.WORKER,
+    ),
+    Patch(
+        ("EngineCore.collective_rpc", "EngineCore.set_weight_version"),
+        when="kvpoll",
+        why="Any RPC can change the weights, and the workers do not get their version.",
+        upstream="The same call, with the version",
+        process=Process.SCHEDULER,
     ),
     Patch(
         ("WorkerLoRAManager.add_adapter",),
         when="LoRA",
         why="One name may stand for different adapters on the two servers.",
         upstream="A digest of the loaded adapter",
+        process=Process.WORKER,
     ),
     Patch(
         ("the call stack",),
@@ -79,6 +85,7 @@ PATCHES: Final = Patches(
             "or the scheduler and the engine core."
         ),
         upstream="These objects as arguments of the connector, or the other hooks of this table",
+        process=Process.EVERY,
     ),
     Patch(
         ("EngineCore.preprocess_add_request", "Request.kvpoll_digest"),
@@ -88,6 +95,7 @@ PATCHES: Final = Patches(
             "beside the block hashes."
         ),
         upstream="A call of the connector for each new request, in the input thread",
+        process=Process.SCHEDULER,
     ),
     Patch(
         ("Scheduler.update_from_output",),
@@ -99,12 +107,14 @@ PATCHES: Final = Patches(
             "A way for a connector to give a request a token or end it with an error, "
             "and the checksums in request_finished"
         ),
+        process=Process.SCHEDULER,
     ),
     Patch(
         ("GPUModelRunner.sample_tokens", "AsyncModelRunnerOutput.get_output"),
         when="first_token, on prefill",
         why="The KV would wait a step for the first token.",
         upstream="The sampled tokens in a hook of the connector's worker side",
+        process=Process.WORKER,
     ),
     Patch(
         ("SamplingStates.add_request", "Sampler.sample", "Sampler.forward"),
@@ -114,6 +124,7 @@ PATCHES: Final = Patches(
             "a proxy's min_tokens=1 would leave no token that decode can use."
         ),
         upstream="A default seed that differs between servers; proxies that leave min_tokens alone",
+        process=Process.WORKER,
     ),
     Patch(
         ("Request.sampling_params", "InputBatch.add_request"),
@@ -123,12 +134,14 @@ PATCHES: Final = Patches(
             "The V1 model runner would drop the token that decode has emitted."
         ),
         upstream="Proxies that leave min_tokens alone. vLLM 0.34 has removed the V1 runner.",
+        process=Process.EVERY,
     ),
     Patch(
         ("Scheduler._handle_failed_recving",),
         when="kvpoll",
         why="A request whose room another rank has is computed, whatever the failure policy.",
         upstream="A failure policy for each load",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (
@@ -139,36 +152,69 @@ PATCHES: Final = Patches(
         when="kvpoll, for one step",
         why="vLLM would schedule a request that the connector has asked it to pass over.",
         upstream="get_num_new_matched_tokens returning None is heeded for every request",
+        process=Process.SCHEDULER,
     ),
     Patch(
         ("Scheduler.set_pause_state",),
         when="kvpoll",
         why="A paused decode would keep prefill from completing its own pause.",
         upstream="A call of the connector when a pause begins and ends",
+        process=Process.SCHEDULER,
     ),
     Patch(
-        ("health.engine_client", "health.router", "EngineCore.kvpoll_board", "Worker.kvpoll_board"),
+        ("EngineCore.kvpoll_board", "Worker.kvpoll_board"),
+        when="kvpoll",
+        why="The scheduler and the API server must find the board that has the transfers' health.",
+        upstream="A health check of the connector",
+        process=Process.EVERY,
+    ),
+    Patch(
+        ("health.engine_client", "health.router"),
         when="kvpoll",
         why="Adds the transfers' health to /health, and the route /ready.",
         upstream="A health check of the connector",
+        process=Process.FRONTEND,
+        behind_rust=HEALTH_GAP,
     ),
     Patch(
         ("app.init_entrypoints_middleware",),
         when="kvpoll",
         why="Prefill would keep its blocks for a request that decode's API has rejected.",
         upstream="notify_kv_transfer_request_rejected for every rejection",
+        process=Process.FRONTEND,
+        behind_rust=Gap(
+            effect="Prefill keeps its blocks until bootstrap_timeout_s for a request that this "
+            "frontend rejects",
+            remedy="validate requests in the router, or lower that timeout on both servers",
+            applies=lambda deployment: deployment.is_decode,
+        ),
     ),
     Patch(
         ("DPLBAsyncMPClient.get_core_engine_for_request",),
         when="kvpoll",
         why="The samples and prompts that share a transfer must reach one DP rank.",
         upstream="An affinity key from the connector",
+        process=Process.FRONTEND,
+        behind_rust=Gap(
+            effect="With DP and n > 1, a sample on another rank than the first may compute its "
+            "prompt again",
+            remedy="have the router set the header X-data-parallel-rank",
+            applies=lambda deployment: deployment.is_decode,
+        ),
     ),
     Patch(
         ("kv_connector_protocols.KV_CONNECTOR_PROTOCOLS",),
         when="Dynamo",
         why="Dynamo rejects a connector that is not in its table.",
         upstream="A default protocol in Dynamo",
+        process=Process.LAUNCHER,
+    ),
+    other_gaps=(
+        Gap(
+            effect="/metrics has none of kvpoll's metrics",
+            remedy="set the option metrics_port, and scrape that",
+            applies=lambda deployment: "metrics_port" not in deployment.options,
+        ),
     ),
     Patch(
         (

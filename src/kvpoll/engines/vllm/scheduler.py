@@ -42,7 +42,8 @@ class Scheduler:
     * amendments: by request id, what ``amend_response`` was given.
     * changed: the attributes that ``defer`` has changed, with their original values.
     * just_preempted: the requests that ``discard_output`` has preempted since the last step.
-    * duplicates: requests whose load will fail because another DP rank or server has their room.
+    * duplicates: requests whose load will fail although nothing is broken, as when another DP rank
+      or server has their room.
     * before_output: if set, gets the model's output of each step before vLLM does.
     * after_output: if set, may add to what vLLM has made of that.
     """

@@ -8,7 +8,7 @@ the client has chosen, so its blocks go to the workers when the request has ende
 
 A response has one set of ``kv_transfer_params``: those of the first prompt of a list, and of the
 sample that ends last. vLLM gives all prompts and samples of one call the same arrival time, by
-which they are recognized.
+which they are recognized. Behind the Rust frontend neither holds (``rust_frontend``).
 """
 
 from __future__ import annotations
@@ -21,7 +21,15 @@ from typing import TYPE_CHECKING, Final
 from vllm.v1.request import RequestStatus
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import block_sizes, checksums, kinds, params, prompts, releases
+from kvpoll.engines.vllm import (
+    block_sizes,
+    checksums,
+    kinds,
+    params,
+    prompts,
+    releases,
+    rust_frontend,
+)
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.token_prefill import PrefillTokens
 from kvpoll.engines.vllm.token_rules import Plan
@@ -120,6 +128,7 @@ class Sends:
         self._prompt_blocks = kinds.PromptBlocks(groups)
         self._window_blocks = block_sizes.of_windows(groups)
         self._takes_media = prompts.takes_media(self._config)
+        self._is_behind_rust = rust_frontend.is_in_use()
         self.null_block = 0
         self.sends: dict[str, Send] = {}
         self.computing: dict[str, Send] = {}
@@ -130,6 +139,8 @@ class Sends:
 
         * requested_room: the room that the client has asked for, or 0.
         """
+        if self._is_behind_rust and rust_frontend.sample_number(request.request_id):
+            return  # No response would name its room.
         tokens = request.num_prompt_tokens - self._held_back
         media = prompts.media_items(request) if self._takes_media else []
         if self._held_back:
@@ -211,6 +222,8 @@ class Sends:
                 self._next_step.admit[rid] = (send.room, send.tokens)
                 self._next_step.add_adapter(request)
             self._next_step.send[rid] = blocks, samples.digest
+            if self._is_behind_rust and rust_frontend.may_be_later_prompt(rid):
+                self._next_step.may_stay_unasked.add(rid)
             # Decode's first sample must get the token, even if a second draw has delayed it.
             rooms = [*rooms, send.room] if send.token_plan is None else [send.room, *rooms]
         if self._held_back and samples.early_token is None:
@@ -222,6 +235,8 @@ class Sends:
             response |= params.of_samples(rooms[1:], samples.early_token)
             if self._takes_media:
                 response.setdefault("kv_media", [])
+            if rust_frontend.may_be_first_prompt(rid):
+                response[params.DIGEST] = params.short_digest(samples.digest)
             if self._window_blocks:
                 response[params.WINDOW_BLOCKS] = self._window_blocks
             if send.chat_prompt is not None:

@@ -43,6 +43,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorWorkerMetadata", "aggregate"),
         Use("v1.outputs:KVConnectorOutput", "finished_sending"),
     ],
+    "serving behind the Rust frontend": [Mention("envs", "VLLM_USE_RUST_FRONTEND", since="0.32")],
     "finding the worker and the engine core": [
         Use("v1.engine.core:EngineCore", "collective_rpc step model_executor vllm_config"),
         Use("v1.executor.abstract:Executor", "collective_rpc"),

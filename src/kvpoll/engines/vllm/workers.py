@@ -15,7 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import block_sizes, releases
+from kvpoll.engines.vllm import block_sizes, releases, rust_frontend
 from kvpoll.engines.vllm.caches import Caches
 from kvpoll.engines.vllm.kinds import Blocks
 from kvpoll.engines.vllm.token_rules import Offer, Plan
@@ -61,6 +61,7 @@ class StepMetadata(KVConnectorMetadata):
     * send: the same for requests that have ended. vLLM keeps their blocks until they are reported.
     * window_blocks: with ``admit``, the ``block_sizes.of_windows`` of all pipeline stages.
     * token_plans: the plans of the requests in ``admit`` that hand over their first token.
+    * may_stay_unasked: the requests in ``send`` whose room the response may not name.
 
     For decode:
 
@@ -84,6 +85,7 @@ class StepMetadata(KVConnectorMetadata):
     send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     window_blocks: str = ""
     token_plans: dict[str, Plan] = field(default_factory=dict)
+    may_stay_unasked: set[str] = field(default_factory=set)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     after_kernels: set[str] = field(default_factory=set)
@@ -358,6 +360,25 @@ class PrefillWorker(Worker[PrefillTransfer]):
                 self._queue_send(rid, blocks)
             elif self.caches.has_windows:
                 self._submit_if_ready(rid)  # It may have waited for these blocks.
+        for rid in step.may_stay_unasked & self.live.keys():
+            self._limit_wait(rid)
+
+    @contained()
+    def _limit_wait(self, rid: str) -> None:
+        self.endpoint.do_later(rust_frontend.UNASKED_S, self._decline_if_unasked, rid)
+
+    @contained()
+    def _decline_if_unasked(self, rid: str) -> None:
+        """End a transfer that no decode has asked for. Runs in the endpoint's thread.
+
+        A decode that asks later computes the prompt, under either failure policy.
+        """
+        transfer = self.live.get(rid)
+        if transfer is None or transfer.poll() != KVPoll.Bootstrapping:
+            return
+        rank = self.endpoint.rank
+        if not rank.decodes.have_found(rank.entries[transfer.pair].incarnation):
+            transfer.abort(DECLINED)
 
     def _admit(self, rid: str, room: int, bootstrap: str) -> PrefillTransfer:
         return self.endpoint.admit(
@@ -463,7 +484,8 @@ class DecodeWorker(Worker[DecodeTransfer]):
     * failed_loads: the failed loads whose blocks are not free yet.
     * failed, invalid_blocks: the requests and the blocks of failed loads, for the next report.
     * discarding: see ``StepMetadata.discard``.
-    * duplicates: loads whose room another engine has, and whether the scheduler knows that yet.
+    * duplicates: loads that have failed with a cause that is exempt from the failure policy, as
+      when another engine has their room, and whether the scheduler knows that yet.
     """
 
     endpoint: DecodeEndpoint
@@ -488,6 +510,10 @@ class DecodeWorker(Worker[DecodeTransfer]):
         self.discarding: set[str] = set()
         self.duplicates: dict[str, bool] = {}
         self._unsent_report: WorkerMetadata | None = None
+        self._exempt_causes = {ROOM_IN_USE, DECLINED}
+        if rust_frontend.is_in_use():
+            # Without ``kv_digest``, a later prompt of a list can take the first one's room.
+            self._exempt_causes.update(PROMPT_MISMATCHES)
 
     @property
     def is_waiting(self) -> bool:
@@ -587,7 +613,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
                 return True
             transfer.abort(mismatch)
 
-        is_duplicate = (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
+        is_duplicate = (transfer.failure or "").partition(":")[0] in self._exempt_causes
         if is_duplicate:
             # vLLM applies its failure policy before it passes a step's report on. So the scheduler
             # must know from an earlier step that this request is exempt from that policy.

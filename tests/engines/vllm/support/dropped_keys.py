@@ -6,6 +6,7 @@ ADDED_KEYS = {
     "0.3.0": ("kv_tokens", "kv_media", "more_room_ids", "early_token"),
     "0.4.0 and 0.5.0": ("kv_adapter",),
     "0.6.0": ("kv_window_blocks", "more_kv_checksums"),
+    "0.9.0": ("kv_digest",),
 }
 """The keys that each release of kvpoll has added."""
 
