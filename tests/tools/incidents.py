@@ -2,11 +2,15 @@
 came of it.
 
     PYTHONPATH=tests python -m tools.incidents ENGINE CONNECTOR FILE.json [NAME ...]
+    PYTHONPATH=tests python -m tools.incidents --behind-rust ENGINE [NAME ...]
 
 ``make incidents`` does it for both engines, with kvpoll and with what they have built in;
 ``builders.engines`` makes the page and the picture of the file. An incident that is in
 the file already is measured anew. Servers that one has harmed are not used for the next. The
 servers' logs are kept in ``out/incidents``.
+
+The second form is a check: it runs kvpoll behind the engine's Rust frontend, keeps no result, and
+fails if an incident has a problem.
 """
 
 from __future__ import annotations
@@ -30,16 +34,19 @@ from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 
 
-def measure(engine: str, connector: str, names: list[str], keep: Any) -> None:
+def measure(
+    engine: str, connector: str, names: list[str], keep: Any, rust: tuple[str, ...] = ()
+) -> None:
     """One pair after the other, until each of the names has been played. keep(name, result, why
-    not).
+    not). rust: the servers that run behind the Rust frontend.
     """
     left = list(names)
     while left:
-        folder = Path("out", "incidents", f"{engine}-{connector}-{left[0]}").resolve()
+        title = f"{engine}-rust" if rust else engine
+        folder = Path("out", "incidents", f"{title}-{connector}-{left[0]}").resolve()
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
-        with serving(engine, connector, folder, print) as (pair, inside):
+        with serving(engine, connector, folder, print, rust=rust) as (pair, inside):
             is_sound = True
             while left and is_sound:
                 name, begun = left.pop(0), time.monotonic()
@@ -88,5 +95,25 @@ def main(engine: str, connector: str, path: Path, names: list[str]) -> None:
     measure(engine, connector, names or names_available("engines"), keep)
 
 
+def check_behind_rust(engine: str, names: list[str]) -> int:
+    """Return the exit status: 1 if an incident has a problem, or if none could run."""
+    problems_by_name: dict[str, list[str]] = {}
+
+    def keep(name: str, result: Result | None, why: str | None) -> None:
+        if result is None:
+            print(f"{name} cannot run on {engine}: {why}", flush=True)
+        else:
+            problems_by_name[name] = result.problems
+
+    measure(engine, "kvpoll", names or names_available("engines"), keep, ("prefill", "decode"))
+    failed = {name: problems for name, problems in problems_by_name.items() if problems}
+    for name, problems in failed.items():
+        print(f"{name}: {'; '.join(problems)}")
+    print(f"{len(problems_by_name)} incidents have run, and {len(failed)} had problems")
+    return 1 if failed or not problems_by_name else 0
+
+
 if __name__ == "__main__":
+    if sys.argv[1] == "--behind-rust":
+        sys.exit(check_behind_rust(sys.argv[2], sys.argv[3:]))
     main(sys.argv[1], sys.argv[2], Path(sys.argv[3]), sys.argv[4:])

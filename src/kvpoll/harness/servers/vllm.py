@@ -164,7 +164,11 @@ class VLLM(Server):
             for rank in range(1, node_count):
                 of_node = [*more, *rendezvous, "--node-rank", str(rank), "--headless"]
                 self.nodes.append(VLLM(name, model, folder, transfer, of_node, launch))
-        self.start(serve, arguments, {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())})
+        variables = {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
+        if flag(more, "--data-parallel-size") > 1:
+            # vLLM 0.36 wants a NUMA node for each DP rank, unless this has any value.
+            variables["VLLM_CPU_SIM_MULTI_NUMA"] = "0"
+        self.start(serve, arguments, variables)
 
     async def complete(
         self, prompt: Tokens, count: int, kv: Any = None, **more: Any

@@ -1,0 +1,1 @@
+"""Real servers behind the engines' Rust frontends: ``make test-frontends``."""
