@@ -29,7 +29,7 @@ WARNING = re.compile(r"kvpoll lacks safeguards behind the Rust frontend: .*")
 LEFT_OUT = {
     "vllm": {
         "Structured output": "Triton's interpreter cannot run its kernel",
-        "Echo with logprobs": "decode lacks the prompt's logprobs, also behind Python",
+        "Echo with logprobs": "no connector serves it, also behind Python",
     },
     "sglang": {
         "Prompt of token IDs": "the router rejects it",

@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 
 # sets the environment of vLLM's import
-from kvpoll.harness.servers.vllm import ROLES, VLLM, VLLMPair, serve
+from kvpoll.harness.servers.vllm import BEHIND_RUST, ROLES, VLLM, VLLMPair, serve
 
 # isort: split
 from tools.confirm import CONTROL, COUNT, Deployment, outcome
@@ -18,7 +18,7 @@ from kvpoll.fuzzing.vllm.catalogue import DECLARED
 from kvpoll.fuzzing.vllm.declaration import HOST, Call, Site
 from kvpoll.fuzzing.vllm.transfer_connectors import side_channels
 from kvpoll.harness.servers.model import make
-from kvpoll.harness.servers.server import Launch, prompt
+from kvpoll.harness.servers.server import Launch, Refused, prompt
 
 TITLE = f"vLLM {__version__}"
 FLAGS = ("--max-num-batched-tokens", "32", "--num-gpu-blocks-override", "200")
@@ -65,7 +65,8 @@ class Pair(VLLMPair):
             else config | SETTINGS.get(self.connector, {})
         )
         config |= {"kv_load_failure_policy": "fail"}
-        launch = Launch(serve_with_nixl, side_channels(SITES[name]))
+        frontend = BEHIND_RUST.variables if name in self.rust else {}
+        launch = Launch(serve_with_nixl, {**side_channels(SITES[name]), **frontend})
         return self.adopt(VLLM(name, self.model, self.folder, config, FLAGS, launch))
 
     async def served(self, tokens, turn=None):
@@ -118,10 +119,24 @@ async def chunked_together(pair):
         yield (await asyncio.gather(other, pair.served(tokens)))[1]
 
 
+async def in_lists(pair):
+    """Each call has two different prompts of one length."""
+    for length in (40, 64, 90, 128):
+        prompts = [prompt(length, seed) for seed in ("first", "second")]
+        try:
+            response = await pair.decode.complete(prompts, COUNT, await pair.first(prompts))
+            answers = [choice["token_ids"] for choice in response["choices"]]
+        except Refused as error:
+            answers = [str(error)] * len(prompts)
+        for each in zip(prompts, answers, strict=True):
+            yield each
+
+
 PLAIN = {CONTROL: partial(of_lengths, (23, 50, 62, 64, 70, 90, 94, 96))}
 WINDOW = {"A prompt ends one token before a block does": partial(of_lengths, (63, 95) * 4)}
 RETRY = {"The proxy repeats decode's leg": repeated_leg}
 CHUNKS = {"Two prompts share a prefill chunk": chunked_together}
+LISTS = {"A list of two prompts": in_lists}
 OFF_BOUNDARY = {CONTROL: partial(of_lengths, (32, 63, 65, 96, 127, 129, 160, 200))}
 ON_BOUNDARY = {
     "A prompt is a multiple of the attention chunk": partial(of_lengths, (64, 128, 192, 256) * 2)
@@ -149,5 +164,17 @@ DEPLOYMENTS = {
         single=lambda model, logs: VLLM("single", model, logs, {}, FLAGS),
         pair=Pair,
         probes=dict.fromkeys(("NixlConnector", "kvpoll"), OFF_BOUNDARY | ON_BOUNDARY),
+    ),
+    "lists": Deployment(
+        make=make,
+        single=lambda model, logs: VLLM("single", model, logs, {}, FLAGS),
+        pair=Pair,
+        probes=dict.fromkeys(("NixlConnector", "kvpoll"), PLAIN | LISTS),
+    ),
+    "lists-rust": Deployment(
+        make=make,
+        single=lambda model, logs: VLLM("single", model, logs, {}, FLAGS),
+        pair=partial(Pair, rust=tuple(SITES)),
+        probes=dict.fromkeys(("NixlConnector", "kvpoll"), PLAIN | LISTS),
     ),
 }
