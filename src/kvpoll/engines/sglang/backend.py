@@ -45,7 +45,6 @@ from sglang.srt.runtime_context import (
 
 from kvpoll.engines import identity, options, recipes
 from kvpoll.engines.containment import logged
-from kvpoll.engines.patching import Deployment
 from kvpoll.engines.sglang import (
     caches,
     dynamo,
@@ -55,7 +54,6 @@ from kvpoll.engines.sglang import (
     releases,
     retraction,
     rust_frontend,
-    samples,
     support,
     timeouts,
 )
@@ -137,7 +135,6 @@ class Manager(BaseKVManager):
         self.prefill_dp: int | None = None
         self.causes = Causes()
         self.failed_releases = deque[Transfer[PrefillTransfer | DecodeTransfer]]()
-        self._is_behind_rust = rust_frontend.is_in_use()
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
 
         given, warnings = _read_recipe()
@@ -206,9 +203,8 @@ class Manager(BaseKVManager):
         if self._is_prefill and releases.has("admission"):
             hooks.install({releases.add_request_target(): self._admission.note_refusal})
         self._reporting = Reporting(self.endpoint, given, place, first.board)
-        if self._is_behind_rust and place.rank(self._settings.tp) == 0:
-            deployment = Deployment(is_decode=not self._is_prefill, options=given)
-            logger.warning("%s", hooks.PATCHES.rust_warning(deployment))
+        if place.rank(self._settings.tp) == 0:
+            rust_frontend.warn_of_gaps(side, given)
 
     def _open_endpoint(self) -> None:
         settings = self._settings
@@ -266,15 +262,13 @@ class Manager(BaseKVManager):
 
     def _hooks(self) -> dict[str, Hook]:
         by_target = self.quarantine.hooks | self.updates.hooks(self._has_undescribed_adapters)
-        by_target |= self._memory_saver.hooks
+        by_target |= self._memory_saver.hooks | rust_frontend.sample_hooks()
         by_target[hooks.CREATE_SENDER] = self._create_sender
         by_target[hooks.CREATE_RECEIVER] = self._create_receiver
         by_target[hooks.INGEST_REQUESTS] = self._begin_step
         by_target[hooks.PREPARE_ABORT] = self._prepare_abort
         if releases.has("endings"):
             by_target |= self.endings.hooks
-        if self._is_behind_rust and releases.plugin_has(releases.RUST_SAMPLES):
-            by_target[hooks.DRAIN] = rust_frontend.CompletionRooms().drain
         if releases.has("row"):
             by_target[hooks.FILL_ROW] = self._fill_row
         if self.stages is not None:
@@ -352,7 +346,7 @@ class Manager(BaseKVManager):
                 hidden = queue.metadata_buffers.output_hidden_states
                 self.rows = caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
             transfer.prompt = prompt_digest(req, queue.scheduler)
-            transfer.numbering = self._numbering(req)
+            transfer.numbering = rust_frontend.numbering(req)
             if self._has_prefix_cache and isinstance(transfer, Receiver):
                 req.skip_radix_cache_insert |= _keeps_unsent_window(
                     req, queue.scheduler, self.kv_args
@@ -363,11 +357,6 @@ class Manager(BaseKVManager):
                 transfer.adapter = adapter._replace(prompt=prompt_digest(req, scheduler=None))
             if releases.has("row") and (problem := _row_overflow(req, queue.metadata_buffers)):
                 transfer.give_up(problem)
-
-    def _numbering(self, req: Req) -> int | None:
-        if req.output_ids:  # It was retracted, and prefill computes it again as a single request.
-            return None
-        return rust_frontend.numbering(req) if self._is_behind_rust else samples.numbering(req)
 
     def _fill_row(
         self,

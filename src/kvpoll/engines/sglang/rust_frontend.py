@@ -10,19 +10,23 @@ That frontend makes a request of each sample of ``n`` > 1, in a way that depends
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from sglang.srt.environ import envs
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import samples
+from kvpoll.engines.patching import Deployment
+from kvpoll.engines.sglang import hooks, releases, samples
 from kvpoll.spec.bounded import put_newest
 
 if TYPE_CHECKING:
     from sglang.srt.managers.io_struct import BaseReq
     from sglang.srt.managers.schedule_batch import Req
+
+logger = logging.getLogger(__name__)
 
 _COMPLETION: Final = re.compile(r"(cmpl-[0-9a-f]{32})-[0-9]+(?:#[0-9a-f]+)?")
 """The id of a completion's sample: that of its call, its number, and a unique suffix."""
@@ -37,8 +41,30 @@ def is_in_use() -> bool:
     return variable is not None and bool(variable.get())
 
 
+def warn_of_gaps(side: str, given: Mapping[str, object]) -> None:
+    """Log what this server lacks, if it runs behind the Rust frontend."""
+    deployment = Deployment(is_decode=side == "decode", options=given)
+    if is_in_use() and (warning := hooks.PATCHES.rust_warning(deployment)):
+        logger.warning("%s", warning)
+
+
+def sample_hooks() -> dict[str, hooks.Hook]:
+    """Return the hook of ``CompletionRooms`` for ``hooks.install``, if this server needs it."""
+    if is_in_use() and releases.plugin_has(releases.RUST_SAMPLES):
+        return {hooks.DRAIN: CompletionRooms().drain}
+    return {}
+
+
 def numbering(req: Req) -> int | None:
-    """Return the ``samples.numbering`` of a request that the Rust frontend has made."""
+    """Return how this server's frontend has chosen the rooms of a request's further samples.
+
+    That is their count with this one if they have those of ``samples.room_of``, or
+    ``samples.COUNTED``. None means that they pair with either frontend, or that there are none.
+    """
+    if req.output_ids:  # It was retracted, and prefill computes it again as a single request.
+        return None
+    if not is_in_use():
+        return samples.sample_count(req)
     return None if _COMPLETION.fullmatch(req.rid) else samples.COUNTED
 
 

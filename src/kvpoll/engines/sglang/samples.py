@@ -60,7 +60,7 @@ def room_of(prompt_room: int, sample: int) -> int:
     return strides * ROOM_STRIDE + prompt_room % ROOM_STRIDE
 
 
-def numbering(req: Req) -> int | None:
+def sample_count(req: Req) -> int | None:
     """Return ``n`` for the first of several samples in the rooms of ``room_of``, or else None."""
     custom = req.sampling_params.custom_params
     count = custom.get(COUNT_KEY) if isinstance(custom, dict) else None

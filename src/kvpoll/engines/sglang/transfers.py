@@ -103,7 +103,8 @@ class Transfer(Generic[EndpointTransfer]):
     row: the request's index in SGLang's metadata buffers.
     prompt: the digest of the request's prompt.
     adapter: identifies the weights of its LoRA adapter, if it has one.
-    numbering: how this server's frontend chooses the rooms of further samples (``samples``).
+    numbering: how this server's frontend chooses the rooms of further samples
+        (``rust_frontend.numbering``).
     cause: why the adapter has failed the request (see ``give_up``), or None.
     was_given_pages: the scheduler has called ``send`` or ``send_metadata``.
     was_dropped: the scheduler has called ``abort`` or ``failure_exception``.
