@@ -69,7 +69,7 @@ help-all:: help
 	@echo '  make test-day         the short episodes of an ordinary day, beside the built-in connectors (DAY_OF=vllm selects)'
 	@echo '  make test-isolation   both engines with a nearly full pool, a sick and a healthy peer, over each transport'
 	@echo '  make test-newest      real servers on the other supported releases (VLLM_RELEASES=0.35.0 SGLANG_RELEASES= selects)'
-	@echo '  make check-newest     the newest wheel of each engine, whatever its version: the startup check and a pair of servers'
+	@echo '  make check-newest     the newest wheels: the startup check and a pair of servers of each engine, and the fence on NIXL and Mooncake'
 	@echo '  make test-dynamo      both engines behind Dynamo, with the commands of docs/dynamo.md'
 	@echo '  make test-rdma        NIXL and Mooncake over Soft-RoCE in a QEMU guest (RDMA_DEVICES=mlx5_0,mlx5_1 uses real NICs)'
 	@echo '  make test-gpu         check and time every transport on a GPU, with the torch of PYTHON'

@@ -324,24 +324,28 @@ PATCHES: Final = Patches(
         when="KVPOLL_WATCH",
         why="Records each room of a built-in backend, with its request id and its polls.",
         upstream="An observer of the status table",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (*SEND_METADATA.values(), RECEIVER_KEY, RELEASE_KV),
         when="KVPOLL_WATCH",
         why="Records which pages decode offers to prefill, and when it frees them.",
         upstream="An observer of a transfer's pages",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (TAKE_CHUNK, *itertools.chain(*WAIT_FOR_WRITE["mooncake"], *WAIT_FOR_WRITE["nixl"])),
         when="KVPOLL_WATCH",
         why="Records when each write runs. Only the queue of chunks knows its room.",
         upstream="An observer of writes",
+        process=Process.SCHEDULER,
     ),
     Patch(
         (RUN_BOOTSTRAP, THREAD_ERRORS),
         when="KVPOLL_WATCH",
         why="Records a thread of the backend that ends while its process goes on.",
         upstream="A health check of those threads",
+        process=Process.EVERY,
     ),
 )
 

@@ -18,7 +18,7 @@ import sys
 import traceback
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvpoll.engines.patching import HEALTH_GAP, LOAD_WEIGHTS, Gap, Patch, Patches, Process
+from kvpoll.engines.patching import HEALTH_GAP, LOAD_WEIGHTS, Covered, Gap, Patch, Patches, Process
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.scheduler import Scheduler as VllmScheduler
@@ -227,12 +227,15 @@ PATCHES: Final = Patches(
         when="KVPOLL_WATCH",
         why="Records NixlConnector's leases and reads, and checks the blocks of each first step.",
         upstream="An observer of the scheduler's calls of its connector",
+        process=Process.SCHEDULER,
     ),
     Patch(
         ("KVConnectorProm.__init__",),
         when="KVPOLL_WATCH",
         why="Adds the watcher's counts to /metrics.",
         upstream="Statistics to which a plugin can add a key",
+        process=Process.FRONTEND,
+        behind_rust=Covered("the .prom files that the watcher writes for Prometheus"),
     ),
 )
 
