@@ -8,6 +8,7 @@ The exit status is 1 if a selected part has failed, and 2 for bad input.
 import argparse
 import difflib
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -24,16 +25,19 @@ LOGS = Path("out/release")
 PASSED = "passed"
 FAILED = "failed"
 
+SKIP = re.compile(r"SKIPPED\S* \[(\d+)\] ")
+"""Begins a line of pytest's summary, with the number of tests that were skipped for one reason."""
+
 INTRODUCTION = """\
 # Release checks
 
 `make check-release` runs [these parts](../../tests/tools/release/parts.toml), which hold every suite that CI leaves out, and
 writes this table. Each row is the last run of its part. The minutes include any installation that the part needed,
-and are higher if parts ran at the same time.
+and are higher if parts ran at the same time. A skipped test has checked nothing; `-` means that skips were not counted.
 [A release needs](../../tests/README.md#checking-a-release) the parts in bold, and no failure in any other.
 
-| Part | Result | Commit | Minutes |
-|---|---|---|--:|
+| Part | Result | Commit | Minutes | Skipped tests |
+|---|---|---|--:|--:|
 """
 
 
@@ -65,6 +69,7 @@ class Row(NamedTuple):
     result: str = "not run"
     commit: str = "-"
     minutes: str = "-"
+    skipped: str = "-"
 
 
 def read_parts(root):
@@ -180,8 +185,12 @@ def run(root, part):
         ["bash", "-o", "pipefail", "-c", command], cwd=root, env=environment, check=False
     )
     minutes = (time.monotonic() - began_s) / 60
+    counts = SKIP.findall(log.read_text(encoding="utf-8", errors="replace"))
     return Row(
-        result=PASSED if done.returncode == 0 else FAILED, commit=commit, minutes=f"{minutes:.1f}"
+        result=PASSED if done.returncode == 0 else FAILED,
+        commit=commit,
+        minutes=f"{minutes:.1f}",
+        skipped=str(sum(map(int, counts))),
     )
 
 
@@ -261,6 +270,10 @@ def check(root, options):
         print(f"A release still needs: {' '.join(left)}. {TABLE} has the results.")
     else:
         print(f"A release of this code needs only CI. {TABLE} has the results.")
+    for part in selected:
+        skipped = rows.get(part.name, Row()).skipped
+        if skipped not in ("0", "-"):
+            print(f"Tests that {part.name} has skipped: {skipped}; see {LOGS / part.name}.log")
     for name in failed:
         print(f"{name} has failed; see {LOGS / name}.log")
     return failed

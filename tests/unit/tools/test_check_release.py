@@ -106,6 +106,24 @@ def test_a_failure_is_recorded_does_not_stop_the_other_parts_and_is_all_that_run
     assert checkout.check("slow", "--again") == ["slow"]
 
 
+def test_the_tests_that_a_part_skips_are_counted_in_the_table_and_the_summary(checkout, capfd):
+    (checkout.root / "test_two.py").write_text(
+        "import pytest\n"
+        "def test_skips(): pytest.skip('it has lost a race')\n"
+        "def test_passes(): pass\n"
+    )
+    run_pytest = f"{processes.python()[0]} -B -m pytest -p no:cacheprovider -qq -ra test_two.py"
+    (checkout.root / "Makefile").write_text(f"first:\n\t@{run_pytest}\nslow:\n\t@true\n")
+    checkout.commit()
+
+    checkout.check("first", "slow")
+
+    rows = check_release.read_rows(checkout.root)
+    assert rows["first"].skipped == "1"
+    assert rows["slow"].skipped == "0"
+    assert "Tests that first has skipped: 1;" in capfd.readouterr().out
+
+
 def test_a_new_commit_repeats_the_parts_only_if_it_changes_code(checkout):
     checkout.check()
     (checkout.root / "README.md").write_text("A page.")
