@@ -17,7 +17,7 @@ FIRST = Incarnation(room=7, attempt=0, epoch=0)
 SECOND = FIRST._replace(attempt=1)
 TEXT = (SPEC / "protocol.toml").read_text(encoding="utf-8")
 ABORT = (0, "client_left")
-"""Decode rank 0 gives up, and says why."""
+"""Decode rank 0 gives up, with its cause."""
 
 
 def with_defect(name: str) -> Machines:
@@ -25,15 +25,13 @@ def with_defect(name: str) -> Machines:
     return Machines(PROTOCOL, PROTOCOL.profile(f"reference+{name}"))
 
 
-def spelled(orders: Any) -> str:
-    """Orders as one line: ``ArmDeadline(bootstrap) ReleasePages``; details in Python's words."""
-    return " ".join(name if detail is None else f"{name}({detail})" for name, detail in orders)
+def spelled(actions: Any) -> str:
+    """Spell actions as one line, such as ``ArmDeadline(bootstrap) ReleasePages``."""
+    return " ".join(name if detail is None else f"{name}({detail})" for name, detail in actions)
 
 
 class Story:
-    """A room that hears facts. ``hears`` names what changes; everything else must stay as
-    it was.
-    """
+    """A room that receives facts. Each step names what changes; everything else must stay."""
 
     def __init__(self, machine: RoomMachine, incarnation: Incarnation = FIRST) -> None:
         self.machine = machine
@@ -44,20 +42,21 @@ class Story:
         self,
         kind: str,
         detail: Any = None,
-        orders: str = "",
+        actions: str = "",
         whom: Incarnation | None = None,
         **changes: Any,
     ) -> None:
-        """Take one step. whom: the incarnation that the fact was meant for, if not the
-        room's own.
+        """Deliver one fact, and assert the room's whole state and all actions.
+
+        whom: the incarnation that the fact is addressed to, if not the room's own.
         """
         before = self.room
-        self.room, actions = self.machine.step_room(
+        self.room, taken = self.machine.step_room(
             before, Fact(kind, whom or before.incarnation, detail)
         )
         self.expected = self.expected._replace(**changes)
         assert self.room.local == self.expected
-        assert spelled((action.kind, action.detail) for action in actions) == orders
+        assert spelled((action.kind, action.detail) for action in taken) == actions
         if not changes and self.room.incarnation == before.incarnation:
             assert self.room is before
 
@@ -65,8 +64,10 @@ class Story:
         before = self.room
         with pytest.raises(IllegalFact) as refused:
             self.machine.step_room(before, Fact(kind, before.incarnation, detail))
-        assert (refused.value.role, refused.value.fact) == (self.machine.role.name, kind)
-        assert self.room is before and self.room.local == self.expected
+        assert refused.value.role == self.machine.role.name
+        assert refused.value.fact == kind
+        assert self.room is before
+        assert self.room.local == self.expected
 
 
 # --- prefill senders ------------------------------------------------------------------------------
@@ -85,11 +86,10 @@ def opened_sender(machines: Machines = REFERENCE) -> Story:
 def sending(machines: Machines = REFERENCE, writes: int = 1) -> Story:
     """A sender with that many writes in flight, none of them the last."""
     story = opened_sender(machines)
-    timer = "" if machines is SGLANG else " ArmDeadline(transfer)"
-    complete = {"poll": "WaitingForInput", "arrived": 1}
-    story.assert_step(
-        "DestinationRegistered", (0, 1), "CancelDeadline(bootstrap)" + timer, **complete
-    )
+    actions = "CancelDeadline(bootstrap)"
+    if machines is not SGLANG:
+        actions += " ArmDeadline(transfer)"
+    story.assert_step("DestinationRegistered", (0, 1), actions, poll="WaitingForInput", arrived=1)
     for number in range(writes):
         story.assert_step(
             "WritePosted", False, poll="Transferring", lease="Exposed", outstanding=number + 1
@@ -103,18 +103,18 @@ def sending(machines: Machines = REFERENCE, writes: int = 1) -> Story:
 def waiting_receiver(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story:
     """A receiver that knows its prefill ranks and has not reserved anything."""
     story = Story(machines.receiver)
-    armed = machines is not SGLANG
+    has_setup_timers = machines is not SGLANG
     count = ranks.bit_count()
     story.assert_step(
         "RequestOpened",
         None,
-        "ArmDeadline(bootstrap)" if armed else "",
+        "ArmDeadline(bootstrap)" if has_setup_timers else "",
         poll="Bootstrapping",
         owned=True,
     )
     story.assert_step("RoutesResolved", (ranks, count), contacted=ranks, expected=count)
-    orders = "CancelDeadline(bootstrap) ArmDeadline(admission)" if armed else ""
-    story.assert_step("SetupFinished", None, orders, poll="WaitingForInput")
+    actions = "CancelDeadline(bootstrap) ArmDeadline(admission)" if has_setup_timers else ""
+    story.assert_step("SetupFinished", None, actions, poll="WaitingForInput")
     return story
 
 
@@ -133,11 +133,11 @@ STOP_RECEIVING = "CancelDeadline(bootstrap) CancelDeadline(admission) CancelDead
 
 def aborted(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story:
     story = exposed(machines, ranks)
-    orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
+    actions = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
     story.assert_step(
         "AbortRequested",
         "client_left",
-        orders,
+        actions,
         poll="Failed",
         lease="Draining",
         cause="client_left",

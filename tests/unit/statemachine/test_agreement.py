@@ -1,6 +1,4 @@
-"""The pure decisions that drivers ask for: how ranks agree, whom they contact, where a room runs,
-when to retry.
-"""
+"""The pure decisions: how ranks agree, whom they contact, where a room runs, when to retry."""
 
 from __future__ import annotations
 
@@ -52,7 +50,8 @@ def rules(**changes: Value) -> Profile:
 
 def test_polls_have_the_order_that_the_minimum_needs() -> None:
     assert FAILED < BOOTSTRAPPING < WAITING < TRANSFERRING < SUCCESS
-    assert (FAILED, SUCCESS) == (0, 4)
+    assert FAILED == 0
+    assert SUCCESS == 4
 
 
 def test_one_failure_dominates_and_success_needs_everyone() -> None:
@@ -97,10 +96,8 @@ def test_merging_by_request_is_the_minimum_over_the_ranks(tables: list[dict[str,
         assert report.poll == min(table.get(rid, Report(BOOTSTRAPPING)).poll for table in tables)
 
 
-def test_merging_by_position_merges_whatever_stands_there() -> None:
-    """Two ranks whose queues differ merge one request's poll with another's, and the rest falls
-    off.
-    """
+def test_merging_by_position_ignores_which_request_is_there() -> None:
+    """If queues differ, the polls of different requests are merged, and the rest is lost."""
     assert merge_by_position([[SUCCESS, WAITING], [SUCCESS, FAILED]]) == [SUCCESS, FAILED]
     assert merge_by_position([[SUCCESS, WAITING, FAILED], [WAITING]]) == [WAITING]
     assert merge_by_position([[], [WAITING]]) == []
@@ -144,7 +141,7 @@ def test_stage_0_decides_in_the_order_of_its_queue() -> None:
 
 
 def test_in_a_ring_stage_0_admits_what_is_agreed_and_drops_by_itself() -> None:
-    """sglang#26912: the ring carries admissions; failures are nobody's business but stage 0's."""
+    """sglang#26912: the ring carries only admissions, so only stage 0 learns of a failure."""
     assert stage0_decisions(REPORTED, ["a", "b", "c", "d"], ["d", "gone"]) == [
         Decision("a", "drop", "late"),
         Decision("d", "admit"),
@@ -159,8 +156,8 @@ RING = Ring(
 )
 
 
-def test_by_position_a_later_stage_does_it_to_whoever_stands_there() -> None:
-    """C7: nobody checks whether the third request here is the third request there."""
+def test_by_position_a_later_stage_applies_a_decision_to_any_request_in_that_position() -> None:
+    """Nothing checks that a position holds the same request on every stage."""
     profile = rules(pp_decision="rank0_by_position")
     assert stage_decisions(profile, RING, ["a", "b", "c"], {}) == list(RING.decisions)
     assert stage_decisions(profile, RING, ["b", "a"], {}) == [
@@ -204,23 +201,35 @@ def test_only_consensus_rules_and_only_pipelines_use_the_ring() -> None:
     assert not any(uses_ring(rules(pp_decision=rule), 1) for rule in values)
 
 
-def test_what_a_pipeline_looks_at_and_computes() -> None:
-    for rule in load().decisions["pp_decision"].answers:
-        assert watched_states(rules(pp_decision=rule), 1) == ("Waiting", "Inflight")
-        is_reference = rule == "rank0_by_request_id"
-        assert watched_states(rules(pp_decision=rule), 4) == (
-            ("Waiting",) if is_reference else ()
-        ) + ("Inflight",)
-        assert stage0_decides_by_id(rules(pp_decision=rule)) is is_reference
+PIPELINE_RULES = [
+    ("rank0_by_request_id", ("Waiting", "Inflight"), True),
+    ("rank0_by_position", ("Inflight",), False),
+    ("consensus_good_only", ("Inflight",), False),
+    ("consensus_and_local_failed", ("Inflight",), False),
+    ("consensus_or_local_failed", ("Inflight",), False),
+]
+
+
+@pytest.mark.parametrize(("rule", "watched_in_pipeline", "decides_by_id"), PIPELINE_RULES)
+def test_the_rule_of_a_pipeline_selects_the_queues_that_it_watches(
+    rule: str, watched_in_pipeline: tuple[str, ...], decides_by_id: bool
+) -> None:
+    profile = rules(pp_decision=rule)
+    assert watched_states(profile, 1) == ("Waiting", "Inflight")
+    assert watched_states(profile, 4) == watched_in_pipeline
+    assert stage0_decides_by_id(profile) is decides_by_id
+
+
+def test_every_rule_of_a_pipeline_has_a_case() -> None:
+    assert {rule for rule, *_ in PIPELINE_RULES} == set(load().decisions["pp_decision"].answers)
 
 
 # ------------------------------------------------------------------------------------------- memory
 
 
 def test_memory_is_granted_by_the_tightest_rank() -> None:
-    assert tightest([FreeMemory(9, 2, 7), FreeMemory(4, 8, 7), FreeMemory(5, 5, 1)]) == FreeMemory(
-        4, 2, 1
-    )
+    of_ranks = [FreeMemory(9, 2, 7), FreeMemory(4, 8, 7), FreeMemory(5, 5, 1)]
+    assert tightest(of_ranks) == FreeMemory(4, 2, 1)
     assert tightest(iter([FreeMemory(9, 2, 7)])) == FreeMemory(9, 2, 7)
 
 
@@ -244,9 +253,11 @@ def test_a_grant_leaves_less() -> None:
     assert FreeMemory(9, 3, 2).less(4) == FreeMemory(5, 2, 1)
 
 
-# ------------------------------------------------------------------------------------ who with whom
+# ------------------------------------------------------------------------------------- rank mapping
 
-SAME, WIDER, NARROWER = Sizes(tp=4), Sizes(tp=8), Sizes(tp=2)
+SAME = Sizes(tp=4)
+WIDER = Sizes(tp=8)
+NARROWER = Sizes(tp=2)
 
 
 @pytest.mark.parametrize(
@@ -276,16 +287,16 @@ def test_whom_a_decode_rank_contacts(
 @pytest.mark.parametrize("tp", [(1, 1), (1, 4), (4, 1), (2, 8), (8, 2), (6, 3), (4, 4)])
 @pytest.mark.parametrize("pp", [1, 2, 4])
 @pytest.mark.parametrize("mla", [False, True])
-def test_both_sides_count_alike(tp: tuple[int, int], pp: int, mla: bool) -> None:
-    """What a prefill rank is told to wait for is how many decode ranks contact it; so with the
-    answers.
-    """
-    prefill, decode = Sizes(pp=pp, tp=tp[0]), Sizes(tp=tp[1])
+def test_each_side_waits_for_as_many_ranks_as_contact_it(
+    tp: tuple[int, int], pp: int, mla: bool
+) -> None:
+    prefill = Sizes(pp=pp, tp=tp[0])
+    decode = Sizes(tp=tp[1])
     contacts: Counter[tuple[int, int]] = Counter()
     for rank in range(decode.tp):
         mapping = map_ranks(prefill, decode, rank, mla=mla)
-        real = mapping.tp_ranks[:1] if mapping.has_dummies else mapping.tp_ranks
-        assert mapping.responses_required == len(real) * pp
+        writers = mapping.tp_ranks[:1] if mapping.has_dummies else mapping.tp_ranks
+        assert mapping.responses_required == len(writers) * pp
         contacts.update((stage, each) for stage in range(pp) for each in mapping.tp_ranks)
     assert contacts == {
         (stage, each): mapping.destinations_required for stage in range(pp) for each in range(tp[0])
@@ -315,15 +326,24 @@ def test_sizes_that_cannot_be_mapped_are_refused(
 
 # -------------------------------------------------------------------------------- where a room runs
 
-UNCHECKED, CHECKED = rules(dp_conflict="unchecked"), REFERENCE
+UNCHECKED = rules(dp_conflict="unchecked")
+CHECKED = REFERENCE
 ASKING = rules(dp_lookup="query")
 
 
-def test_a_replica_knows_its_number_and_attention_ranks_are_zero_in_plain_replicas() -> None:
-    """With the wrong notion every plain replica believes that it is rank 0."""
-    wrong = rules(dp_rank="attention")
-    assert [decisions.known_rank(REFERENCE, 3, attention) for attention in (True, False)] == [3, 3]
-    assert [decisions.known_rank(wrong, 3, attention) for attention in (True, False)] == [3, 0]
+@pytest.mark.parametrize(
+    ("profile", "has_dp_attention", "known"),
+    [
+        (REFERENCE, True, 3),
+        (REFERENCE, False, 3),
+        (rules(dp_rank="attention"), True, 3),
+        (rules(dp_rank="attention"), False, 0),
+    ],
+)
+def test_a_replica_knows_its_number_unless_it_reads_an_attention_rank_that_it_lacks(
+    profile: Profile, has_dp_attention: bool, known: int
+) -> None:
+    assert decisions.known_rank(profile, 3, has_dp_attention) == known
 
 
 def replica(dp: int, size: int, follows_room: bool = True) -> RankConfig:
@@ -374,7 +394,7 @@ def test_waits_double_up_to_a_limit_and_jitter_takes_off_a_quarter_at_most() -> 
     assert waits == [(nominal_s, 0.75, 1.0) for nominal_s in (1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0)]
 
 
-def test_exhausted_the_wait_is_the_slow_one() -> None:
+def test_after_the_last_attempt_the_wait_is_the_slow_one() -> None:
     assert register_delay(REFERENCE, 5, True) == (30.0, 1.0, 1.0)
     assert register_delay(rules(register_slow_retry_s=7), 99, True) == (7.0, 1.0, 1.0)
 
@@ -383,25 +403,36 @@ def test_exhausted_the_wait_is_the_slow_one() -> None:
 
 
 @pytest.mark.parametrize(
-    "endpoint, believed, answer", [(1, 1, True), (2, 1, True), (0, 1, False), (0, None, True)]
+    ("listed_epoch", "known_epochs", "answer"),
+    [(1, [0, 1], True), (2, [0, 1], True), (0, [0, 1], False), (0, [], True)],
 )
-def test_an_endpoint_of_a_process_that_is_known_to_be_over_is_refused(
-    endpoint: int, believed: int | None, answer: bool
+def test_the_endpoint_of_a_replaced_process_is_refused(
+    listed_epoch: int, known_epochs: list[int], answer: bool
 ) -> None:
     """The server still lists the dead process; the failure detector has seen its successor."""
     peers = Stage().cluster().rank("D0").peers
-    for epoch in () if believed is None else range(believed + 1):
+    for epoch in known_epochs:
         peers.meet("P0", Listing(epoch))
-    is_usable = peers.listed("P0", Listing(endpoint)) == "usable"
+    is_usable = peers.listed("P0", Listing(listed_epoch)) == "usable"
     assert may_use(REFERENCE, is_usable) is answer
     assert may_use(rules(route_cache="by_address"), is_usable)
 
 
-@pytest.mark.parametrize("alive", [True, False])
-@pytest.mark.parametrize("registered", [True, False])
-@pytest.mark.parametrize("running", [True, False])
-def test_health_says_what_the_rule_says(alive: bool, registered: bool, running: bool) -> None:
-    assert reports_healthy(REFERENCE, alive, registered, running) is (
-        alive and registered and running
-    )
+@pytest.mark.parametrize(
+    ("alive", "registered", "running", "is_healthy"),
+    [
+        (True, True, True, True),
+        (True, True, False, False),
+        (True, False, True, False),
+        (True, False, False, False),
+        (False, True, True, False),
+        (False, True, False, False),
+        (False, False, True, False),
+        (False, False, False, False),
+    ],
+)
+def test_health_needs_a_registered_running_process_unless_the_rule_asks_only_for_a_process(
+    alive: bool, registered: bool, running: bool, is_healthy: bool
+) -> None:
+    assert reports_healthy(REFERENCE, alive, registered, running) is is_healthy
     assert reports_healthy(rules(health="process_alive"), alive, registered, running) is alive

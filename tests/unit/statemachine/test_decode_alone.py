@@ -1,4 +1,4 @@
-"""When a decode rank publishes pages, believes a message, and lets pages go, driven by hand."""
+"""When a decode rank publishes pages, accepts a message, and frees pages, driven by hand."""
 
 from unittest import mock
 
@@ -33,6 +33,12 @@ def quarantined(**setup):
     return decode
 
 
+def finish_generation_change(decode, succeeds=True):
+    """Report the end of the rank's last call to open or close a generation."""
+    on_done = decode.changes.pop()
+    on_done(succeeds)
+
+
 # -- publishing
 
 
@@ -50,11 +56,13 @@ def test_pages_wait_for_an_aux_row():
     assert decode.take_sent() == []
     decode.gets_status()
     decode.rank.release(OWN.pair)
-    assert (decode.take_sent(), decode.freed) == (["P0 Metadata"], [1, 2])
+    assert decode.take_sent() == ["P0 Metadata"]
+    assert decode.freed == [1, 2]
 
 
 def test_held_pages_are_kept_in_the_hosts_own_set():
-    decode, taken = Decode(), set()
+    decode = Decode()
+    taken = set()
     decode.rank = Receiver(decode, decode, decode.rank.config, taken)
     decode.expose()
     assert taken == {1, 2}
@@ -72,7 +80,8 @@ def test_the_release_of_a_success_commits_it():
     entry = decode.expose()
     decode.gets_status()
     decode.rank.release(OWN.pair)
-    assert (entry.is_committed, decode.freed) == (True, [1, 2])
+    assert entry.is_committed is True
+    assert decode.freed == [1, 2]
 
 
 def test_a_commit_after_an_abort_has_no_effect():
@@ -81,7 +90,8 @@ def test_a_commit_after_an_abort_has_no_effect():
     decode.gets_status()
     decode.rank.abort(OWN.pair, "aborted")
     decode.rank.commit(OWN.pair)
-    assert (decode.freed, decode.committed.called) == ([1, 2], False)
+    assert decode.freed == [1, 2]
+    assert decode.committed.called is False
 
 
 def test_a_rank_that_writes_nothing_is_reminded_of_a_success_until_the_tombstone_ends():
@@ -105,7 +115,8 @@ def test_a_failed_retry_sends_no_keep_alive():
 
 
 def test_a_schedule_that_starts_again_forgets_its_former_time():
-    decode, due = Decode(), []
+    decode = Decode()
+    due = []
     backoff = Backoff(decode.rank, lambda own: due.append((own.room, decode.now)))
     backoff.schedule(OWN._replace(room=8))
     backoff.schedule(OWN)
@@ -126,17 +137,27 @@ def test_a_stopped_rank_takes_no_status():
     assert decode.state() == "WaitingForInput"
 
 
-@pytest.mark.parametrize(("cause", "is_misrouted"), [("aborted", False), ("never_opened", True)])
-def test_a_status_that_may_be_the_wrong_instances_drops_the_route_and_is_no_answer(
-    cause, is_misrouted
-):
+def after_a_failed_status(cause):
+    """Fail room 7 with this cause, let its tombstone expire, and admit room 8."""
     decode = Decode()
     decode.set_up()
     decode.gets_status(cause)
     decode.rank.release(OWN.pair)
     decode.wait(21)
     decode.admit(room=8)
-    assert bool(decode.http) == (decode.state() != "Absent") == is_misrouted
+    return decode
+
+
+def test_an_ordinary_failed_status_keeps_the_route_and_ends_the_room():
+    decode = after_a_failed_status("aborted")
+    assert not decode.http
+    assert decode.state() == "Absent"
+
+
+def test_a_status_that_may_be_the_wrong_instances_drops_the_route_and_keeps_the_room():
+    decode = after_a_failed_status("never_opened")
+    assert decode.http
+    assert decode.state() != "Absent"
 
 
 def test_a_wait_for_memory_that_times_out_keeps_the_route():
@@ -144,25 +165,27 @@ def test_a_wait_for_memory_that_times_out_keeps_the_route():
     decode.set_up()
     decode.wait(61)
     decode.admit(room=8)
-    assert (decode.state(), decode.http) == ("Failed admission_timeout", [])
+    assert decode.state() == "Failed admission_timeout"
+    assert decode.http == []
 
 
 @pytest.mark.parametrize(
-    ("status", "state"),
+    ("status", "state", "is_refused"),
     [
-        ({}, f"Failed {OTHER_PROMPT}"),
-        ({"cause": "aborted"}, "Failed aborted"),
-        ({"bit": 1}, "WaitingForInput"),
-        ({"own": OWN._replace(epoch=1)}, "WaitingForInput"),
+        ({}, f"Failed {OTHER_PROMPT}", True),
+        ({"cause": "aborted"}, "Failed aborted", False),
+        ({"bit": 1}, "WaitingForInput", False),
+        ({"own": OWN._replace(epoch=1)}, "WaitingForInput", False),
     ],
 )
 def test_the_prompt_is_checked_only_on_the_success_of_the_rank_that_fills_the_aux_row(
-    status, state
+    status, state, is_refused
 ):
     decode = exposed(**TWO)
     decode.is_own_prompt = False
     decode.gets_status(**status)
-    assert (decode.state(), "other_prompt_refused" in decode.marks) == (state, not status)
+    assert decode.state() == state
+    assert ("other_prompt_refused" in decode.marks) == is_refused
 
 
 def test_the_prompt_is_not_checked_before_the_pages_are_published_or_after_the_success():
@@ -172,7 +195,8 @@ def test_the_prompt_is_not_checked_before_the_pages_are_published_or_after_the_s
     decode.is_own_prompt = False
     decode.gets_status()
     decode.gets_status(own=OWN._replace(room=8))
-    assert (decode.freed, decode.state(8)) == ([], "WaitingForInput")
+    assert decode.freed == []
+    assert decode.state(8) == "WaitingForInput"
 
 
 def test_each_prefill_rank_acknowledges_with_its_own_epoch():
@@ -193,7 +217,8 @@ def test_granted_pages_wait_for_their_writer(guard):
     decode.rank.receive(WriteRequest(OWN, "P0", OWN))
     decode.give_up()
     decode.wait(1)
-    assert (decode.take_sent(), decode.freed) == (["P0 WriteGrant", "P0 Abort aborted"], [])
+    assert decode.take_sent() == ["P0 WriteGrant", "P0 Abort aborted"]
+    assert decode.freed == []
 
 
 def test_the_abort_after_a_timeout_also_reaches_a_successor():
@@ -205,11 +230,11 @@ def test_the_abort_after_a_timeout_also_reaches_a_successor():
     assert decode.rank.timers.due_s(OWN.pair, "waiting") is None
 
 
-# -- the proof that lets pages go
+# -- when pages are freed
 
 
-@pytest.mark.parametrize("exits", ["before", "after", "never"])
-def test_a_rank_that_writes_nothing_must_acknowledge_or_exit(exits):
+@pytest.mark.parametrize(("exits", "freed"), [("before", [1, 2]), ("after", [1, 2]), ("never", [])])
+def test_a_rank_that_writes_nothing_must_acknowledge_or_exit(exits, freed):
     decode = exposed(**MLA)
     if exits == "before":
         decode.rank.peers.ended("P0/tp1", 0)
@@ -218,7 +243,7 @@ def test_a_rank_that_writes_nothing_must_acknowledge_or_exit(exits):
     decode.wait(1)
     if exits == "after":
         decode.rank.peers.ended("P0/tp1", 0)
-    assert decode.freed == ([] if exits == "never" else [1, 2])
+    assert decode.freed == freed
 
 
 @pytest.mark.parametrize("has_confirmed", [False, True])
@@ -229,7 +254,8 @@ def test_prefills_exit_does_not_end_a_read_of_a_failed_request(has_confirmed):
     decode.give_up()
     decode.rank.peers.ended("P0", 0)
     decode.wait(1)
-    assert (decode.freed, decode.rank.rooms[7].local.drained) == ([], 0)
+    assert decode.freed == []
+    assert decode.rank.rooms[7].local.drained == 0
 
 
 def test_a_rank_whose_pages_were_read_may_exit():
@@ -245,31 +271,36 @@ def test_reads_that_end_after_their_fence_do_not_fence_the_next_attempt():
     decode.stop_reads = mock.Mock()
     decode.give_up()
     decode.wait(5.5)
-    for _ in ("opened", "closed"):
-        decode.changes.pop()(True)
+    finish_generation_change(decode)  # opens the new generation
+    finish_generation_change(decode)  # closes the old one
     decode.expose(pages=(3,))
     decode.give_up(attempt=1)
-    decode.stop_reads.call_args.args[-1]()
-    assert (decode.freed, len(decode.emitted(Fenced))) == ([1, 2], 1)
+    on_reads_ended = decode.stop_reads.call_args.args[-1]
+    on_reads_ended()
+    assert decode.freed == [1, 2]
+    assert len(decode.emitted(Fenced)) == 1
 
 
-@pytest.mark.parametrize("stops", [False, True])
-def test_a_closed_generation_frees_only_its_own_rooms_on_a_running_rank(stops):
+@pytest.mark.parametrize(
+    ("is_stopped", "freed", "is_marked"), [(False, [1, 2], True), (True, [], False)]
+)
+def test_a_closed_generation_frees_only_its_own_rooms_on_a_running_rank(
+    is_stopped, freed, is_marked
+):
     decode = quarantined(guard="generations")
-    decode.changes.pop()(True)
+    finish_generation_change(decode)
     decode.expose(room=8, pages=(3,))
     decode.give_up(room=8)
-    decode.rank.stopped = stops
-    decode.changes.pop()(True)
-    assert (decode.freed, "generation_closed" in decode.marks) == (
-        ([], False) if stops else ([1, 2], True)
-    )
+    decode.rank.stopped = is_stopped
+    finish_generation_change(decode)
+    assert decode.freed == freed
+    assert ("generation_closed" in decode.marks) == is_marked
 
 
 def test_a_live_request_keeps_its_generation_open():
     decode = quarantined(guard="generations")
     decode.expose(room=8, pages=(3,))
-    decode.changes.pop()(True)
+    finish_generation_change(decode)
     assert decode.changes == []
     decode.gets_status(own=OWN._replace(room=8))
     assert len(decode.changes) == 1
@@ -280,15 +311,17 @@ def test_a_fence_that_cannot_stop_a_writer_is_not_repeated_and_the_rank_is_starv
         guard="generations", path=Path(may_be_mapped=True, can_offer=False, can_ask=False), rows=1
     )
     assert decode.rank.can_serve()
-    for _ in ("opened", "closed"):
-        decode.changes.pop()(True)
+    finish_generation_change(decode)  # opens the new generation
+    finish_generation_change(decode)  # closes the old one
     decode.wait(5)
-    assert (decode.changes, decode.freed, decode.rank.can_serve()) == ([], [], False)
+    assert decode.changes == []
+    assert decode.freed == []
+    assert decode.rank.can_serve() is False
 
 
 def test_a_generation_that_could_not_be_opened_is_tried_again_only_at_a_drain_timeout():
     decode = quarantined(guard="generations")
-    decode.changes.pop()(False)
+    finish_generation_change(decode, succeeds=False)
     decode.expose(room=8, pages=(3,))
     decode.gets_status(own=OWN._replace(room=8))
     decode.rank.expire(decode.set_up(room=9).incarnation, "admission")
@@ -317,12 +350,12 @@ def test_the_quarantine_lists_only_peers_that_still_hold_pages():
     assert decode.rank.quarantine.by_peer == {("P1", 0): 1}
 
 
-@pytest.mark.parametrize("is_reused", [False, True])
-def test_a_later_slice_spares_a_room_that_has_left_the_lost_peer(is_reused):
+@pytest.mark.parametrize(("is_reused", "state"), [(False, "Absent"), (True, "WaitingForInput")])
+def test_a_later_slice_spares_a_room_that_has_left_the_lost_peer(is_reused, state):
     decode = Decode()
     decode.set_up(room=9, engine="P1")
     decode.set_up()
-    decode.rank.timers.spread(id, range(timers.SLICE))
+    decode.rank.timers.spread(id, range(timers.SLICE))  # uses up this slice of work
     decode.rank.suspect("P0")
     decode.give_up()
     decode.gets_ack()
@@ -331,4 +364,4 @@ def test_a_later_slice_spares_a_room_that_has_left_the_lost_peer(is_reused):
     else:
         decode.rank.expire(OWN, "tombstone")
     decode.wait(0)
-    assert decode.state() == ("WaitingForInput" if is_reused else "Absent")
+    assert decode.state() == state

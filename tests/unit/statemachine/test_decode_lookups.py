@@ -1,6 +1,4 @@
-"""A decode rank's lookups for live, failed and rejected requests, and for the successor of a
-prefill.
-"""
+"""A decode rank's lookups: for live, failed and rejected requests, and for a successor."""
 
 from unittest import mock
 
@@ -19,13 +17,14 @@ LOOKUP = {"prefill": Sizes(dp=2), "by_room": False}
 
 
 def asked(decode):
-    """What the open calls ask for: "topology", a rank's name, or the (room, attempt) of each DP
-    rank.
-    """
-    return [
-        [*each.detail[0]] if "POST" in each.route else each.detail or "topology"
-        for each in decode.http
-    ]
+    """List the subjects of the open calls: "topology", a rank's name, or (room, attempt) pairs."""
+    subjects = []
+    for call in decode.http:
+        if "POST" in call.route:
+            subjects.append(list(call.detail[0]))
+        else:
+            subjects.append(call.detail or "topology")
+    return subjects
 
 
 def looking_up(subject, profile=None):
@@ -49,7 +48,9 @@ def test_a_second_request_needs_no_lookup():
     decode.set_up()
     decode.path_to = mock.Mock()
     decode.admit(room=8)
-    assert (decode.state(8), decode.http, decode.path_to.called) == ("WaitingForInput", [], False)
+    assert decode.state(8) == "WaitingForInput"
+    assert decode.http == []
+    assert decode.path_to.called is False
 
 
 def test_a_named_dp_rank_is_ignored_if_prefill_has_only_one():
@@ -78,12 +79,13 @@ def test_requests_share_the_lookup_of_an_endpoint(retry, calls):
 def test_a_later_answer_replaces_a_cached_route():
     decode = looking_up("endpoint", profile_with(endpoint_retry="no"))
     decode.admit(room=8)
-    for epoch in (0, 1):
-        decode.rank.peers.meet("P0", Listing(epoch, "there" * epoch))
+    decode.rank.peers.meet("P0", Listing(0, ""))
+    decode.rank.peers.meet("P0", Listing(1, "there"))
     decode.answer(200, {"P0": Listing(0)})
     decode.answer(200, {"P0": Listing(1, "there")})
     decode.rank.publish((8, 0), (1,))
-    assert decode.sent[-1][1].addressed.epoch == 1
+    _, metadata = decode.sent[-1]
+    assert metadata.addressed.epoch == 1
 
 
 def test_a_server_that_has_lost_a_rank_is_asked_for_its_topology_again():
@@ -106,7 +108,7 @@ def test_a_listed_instance_that_has_ended_is_waited_out_whatever_its_problem_was
 
 @pytest.mark.parametrize("subject", ["topology", "endpoint"])
 @pytest.mark.parametrize("is_aborted", [False, True])
-def test_a_lookup_that_nobody_needs_ends_with_its_next_answer(subject, is_aborted):
+def test_a_lookup_that_no_request_needs_ends_with_its_next_answer(subject, is_aborted):
     decode = looking_up(subject, profile_with(late_search="no"))
     answer_in_vain(decode, 39)
     if is_aborted:
@@ -120,9 +122,11 @@ def test_a_failed_lookup_is_reported_once_and_goes_on_without_counting(subject):
     decode = looking_up(subject)
     decode.setup_finished = mock.Mock()
     answer_in_vain(decode, 40)
-    assert decode.state().startswith("Failed") and decode.setup_finished.call_count == 1
+    assert decode.state().startswith("Failed")
+    assert decode.setup_finished.call_count == 1
     answer_in_vain(decode, 3)
-    assert [each.repeat for each in decode.http] == [1] and decode.setup_finished.call_count == 1
+    assert [each.repeat for each in decode.http] == [1]
+    assert decode.setup_finished.call_count == 1
 
 
 @pytest.mark.parametrize(("late_search", "status"), [("yes", 503), ("no", MISMATCH)])
@@ -138,20 +142,24 @@ def test_a_stopped_rank_ignores_an_answer():
     decode = looking_up("topology", profile_with(http_calls="blocking"))
     decode.rank.stop_loop("a bug")
     decode.answer(MISMATCH)
-    assert (decode.state(), decode.emitted(Stalled)) == ("Bootstrapping", [])
+    assert decode.state() == "Bootstrapping"
+    assert decode.emitted(Stalled) == []
 
 
 def test_a_blocking_scheduler_waits_for_its_last_call_and_never_for_a_query():
-    decode, resume = Decode(profile_with(http_calls="blocking"), **LOOKUP), mock.Mock()
+    decode = Decode(profile_with(http_calls="blocking"), **LOOKUP)
+    resume = mock.Mock()
     assert not decode.rank.finder.defer_if_blocked(resume)
     decode.admit()
     decode.admit(room=8, engine="P1")
     decode.answer()
     decode.wait(0)
-    assert not resume.called and decode.rank.finder.defer_if_blocked(resume)
+    assert not resume.called
+    assert decode.rank.finder.defer_if_blocked(resume)
     decode.answer()
     decode.wait(0)
-    assert resume.call_count == 1 and not decode.rank.finder.defer_if_blocked(resume)
+    assert resume.call_count == 1
+    assert not decode.rank.finder.defer_if_blocked(resume)
 
 
 def test_the_lookup_of_an_attempt_ends_when_a_retry_takes_its_room():
@@ -162,16 +170,20 @@ def test_the_lookup_of_an_attempt_ends_when_a_retry_takes_its_room():
     assert asked(decode) == [[(7, 1)]]
 
 
-@pytest.mark.parametrize("quick_s", [0, 0.01])
-def test_first_queries_are_repeated_quickly_up_to_a_limit_in_each_second(quick_s):
+@pytest.mark.parametrize(("quick_s", "quick_count"), [(0, 0), (0.01, QUICK_PER_S)])
+def test_first_queries_are_repeated_quickly_up_to_a_limit_in_each_second(quick_s, quick_count):
     decode = Decode(profile_with(dp_query_quick_s=quick_s), **LOOKUP)
-    for first in (10, 30):
-        for room in range(first, first + QUICK_PER_S + 1):
+    for first_room in (10, 30):
+        rooms = list(range(first_room, first_room + QUICK_PER_S + 1))
+        repeated = []
+        for room in rooms:
             decode.set_up(room)
             decode.answer(200, {})
             decode.wait(0.02)
-            assert bool(decode.http) == (quick_s > 0 and room < first + QUICK_PER_S)
+            if decode.http:
+                repeated.append(room)
             decode.http.clear()
+        assert repeated == rooms[:quick_count]
         decode.wait(1.1)
         decode.http.clear()
 
@@ -180,12 +192,13 @@ def test_first_queries_are_repeated_quickly_up_to_a_limit_in_each_second(quick_s
 
 
 @pytest.mark.parametrize(
-    ("subject", "state"), [("endpoint", "Retired aborted"), ("topology", "Absent")]
+    ("subject", "status", "state"),
+    [("endpoint", 503, "Retired aborted"), ("topology", MISMATCH, "Absent")],
 )
-def test_a_tombstone_is_extended_only_while_its_lookup_runs(subject, state):
+def test_a_tombstone_is_extended_only_while_its_lookup_runs(subject, status, state):
     decode = looking_up(subject)
     decode.give_up()
-    decode.answer(MISMATCH if subject == "topology" else 503)
+    decode.answer(status)
     decode.wait(21)
     assert decode.state() == state
 
@@ -199,7 +212,8 @@ def test_an_abort_that_waited_for_a_dp_rank_is_kept_for_prefills_later_timeout()
     decode.answer(200, {(7, 0): 0})
     decode.answer_routes()
     decode.wait(140)
-    assert (decode.take_sent(), decode.state()) == (["P0/dp0 Abort aborted"], "Retired aborted")
+    assert decode.take_sent() == ["P0/dp0 Abort aborted"]
+    assert decode.state() == "Retired aborted"
     decode.wait(20)
     assert decode.state() == "Absent"
 
@@ -221,7 +235,8 @@ def test_a_drain_waits_only_for_the_first_call_of_a_lookup():
     decode.rank.drain()
     assert not decode.rank.is_drained
     answer_in_vain(decode, 1)
-    assert decode.http and decode.rank.is_drained
+    assert decode.http
+    assert decode.rank.is_drained
 
 
 # -- requests that find their room in use
@@ -249,7 +264,8 @@ def test_a_duplicate_stops_asking_when_the_next_answer_would_be_a_retrys():
         decode.wait(0.22)
     decode.answer(200, {})
     decode.wait(0.22)
-    assert (decode.http, decode.rank.kept()["untold"]) == ([], 0)
+    assert decode.http == []
+    assert decode.rank.kept()["untold"] == 0
 
 
 def test_a_duplicate_is_aborted_as_soon_as_the_holder_is_known_to_be_elsewhere():
@@ -266,12 +282,13 @@ def test_a_duplicate_is_forgotten_with_the_room_even_if_its_lookup_fails_in_a_la
     decode = Decode()
     decode.set_up()
     decode.admit(engine="P1")
-    decode.rank.timers.spread(id, range(SLICE))
+    decode.rank.timers.spread(id, range(SLICE))  # uses up this slice of work
     decode.answer(MISMATCH)
     decode.give_up()
     decode.admit()
     decode.wait(0)
-    assert (decode.state(), decode.rank.kept()["untold"]) == ("WaitingForInput", 0)
+    assert decode.state() == "WaitingForInput"
+    assert decode.rank.kept()["untold"] == 0
 
 
 def test_a_duplicate_whose_prefill_cannot_be_found_is_dropped():
@@ -279,7 +296,8 @@ def test_a_duplicate_whose_prefill_cannot_be_found_is_dropped():
     decode.set_up()
     decode.admit(engine="P1")
     decode.answer(MISMATCH)
-    assert decode.rank.kept()["untold"] == 0 and "rival_aborted" not in decode.marks
+    assert decode.rank.kept()["untold"] == 0
+    assert "rival_aborted" not in decode.marks
 
 
 def test_no_duplicate_is_looked_up_if_late_searches_are_off():
@@ -293,19 +311,19 @@ def test_no_duplicate_is_looked_up_if_late_searches_are_off():
 
 
 @pytest.mark.parametrize(
-    ("epoch", "stops", "is_found"), [(1, False, True), (0, False, False), (1, True, False)]
+    ("epoch", "is_stopped", "is_found", "instance_count"),
+    [(1, False, True, 2), (0, False, False, 1), (1, True, False, 1)],
 )
-def test_a_missed_heartbeat_makes_a_running_rank_ask_for_a_successor(epoch, stops, is_found):
+def test_a_missed_heartbeat_makes_a_running_rank_ask_for_a_successor(
+    epoch, is_stopped, is_found, instance_count
+):
     decode = Decode()
     decode.expose()
     decode.miss("P0", times=1)
-    decode.rank.stopped = stops
+    decode.rank.stopped = is_stopped
     decode.answer(200, {"P0": Listing(epoch, "there")})
-    assert (
-        ("successor_listed" in decode.marks)
-        == (len(decode.rank.peers.instances()) == 2)
-        == is_found
-    )
+    assert ("successor_listed" in decode.marks) == is_found
+    assert len(decode.rank.peers.instances()) == instance_count
 
 
 def without_prefill():
@@ -339,7 +357,8 @@ def test_a_stopped_rank_does_not_watch_a_successor():
     decode = without_prefill()
     decode.rank.stop_loop("a bug")
     decode.answer(200, {"P0": Listing(1)})
-    assert decode.rank.peers.instances() == () and "successor_told" not in decode.marks
+    assert decode.rank.peers.instances() == ()
+    assert "successor_told" not in decode.marks
 
 
 def test_a_known_successor_is_notified_without_a_search():
@@ -347,22 +366,21 @@ def test_a_known_successor_is_notified_without_a_search():
     decode.expose()
     decode.rank.peers.meet("P0", Listing(1, "there"))
     decode.rank.peers.ended("P0", 0)
-    assert [message.cause for _, message in decode.sent if message.addressed.epoch == 1] == [
-        "prefill_lost"
-    ]
+    to_successor = [message for _, message in decode.sent if message.addressed.epoch == 1]
+    assert [message.cause for message in to_successor] == ["prefill_lost"]
     assert decode.http == []
 
 
-@pytest.mark.parametrize("has_successor", [False, True])
-def test_an_acknowledged_abort_is_repeated_only_to_a_successor(has_successor):
+@pytest.mark.parametrize(("epoch", "sent"), [(0, []), (1, ["P0 Abort aborted"])])
+def test_an_acknowledged_abort_is_repeated_only_to_a_successor(epoch, sent):
     decode = Decode()
     decode.expose()
     decode.give_up()
     decode.gets_ack()
-    decode.rank.peers.heard("P0", int(has_successor))
+    decode.rank.peers.heard("P0", epoch)
     decode.take_sent()
     decode.rank.restored("P0")
-    assert decode.take_sent() == ["P0 Abort aborted"] * has_successor
+    assert decode.take_sent() == sent
 
 
 def test_a_server_that_does_not_list_a_decode_rank_is_healthy():

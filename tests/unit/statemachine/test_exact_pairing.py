@@ -1,10 +1,8 @@
-"""Attempt numbers pair exactly, a rejected leg can go to another replica, and a healthy request
-takes few rows.
-"""
+"""Attempt numbers pair exactly, and a rejected leg can go to another replica."""
 
 import random
 import re
-from itertools import permutations, product
+from itertools import product
 
 import pytest
 from support.lone_rank import PAGES, Prefill
@@ -19,8 +17,10 @@ WAIT_S = 3
 def prefill_after(earlier_request):
     """A rank learns from its requests whether its engine gives attempt numbers."""
     prefill = Prefill()
-    if earlier_request != "none":
-        prefill.admit(room=9, attempt=0 if earlier_request == "numbered" else None)
+    if earlier_request == "numbered":
+        prefill.admit(room=9, attempt=0)
+    elif earlier_request == "unnumbered":
+        prefill.admit(room=9, attempt=None)
     return prefill
 
 
@@ -92,14 +92,34 @@ def test_the_next_attempt_is_served_after_a_second_replica_has_taken_a_declined_
     assert send_what_is_ready(prefill) == [(1, "D1", 1)]
 
 
+SUCCESS = "D1 Status Success"
+AMBIGUOUS_SUCCESS = f"{SUCCESS} {AMBIGUOUS}"
+"""Without attempt numbers, a use that first appears during the wait could be the next request's."""
+
+
 @pytest.mark.parametrize("attempt", [None, 0])
-@pytest.mark.parametrize("waits_for_memory", [False, True])
-@pytest.mark.parametrize("order", list(permutations(["admit", "reject", "take"])), ids=" ".join)
+@pytest.mark.parametrize(
+    ("steps", "waits_for_memory", "status_without_numbers"),
+    [
+        ("admit reject take", False, AMBIGUOUS_SUCCESS),
+        ("admit reject take", True, AMBIGUOUS_SUCCESS),
+        ("admit take reject", False, SUCCESS),
+        ("admit take reject", True, SUCCESS),
+        ("reject admit take", False, AMBIGUOUS_SUCCESS),
+        ("reject admit take", True, AMBIGUOUS_SUCCESS),
+        ("reject take admit", False, SUCCESS),
+        ("reject take admit", True, SUCCESS),
+        ("take admit reject", False, SUCCESS),
+        ("take admit reject", True, AMBIGUOUS_SUCCESS),
+        ("take reject admit", False, SUCCESS),
+        ("take reject admit", True, AMBIGUOUS_SUCCESS),
+    ],
+)
 def test_another_replica_is_served_after_draining_ones_have_rejected_the_leg(
-    order, waits_for_memory, attempt
+    steps, waits_for_memory, status_without_numbers, attempt
 ):
     prefill = Prefill()
-    for step in order:
+    for step in steps.split():
         if step == "admit":
             prefill.admit(attempt=attempt)
         elif step == "reject":
@@ -116,17 +136,15 @@ def test_another_replica_is_served_after_draining_ones_have_rejected_the_leg(
     if waits_for_memory:
         prefill.gets_metadata("D1")
     assert send_what_is_ready(prefill) == [(0, "D1", 0)]
-    # Without numbers, a use that first shows itself during the wait could be the next request's.
-    is_first_seen_last = order[-1] == "take" or (waits_for_memory and order[0] == "take")
-    cause = f" {AMBIGUOUS}" if attempt is None and is_first_seen_last else ""
-    assert {"D0 AbortAck", "D2 AbortAck", f"D1 Status Success{cause}"} <= set(prefill.take_sent())
+    status = status_without_numbers if attempt is None else SUCCESS
+    assert {"D0 AbortAck", "D2 AbortAck", status} <= set(prefill.take_sent())
 
 
 @pytest.mark.parametrize("attempt", [None, 0])
 @pytest.mark.parametrize(
     "nodes", [["D0"], ["D0", "D0"], ["D0", "D1"], ["D0/tp0", "D0/tp1"]], ids=" ".join
 )
-def test_a_rejected_leg_that_nobody_takes_ends_the_request_after_the_wait(nodes, attempt):
+def test_a_rejected_leg_that_no_replica_takes_ends_the_request_after_the_wait(nodes, attempt):
     prefill = Prefill()
     prefill.admit(attempt=attempt, is_computing=True)
     for node in nodes:
@@ -204,7 +222,8 @@ def test_a_router_that_retries_both_legs_need_not_wait_for_a_failover():
 
 
 def test_the_table_opens_with_the_rows_of_a_healthy_request(monkeypatch):
-    steps, line_numbers = set(), set()
+    steps = set()
+    line_numbers = set()
     decide = Machine.decide
 
     def recording(machine, state, fact, seen):
@@ -227,7 +246,8 @@ def test_the_table_opens_with_the_rows_of_a_healthy_request(monkeypatch):
         prefill.rank.release((7, 0))
 
     text = (SPEC / "attempts.toml").read_text()
-    assert set(re.findall(r"^#     (\w+) +(\w+) -> (\w+)", text, re.MULTILINE)) == steps
-    assert {
-        number for number, line in enumerate(text.splitlines(), 1) if line.endswith("# healthy")
-    } == line_numbers
+    listed_steps = set(re.findall(r"^#     (\w+) +(\w+) -> (\w+)", text, re.MULTILINE))
+    assert listed_steps == steps
+    lines = enumerate(text.splitlines(), 1)
+    marked_lines = {number for number, line in lines if line.endswith("# healthy")}
+    assert marked_lines == line_numbers

@@ -1,6 +1,4 @@
-"""statemachine/README.md is true: a request takes the steps that it lists, and the code that it
-names exists.
-"""
+"""A request takes the steps that statemachine/README.md lists, through the code that it names."""
 
 from __future__ import annotations
 
@@ -46,7 +44,8 @@ def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
         {"workload": {"kind": "requests", "requests": [request]}, "timing": {"probes": 0}},
         events=events,
     )
-    assert result.holds and result.outcome.succeeded == 1
+    assert result.holds
+    assert result.outcome.succeeded == 1
     steps = [
         ["R Admitted"],
         ["D0 Bootstrapping", "P0 Bootstrapping"],
@@ -57,11 +56,13 @@ def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
         ["R Resulted", "D0 Released kv", "D0 Released aux"],
         ["D0 Absent", "P0 Absent"],
     ]
-    assert list(filter(None, map(milestone, events))) == [each for step in steps for each in step]
+    taken = [each for each in map(milestone, events) if each]
+    assert taken == [each for step in steps for each in step]
 
 
 def test_a_failure_takes_the_steps_of_the_page() -> None:
-    request, events = {"at_s": 20.0, "input_tokens": 4000, "output_tokens": 16}, []
+    request = {"at_s": 20.0, "input_tokens": 4000, "output_tokens": 16}
+    events = []
     scenario = {
         "topology": {"link_bytes_per_s": 1e8},
         "workload": {"kind": "requests", "requests": [request]},
@@ -73,36 +74,42 @@ def test_a_failure_takes_the_steps_of_the_page() -> None:
 
 
 def test_a_retry_takes_the_steps_of_the_page() -> None:
-    stage, states = Stage(Topology(scheduler="direct", counts_attempts=False)), []
+    stage = Stage(Topology(scheduler="direct", counts_attempts=False))
     cluster = stage.cluster()
-    for node, attempt, wait_s in (
-        ("D0", 0, 0.5),
-        ("P0", 0, 0.5),
-        ("", 0, 1),
-        ("D0", 1, 0.5),
-        ("P0", 1, 0.5),
-    ):
-        if node:
-            cluster.worker(node).accept(
-                ("open", Request(f"r{attempt}", (7, attempt), 1.0, 64, 1, 0, 0, 0, 0))
-            )
-        if not states:
-            cluster.worker(node).call(LegalCall("decline", "r0"))
+    states = []
+
+    def admit(node: str, attempt: int) -> None:
+        request = Request(f"r{attempt}", (7, attempt), 1.0, 64, 1, 0, 0, 0, 0)
+        cluster.worker(node).accept(("open", request))
+
+    def note_state_after(wait_s: float) -> None:
         stage.until(stage.world.now + wait_s)
         states.append(cluster.rank("P0").attempts.states[7].state)
+
+    admit("D0", attempt=0)
+    cluster.worker("D0").call(LegalCall("decline", "r0"))
+    note_state_after(0.5)
+    admit("P0", attempt=0)
+    note_state_after(0.5)
+    note_state_after(1)
+    admit("D0", attempt=1)
+    note_state_after(0.5)
+    admit("P0", attempt=1)
+    note_state_after(0.5)
     assert states == re.findall(r"[Tt]he room is ([A-Z]\w+)", README.read_text(encoding="utf-8"))
     assert len(stage.of(trace.Committed)) == 1
 
 
 def test_the_functions_that_the_page_names_exist() -> None:
-    listed = (
-        README.read_text(encoding="utf-8").partition("\n1. ")[2].partition("\nWhen anything")[0]
-    )
-    module, functions = None, []
+    _, _, from_first_step = README.read_text(encoding="utf-8").partition("\n1. ")
+    listed, _, _ = from_first_step.partition("\nWhen anything")
+    module = None
+    functions = []
     for word in re.findall(r"`([\w./]+)`", listed):
         if word.endswith(".py"):
             package = "kvpoll" if word.startswith("sim/") else "kvpoll.statemachine"
             module = import_module(f"{package}.{word.removesuffix('.py').replace('/', '.')}")
         else:
             functions.append(functools.reduce(getattr, word.split("."), module))
-    assert len(functions) > 20 and all(map(callable, functions))
+    assert len(functions) > 20
+    assert all(map(callable, functions))

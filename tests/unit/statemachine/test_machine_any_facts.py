@@ -1,6 +1,4 @@
-"""What no sequence of facts may do to a room; and that the search finds who does it all
-the same.
-"""
+"""Random sequences of facts break a room's properties only under a profile with a defect."""
 
 from __future__ import annotations
 
@@ -24,13 +22,13 @@ FIRST = Incarnation(room=7, attempt=0, epoch=0)
 TEXT = (SPEC / "protocol.toml").read_text(encoding="utf-8")
 
 
-class Heard(NamedTuple):
-    """One step of a run: the fact, the room's state before and after, and what was ordered."""
+class Step(NamedTuple):
+    """One step of a run: the fact, the room's state before and after, and the actions."""
 
     fact: str
     before: Local
     after: Local
-    orders: tuple[str, ...]
+    actions: tuple[str, ...]
 
 
 ADVANCE = ("advance", None)
@@ -79,9 +77,7 @@ DETAILS: dict[str, dict[str, list[Any]]] = {
 
 
 def courses(role: str) -> st.SearchStrategy[list[tuple[str, Any]]]:
-    """The undisturbed course up to some point, then any facts, with the rest of the course among
-    them.
-    """
+    """Draw a prefix of the undisturbed course, followed by any facts mixed with the rest of it."""
     details = DETAILS[role]
     facts = [
         (fact, detail)
@@ -93,11 +89,10 @@ def courses(role: str) -> st.SearchStrategy[list[tuple[str, Any]]]:
     return st.tuples(begun, disturbed).map(lambda parts: [*parts[0], *parts[1]])
 
 
-def run(machine: RoomMachine, course: list[tuple[str, Any]]) -> Iterator[Heard]:
-    """Feed one incarnation until it is forgotten. Whatever is not IllegalFact escapes, and fails
-    the test.
-    """
-    room, undisturbed = machine.absent(FIRST), iter(COURSE[machine.role.name])
+def run(machine: RoomMachine, course: list[tuple[str, Any]]) -> Iterator[Step]:
+    """Feed one incarnation until it is forgotten. Any error but IllegalFact fails the test."""
+    room = machine.absent(FIRST)
+    undisturbed = iter(COURSE[machine.role.name])
     for chosen in course:
         fact, detail = next(undisturbed, ADVANCE) if chosen == ADVANCE else chosen
         if fact == "advance":
@@ -107,47 +102,47 @@ def run(machine: RoomMachine, course: list[tuple[str, Any]]) -> Iterator[Heard]:
             room, actions = machine.step_room(before, Fact(fact, FIRST, detail))
         except IllegalFact:
             continue
-        yield Heard(fact, before.local, room.local, tuple(action.kind for action in actions))
+        yield Step(fact, before.local, room.local, tuple(action.kind for action in actions))
         if room.local.poll == "Absent" and before.local.poll != "Absent":
             return
 
 
-Property = Callable[[list[Heard]], bool]
+Property = Callable[[list[Step]], bool]
 
 
-def sticky(heard: list[Heard]) -> bool:
+def sticky(steps: list[Step]) -> bool:
     """S3: a terminal poll moves to no other numbered poll."""
-    moves = [(step.before.poll, step.after.poll) for step in heard]
+    moves = [(step.before.poll, step.after.poll) for step in steps]
     return not any(
         old in TERMINAL_POLLS and new in POLL_NUMBERS and new != old for old, new in moves
     )
 
 
-def released_once(heard: list[Heard]) -> bool:
+def released_once(steps: list[Step]) -> bool:
     """S8: what was reserved is released at most once, and nothing else is."""
-    released = sum(step.orders.count("ReleasePages") for step in heard)
-    reserved = sum(
-        step.fact == "PagesReserved" and step.before.lease != step.after.lease for step in heard
+    released = sum(step.actions.count("ReleasePages") for step in steps)
+    was_reserved = any(
+        step.fact == "PagesReserved" and step.before.lease != step.after.lease for step in steps
     )
-    return released <= min(1, reserved)
+    if was_reserved:
+        return released <= 1
+    return released == 0
 
 
-def quiet_source(heard: list[Heard]) -> bool:
+def quiet_source(steps: list[Step]) -> bool:
     """S1 on prefill: no source page is released while a write may read it."""
-    return not any("ReleasePages" in step.orders and step.after.outstanding for step in heard)
+    return not any("ReleasePages" in step.actions and step.after.outstanding for step in steps)
 
 
-def quiet_destination(heard: list[Heard]) -> bool:
-    """S1 on decode: no page that a prefill rank knows of is released before that rank
-    has drained.
-    """
+def quiet_destination(steps: list[Step]) -> bool:
+    """S1 on decode: no page that a prefill rank knows of is released before that rank drains."""
     known = {"Exposed", "Draining", "Quarantined"}
     return not any(
-        "ReleasePages" in step.orders
+        "ReleasePages" in step.actions
         and step.before.lease in known
         and step.after.poll != "Absent"
         and step.after.contacted & ~step.after.drained
-        for step in heard
+        for step in steps
     )
 
 
@@ -181,8 +176,9 @@ def test_under_the_reference_no_sequence_of_facts_breaks_it(
 def counterexample(
     machine: RoomMachine, holds: Property, examples: int = 5_000
 ) -> list[tuple[str, str]]:
-    """The shortest sequence that breaks the property, as (fact, poll after it). Raises
-    NoSuchExample.
+    """Return the shortest sequence that breaks the property, as (fact, poll after it).
+
+    Raises NoSuchExample if there is none.
     """
     found = find(
         courses(machine.role.name),
@@ -192,7 +188,7 @@ def counterexample(
     return [(step.fact, step.after.poll) for step in run(machine, found)]
 
 
-def test_success_is_not_final_in_sglang_and_the_search_says_so() -> None:
+def test_success_is_not_final_in_sglang() -> None:
     assert counterexample(SGLANG.sender, sticky)[-2:] == [
         ("WriteCompleted", "Success"),
         ("AbortRequested", "Failed"),
@@ -203,40 +199,42 @@ def test_success_is_not_final_in_sglang_and_the_search_says_so() -> None:
     ]
 
 
-def test_failed_is_not_final_before_24772_and_the_search_says_so() -> None:
+def test_failed_is_not_final_before_24772() -> None:
     profile = PROTOCOL.profile("reference+set-up-overwrites-failed")
     found = counterexample(Machines(PROTOCOL, profile).receiver, sticky)
-    assert found[-1] == ("SetupFinished", "WaitingForInput") and len(found) == 3
+    assert found[-1] == ("SetupFinished", "WaitingForInput")
+    assert len(found) == 3
 
 
-def test_source_pages_are_not_quiet_in_sglang_and_the_search_says_so() -> None:
+def test_source_pages_are_not_quiet_in_sglang() -> None:
     found = counterexample(SGLANG.sender, quiet_source)
     assert [fact for fact, _ in found[:-1]] == [fact for fact, _ in COURSE["sender"][:4]]
     assert found[-1][1] == "Failed"
 
 
 @pytest.mark.slow
-def test_destination_pages_are_not_quiet_in_sglang_and_the_search_says_so() -> None:
+def test_destination_pages_are_not_quiet_in_sglang() -> None:
     found = counterexample(SGLANG.receiver, quiet_destination)
-    assert found[-1] == ("DeadlineReached", "Failed") and len(found) == 7
+    assert found[-1] == ("DeadlineReached", "Failed")
+    assert len(found) == 7
 
 
-def test_destination_pages_are_not_quiet_without_the_rule_and_the_search_says_so() -> None:
+def test_destination_pages_are_not_quiet_without_the_rule() -> None:
     profile = PROTOCOL.profile("reference+pages-reused-at-once")
     found = counterexample(Machines(PROTOCOL, profile).receiver, quiet_destination)
-    assert found[-1][1] == "Failed" and len(found) == 6
+    assert found[-1][1] == "Failed"
+    assert len(found) == 6
 
 
 @pytest.mark.slow
 def test_a_mutant_that_releases_twice_is_found() -> None:
-    """No profile does this; the judge must all the same be able to say no."""
+    """No profile releases twice, so only a mutant shows that this check can fail."""
     assert TEXT.count(" QuarantinePages,") == 1
     mutant = parse(Source("protocol.toml", TEXT.replace(" QuarantinePages,", " ReleasePages,")))
     machine = RoomMachine("receiver", mutant.profile("reference"))
     found = counterexample(machine, released_once)
-    assert [fact for fact, _ in found[:5]] == [fact for fact, _ in COURSE["receiver"][:5]] and len(
-        found
-    ) == 8
+    assert [fact for fact, _ in found[:5]] == [fact for fact, _ in COURSE["receiver"][:5]]
+    assert len(found) == 8
 
 
 def test_the_search_finds_nothing_in_the_reference() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 from unit.statemachine.room_stories import (
     PROTOCOL,
@@ -20,7 +22,7 @@ from kvpoll.statemachine import ABSENT, Machines
 def test_a_receiver_that_succeeds() -> None:
     story = exposed()
     story.assert_step("StatusReceived", (0, "Success", None), arrived=0b01)
-    story.assert_step("StatusReceived", (0, "Success", None))  # a duplicate does not count (D6)
+    story.assert_step("StatusReceived", (0, "Success", None))  # a duplicate does not count
     done = {"poll": "Success", "lease": "Settled", "arrived": 0b11}
     story.assert_step("StatusReceived", (1, "Success", None), "CancelDeadline(waiting)", **done)
     story.assert_step("StatusReceived", (0, "Failed", "transfer_error"))
@@ -29,8 +31,8 @@ def test_a_receiver_that_succeeds() -> None:
     story.assert_step("DeadlineReached", "tombstone", **ABSENT._asdict())
 
 
-def test_given_up_after_success_the_pages_come_back_and_the_success_stays() -> None:
-    """Every write is known to be over, so nothing has to drain; S3 forbids to call it Failed."""
+def test_an_abort_after_a_success_releases_the_pages_and_keeps_the_success() -> None:
+    """Every write has ended, so nothing has to drain; S3 forbids a change to Failed."""
     story = exposed(ranks=0b01)
     done = {"poll": "Success", "lease": "Settled", "arrived": 1}
     story.assert_step("StatusReceived", (0, "Success", None), "CancelDeadline(waiting)", **done)
@@ -40,114 +42,119 @@ def test_given_up_after_success_the_pages_come_back_and_the_success_stays() -> N
 
 
 def test_destination_pages_wait_for_every_acknowledgement() -> None:
-    """An aborted request's pages were handed to the next one while the old write was still
-    arriving.
-    """
+    """Otherwise the next request could get the pages while the old write is still arriving."""
     story = aborted()
     story.assert_step("Cleared", cleared=True)
     story.assert_step("AbortAcknowledged", 0, drained=0b01)
     story.assert_step("AbortAcknowledged", 0)
-    orders = "CancelDeadline(drain) ReleasePages ArmDeadline(tombstone)"
+    actions = "CancelDeadline(drain) ReleasePages ArmDeadline(tombstone)"
     story.assert_step(
-        "AbortAcknowledged", 1, orders, poll="Retired", lease="Released", drained=0b11
+        "AbortAcknowledged", 1, actions, poll="Retired", lease="Released", drained=0b11
     )
 
 
-def test_pages_without_proof_are_quarantined_and_asked_for_again() -> None:
+def test_unacknowledged_pages_are_quarantined_and_the_abort_is_repeated() -> None:
     story = aborted(ranks=0b01)
     again = "NotifyPrefill(Abort) ArmDeadline(drain)"
     story.assert_step("DeadlineReached", "drain", f"QuarantinePages {again}", lease="Quarantined")
     story.assert_step("DeadlineReached", "drain", again)
     story.assert_step("Cleared", cleared=True)
-    orders = "CancelDeadline(drain) ReleasePages ArmDeadline(tombstone)"
+    actions = "CancelDeadline(drain) ReleasePages ArmDeadline(tombstone)"
     story.assert_step(
-        "AbortAcknowledged", 0, orders, poll="Retired", lease="Released", drained=0b01
+        "AbortAcknowledged", 0, actions, poll="Retired", lease="Released", drained=0b01
     )
 
 
 @pytest.mark.parametrize("is_quarantined", [False, True])
-def test_whose_bytes_are_refused_needs_no_acknowledgement(is_quarantined: bool) -> None:
+def test_a_writer_whose_bytes_are_refused_need_not_acknowledge(is_quarantined: bool) -> None:
     """The fence: decode's own process places what arrives, and refuses it (tcp)."""
     story = aborted()
     story.assert_step("AbortAcknowledged", 1, drained=0b10)
     if is_quarantined:
-        orders = "QuarantinePages NotifyPrefill(Abort) ArmDeadline(drain)"
-        story.assert_step("DeadlineReached", "drain", orders, lease="Quarantined")
-    orders = "CancelDeadline(drain) ReleasePages"
-    story.assert_step("WritesRefused", None, orders, lease="Released", drained=0b11)
+        actions = "QuarantinePages NotifyPrefill(Abort) ArmDeadline(drain)"
+        story.assert_step("DeadlineReached", "drain", actions, lease="Quarantined")
+    actions = "CancelDeadline(drain) ReleasePages"
+    story.assert_step("WritesRefused", None, actions, lease="Released", drained=0b11)
     story.assert_step("AbortAcknowledged", 0)
     story.assert_step("Cleared", None, "ArmDeadline(tombstone)", poll="Retired")
     story.assert_step("WritesRefused")
 
 
-def test_nobody_refuses_the_writes_of_a_request_that_lives() -> None:
+def test_the_writes_of_a_live_request_cannot_be_refused() -> None:
     story = exposed()
     story.assert_refuses("WritesRefused")
 
 
-def test_pages_that_nobody_was_told_of_come_back_at_once() -> None:
+def test_unpublished_pages_are_released_at_once() -> None:
     story = waiting_receiver()
     story.assert_step("PagesReserved", lease="Reserved")
-    orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ReleasePages"
+    actions = f"{STOP_RECEIVING} NotifyPrefill(Abort) ReleasePages"
     story.assert_step(
         "AbortRequested",
         "client_left",
-        orders,
+        actions,
         poll="Failed",
         lease="Released",
         cause="client_left",
     )
 
 
-@pytest.mark.parametrize("timer", ["bootstrap", "admission", "waiting"])
-def test_a_receiver_has_a_bound_in_every_phase(timer: str) -> None:
-    """C8: SGLang's first timer starts with the metadata."""
-    if timer == "bootstrap":
-        story = Story(REFERENCE.receiver)
-        story.assert_step(
-            "RequestOpened", None, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True
-        )
-    else:
-        story = waiting_receiver() if timer == "admission" else exposed()
-    lease = {"lease": "Draining"} if timer == "waiting" else {}
-    orders = "NotifyPrefill(Abort)" + (" ArmDeadline(drain)" if lease else "")
+def opened_receiver() -> Story:
+    story = Story(REFERENCE.receiver)
     story.assert_step(
-        "DeadlineReached", timer, orders, poll="Failed", cause=f"{timer}_timeout", **lease
+        "RequestOpened", None, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True
+    )
+    return story
+
+
+@pytest.mark.parametrize(
+    ("start", "timer", "actions", "lease"),
+    [
+        (opened_receiver, "bootstrap", "NotifyPrefill(Abort)", "Unreserved"),
+        (waiting_receiver, "admission", "NotifyPrefill(Abort)", "Unreserved"),
+        (exposed, "waiting", "NotifyPrefill(Abort) ArmDeadline(drain)", "Draining"),
+    ],
+)
+def test_a_receiver_has_a_timeout_in_every_phase(
+    start: Callable[[], Story], timer: str, actions: str, lease: str
+) -> None:
+    """SGLang's first timer starts only with the metadata."""
+    story = start()
+    story.assert_step(
+        "DeadlineReached", timer, actions, poll="Failed", cause=f"{timer}_timeout", lease=lease
     )
 
 
-def test_the_siblings_of_a_dead_prefill_rank_hear_of_it_at_once() -> None:
-    """They used to hear of it when the drain timer asked them for their pages, or by their own
-    timer (L2).
-    """
+def test_the_siblings_of_a_dead_prefill_rank_are_notified_at_once() -> None:
+    """Otherwise they would wait for decode's drain timer or for their own timeout (L2)."""
     story = exposed(ranks=0b11)
-    orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
+    actions = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
     story.assert_step(
         "PeerDied",
         0b01,
-        orders,
+        actions,
         poll="Failed",
         lease="Draining",
         cause="prefill_lost",
         drained=0b01,
     )
-    orders = "CancelDeadline(drain) ReleasePages"
-    story.assert_step("PeerDied", 0b10, orders, lease="Released", drained=0b11)
+    actions = "CancelDeadline(drain) ReleasePages"
+    story.assert_step("PeerDied", 0b10, actions, lease="Released", drained=0b11)
     early = waiting_receiver(ranks=0b11)
-    orders = f"{STOP_RECEIVING} NotifyPrefill(Abort)"
-    early.assert_step("PeerDied", 0b10, orders, poll="Failed", cause="prefill_lost", drained=0b10)
+    actions = f"{STOP_RECEIVING} NotifyPrefill(Abort)"
+    early.assert_step("PeerDied", 0b10, actions, poll="Failed", cause="prefill_lost", drained=0b10)
 
 
-def test_a_prefill_rank_that_has_done_its_part_may_go() -> None:
-    """Its siblings have theirs to write yet; where they are gone too, nobody will."""
+def test_a_prefill_rank_that_has_finished_writing_may_exit() -> None:
+    """The request fails only when a rank that still has to write exits."""
     story = exposed(ranks=0b11)
     story.assert_step("StatusReceived", (0, "Success", None), arrived=0b01)
     story.assert_step("PeerDied", 0b01, drained=0b01)
-    orders = f"{STOP_RECEIVING} CancelDeadline(drain) ReleasePages"
+    actions = f"{STOP_RECEIVING} CancelDeadline(drain) ReleasePages"
     story.assert_step(
         "PeerDied",
         0b10,
-        orders,
+        actions,
         poll="Failed",
         lease="Released",
         cause="prefill_lost",
@@ -155,13 +162,13 @@ def test_a_prefill_rank_that_has_done_its_part_may_go() -> None:
     )
 
 
-def test_where_all_are_dead_nobody_is_told() -> None:
+def test_no_abort_is_sent_if_every_prefill_rank_is_dead() -> None:
     story = exposed(ranks=0b11)
-    orders = f"{STOP_RECEIVING} CancelDeadline(drain) ReleasePages"
+    actions = f"{STOP_RECEIVING} CancelDeadline(drain) ReleasePages"
     story.assert_step(
         "PeerDied",
         0b11,
-        orders,
+        actions,
         poll="Failed",
         lease="Released",
         cause="prefill_lost",
@@ -170,13 +177,8 @@ def test_where_all_are_dead_nobody_is_told() -> None:
 
 
 def test_a_failed_set_up_stays_failed() -> None:
-    """sglang#24772 is the story below; here the end of set-up finds the failure and leaves it
-    alone.
-    """
-    story = Story(REFERENCE.receiver)
-    story.assert_step(
-        "RequestOpened", None, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True
-    )
+    """The last test of this file shows sglang#24772, where it does not."""
+    story = opened_receiver()
     story.assert_step("SetupFinished")  # no routes yet: nothing happens
     story.assert_step(
         "RouteUnavailable",
@@ -219,8 +221,8 @@ def test_a_receiver_refuses_metadata_out_of_turn() -> None:
 # --- decode receivers as SGLang has them ----------------------------------------------------------
 
 
-def test_sglang_pages_come_back_after_a_timeout_without_proof() -> None:
-    """C9: thirty seconds prove nothing about a write that is on its way."""
+def test_sglang_releases_unacknowledged_pages_after_a_timeout() -> None:
+    """A write can still be in flight after thirty seconds."""
     story = aborted(SGLANG)
     assert SGLANG.profile.number("drain_timeout_s") == 30
     story.assert_step("DeadlineReached", "drain", "ReleasePages", lease="Released")
@@ -250,9 +252,7 @@ def test_sglang_cleared_waits_for_the_pages_and_leaves_nothing() -> None:
 
 
 def test_before_24772_the_end_of_set_up_overwrites_a_failure() -> None:
-    """sglang#24772: no routes, WaitingForInput all the same, then an attribute error in
-    the loop.
-    """
+    """sglang#24772: a request without routes becomes WaitingForInput, and crashes the loop."""
     machines = Machines(PROTOCOL, PROTOCOL.profile("sglang-0.5.23+set-up-overwrites-failed"))
     story = Story(machines.receiver)
     story.assert_step("RequestOpened", poll="Bootstrapping", owned=True)

@@ -1,6 +1,4 @@
-"""Stories of the machines that are not rooms: registration, registry, peers, queues, collectives,
-router.
-"""
+"""Stories of the smaller machines: registration, registry, peers, queues, collectives, router."""
 
 from __future__ import annotations
 
@@ -9,54 +7,46 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from unit.statemachine.room_stories import PROTOCOL, REFERENCE, SGLANG, spelled
 
-from kvpoll.spec.protocol import load
 from kvpoll.statemachine import STARTS, IllegalFact, Machines
 from kvpoll.statemachine.roles import Collective, Peer, Registration, Registry, Resolution, Routed
 
-PROTOCOL = load()
-REFERENCE = Machines(PROTOCOL, PROTOCOL.profile("reference"))
-SGLANG = Machines(PROTOCOL, PROTOCOL.profile("sglang-0.5.23"))
+Step = tuple[str, Any, Any, str]
+"""A fact, its detail, the whole state after it, and the actions."""
 
 
-def spelled(orders: Any) -> str:
-    """Orders as one line: ``ArmDeadline(bootstrap) ReleasePages``; details in Python's words."""
-    return " ".join(name if detail is None else f"{name}({detail})" for name, detail in orders)
+def assert_story(machines: Machines, role: str, *steps: Step) -> None:
+    """Step a machine from its start, and assert the state and the actions after each fact."""
+    machine = getattr(machines, role)
+    state = STARTS[role]
+    for fact, detail, expected, actions in steps:
+        state, taken = machine.step(state, fact, detail)
+        assert state == expected, fact
+        assert spelled(taken) == actions, fact
 
 
-def tell(machines: Machines, role: str, *steps: tuple[str, Any, Any, str]) -> None:
-    """A story of a small machine: (fact, detail, the whole state after it, orders); starts at its
-    start.
-    """
-    machine, state = getattr(machines, role), STARTS[role]
-    for fact, detail, expected, orders in steps:
-        state, ordered = machine.step(state, fact, detail)
-        assert (state, spelled(ordered)) == (expected, orders), fact
-
-
-def refuse(machines: Machines, role: str, state: Any, fact: str, detail: Any = None) -> None:
+def assert_illegal(
+    machines: Machines, role: str, state: Any, fact: str, detail: Any = None
+) -> None:
     with pytest.raises(IllegalFact) as refused:
         getattr(machines, role).step(state, fact, detail)
     assert str(refused.value) == f"{fact} is illegal for a {role} in {state[0]}"
 
 
-def failing_registration(last: str, orders: str) -> list[tuple[str, Any, Any, str]]:
-    steps: list[tuple[str, Any, Any, str]] = [
-        ("Started", None, Registration("Registering", 1), "SendRegistration")
-    ]
+def failing_registration(last: str, actions: str) -> list[Step]:
+    steps: list[Step] = [("Started", None, Registration("Registering", 1), "SendRegistration")]
     for attempt in range(1, 5):
         steps.append(("RegistrationFailed", None, Registration("Registering", attempt), "ArmRetry"))
         steps.append(
             ("RetryDue", None, Registration("Registering", attempt + 1), "SendRegistration")
         )
-    return [*steps, ("RegistrationFailed", None, Registration(last, 5), orders)]
+    return [*steps, ("RegistrationFailed", None, Registration(last, 5), actions)]
 
 
 def test_registration_is_tried_five_times_and_then_slowly_for_ever() -> None:
-    """sglang#25125: one attempt, made before the bootstrap server listens, left a rank unknown for
-    ever.
-    """
-    tell(
+    """sglang#25125: a single attempt before the server listens leaves a rank unknown for ever."""
+    assert_story(
         REFERENCE,
         "registration",
         *failing_registration("Exhausted", "ArmRetry"),
@@ -66,18 +56,18 @@ def test_registration_is_tried_five_times_and_then_slowly_for_ever() -> None:
         ("ServerRestarted", None, Registration("Registering", 1), "SendRegistration"),
         ("RegistrationAccepted", None, Registration("Registered", 1), ""),
     )
-    refuse(REFERENCE, "registration", Registration("Registered", 1), "Started")
-    refuse(REFERENCE, "registration", Registration(), "RegistrationAccepted")
+    assert_illegal(REFERENCE, "registration", Registration("Registered", 1), "Started")
+    assert_illegal(REFERENCE, "registration", Registration(), "RegistrationAccepted")
 
 
 def test_sglang_serves_unregistered() -> None:
-    tell(
+    assert_story(
         SGLANG,
         "registration",
         *failing_registration("Exhausted", ""),
         ("RetryDue", None, Registration("Exhausted", 5), ""),
     )
-    tell(
+    assert_story(
         Machines(PROTOCOL, PROTOCOL.profile("before-sglang-25125")),
         "registration",
         ("Started", None, Registration("Registering", 1), "SendRegistration"),
@@ -85,7 +75,7 @@ def test_sglang_serves_unregistered() -> None:
     )
 
 
-REGISTERED: list[tuple[str, Any, Any, str]] = [
+REGISTERED: list[Step] = [
     ("Started", None, Registration("Registering", 1), "SendRegistration"),
     ("RegistrationAccepted", None, Registration("Registered", 1), ""),
 ]
@@ -93,13 +83,14 @@ GOODBYE = "SendUnregistration"
 
 
 @pytest.mark.parametrize("machines", [REFERENCE, SGLANG])
-def test_a_rank_that_leaves_says_so_and_is_never_registered_again(machines: Machines) -> None:
-    leaving, left = Registration("Leaving", 1), Registration("Left", 1)
-    deaf: list[tuple[str, Any, Any, str]] = [
+def test_a_rank_that_leaves_unregisters_and_is_never_registered_again(machines: Machines) -> None:
+    leaving = Registration("Leaving", 1)
+    left = Registration("Left", 1)
+    ignored: list[Step] = [
         (fact, None, left, "")
         for fact in ("RetryDue", "ServerRestarted", "LeaveRequested", "Started")
     ]
-    tell(
+    assert_story(
         machines,
         "registration",
         *REGISTERED,
@@ -108,29 +99,32 @@ def test_a_rank_that_leaves_says_so_and_is_never_registered_again(machines: Mach
         ("LeaveRequested", None, leaving, ""),
         ("UnregistrationAnswered", None, left, ""),
         ("UnregistrationAnswered", None, left, ""),
-        *deaf,
+        *ignored,
     )
-    refuse(machines, "registration", Registration("Registered", 1), "UnregistrationAnswered")
-    refuse(machines, "registration", leaving, "Started")
+    assert_illegal(
+        machines, "registration", Registration("Registered", 1), "UnregistrationAnswered"
+    )
+    assert_illegal(machines, "registration", leaving, "Started")
 
 
 @pytest.mark.parametrize("answer", ["RegistrationAccepted", "RegistrationFailed"])
 def test_a_put_that_was_under_way_may_list_a_leaving_rank_again(answer: str) -> None:
-    """One that timed out may have been applied all the same (C1), so whatever its answer is, the
-    goodbye follows.
-    """
-    leaving, left = Registration("Leaving", 1), Registration("Left", 1)
-    again: list[tuple[str, Any, Any, str]] = [
+    """A PUT that timed out may have been applied, so either answer is followed by a DELETE."""
+    leaving = Registration("Leaving", 1)
+    left = Registration("Left", 1)
+    again: list[Step] = [
         (answer, None, leaving, "SendUnregistration"),
         ("UnregistrationAnswered", None, left, ""),
     ]
     begun = [REGISTERED[0], ("LeaveRequested", None, leaving, GOODBYE)]
-    tell(REFERENCE, "registration", *begun, *again, ("RetryDue", None, left, ""))
-    tell(REFERENCE, "registration", *begun, ("UnregistrationAnswered", None, left, ""), *again)
+    assert_story(REFERENCE, "registration", *begun, *again, ("RetryDue", None, left, ""))
+    assert_story(
+        REFERENCE, "registration", *begun, ("UnregistrationAnswered", None, left, ""), *again
+    )
 
 
-def test_a_rank_that_nobody_has_heard_of_leaves_without_a_word() -> None:
-    tell(
+def test_a_rank_that_never_registered_leaves_without_a_call() -> None:
+    assert_story(
         REFERENCE,
         "registration",
         ("LeaveRequested", None, Registration("Left"), ""),
@@ -139,7 +133,7 @@ def test_a_rank_that_nobody_has_heard_of_leaves_without_a_word() -> None:
 
 
 def test_an_exhausted_rank_leaves_too() -> None:
-    tell(
+    assert_story(
         REFERENCE,
         "registration",
         *failing_registration("Exhausted", "ArmRetry"),
@@ -149,8 +143,9 @@ def test_an_exhausted_rank_leaves_too() -> None:
 
 
 def test_the_registry_is_ready_when_every_rank_is_there() -> None:
-    once, both = (("tp0", 0),), (("tp0", 0), ("tp1", 0))
-    tell(
+    once = (("tp0", 0),)
+    both = (("tp0", 0), ("tp1", 0))
+    assert_story(
         REFERENCE,
         "registry",
         ("RouteRequested", None, Registry(), "AnswerNotReady"),
@@ -172,8 +167,10 @@ def test_the_registry_is_ready_when_every_rank_is_there() -> None:
 
 
 def test_a_rank_that_leaves_on_purpose_is_no_longer_listed() -> None:
-    one, both, later = (("tp0", 0),), (("tp0", 0), ("tp1", 0)), (("tp0", 0), ("tp1", 1))
-    tell(
+    one = (("tp0", 0),)
+    both = (("tp0", 0), ("tp1", 0))
+    later = (("tp0", 0), ("tp1", 1))
+    assert_story(
         REFERENCE,
         "registry",
         ("RankUnregistered", ("tp0", 0), Registry(), "AnswerUnknownRank"),
@@ -189,9 +186,9 @@ def test_a_rank_that_leaves_on_purpose_is_no_longer_listed() -> None:
 
 
 def test_sglang_counts_puts_so_a_repeated_one_makes_the_registry_ready_too_early() -> None:
-    """C1: one rank registers twice, the other is answered 404."""
+    """One rank registers twice, and a lookup of the other gets a 404."""
     once = (("tp0", 0),)
-    tell(
+    assert_story(
         SGLANG,
         "registry",
         ("RankRegistered", ("tp0", 0, 2), Registry("Partial", once, 1), "AnswerRoute"),
@@ -201,42 +198,45 @@ def test_sglang_counts_puts_so_a_repeated_one_makes_the_registry_ready_too_early
 
 
 def test_an_entry_of_a_dp_rank_expires() -> None:
-    known, unknown = (
-        STARTS["dp_entry"]._replace(state="Known", rank=1),
-        STARTS["dp_entry"]._replace(rank=1),
-    )
-    tell(
+    known = STARTS["dp_entry"]._replace(state="Known", rank=1)
+    unknown = STARTS["dp_entry"]._replace(rank=1)
+    assert_story(
         REFERENCE,
         "dp_entry",
         ("DpRankRegistered", 1, known, "ArmDeadline(entry)"),
         ("DpRankQueried", None, known, "AnswerRoute"),
     )
-    state, orders = REFERENCE.dp_entry.step(known, "EntryExpired")
-    assert (state.state, orders) == (unknown.state, ())
+    state, actions = REFERENCE.dp_entry.step(known, "EntryExpired")
+    assert state.state == unknown.state
+    assert actions == ()
 
 
 def test_a_dp_rank_is_derived_from_the_room_where_prefill_follows_it() -> None:
-    tell(REFERENCE, "resolution", ("TopologyLearned", (1, False, 0), Resolution("Resolved", 0), ""))
-    tell(REFERENCE, "resolution", ("TopologyLearned", (4, True, 3), Resolution("Resolved", 3), ""))
+    assert_story(
+        REFERENCE, "resolution", ("TopologyLearned", (1, False, 0), Resolution("Resolved", 0), "")
+    )
+    assert_story(
+        REFERENCE, "resolution", ("TopologyLearned", (4, True, 3), Resolution("Resolved", 3), "")
+    )
 
 
 def test_a_dp_rank_is_asked_for_where_prefill_does_not_follow_the_room() -> None:
     querying = Resolution("Querying")
-    asked: list[tuple[str, Any, Any, str]] = [
+    asked: list[Step] = [
         ("TopologyLearned", (4, False, 3), querying, "QueryDpRank"),
         ("DpRankAnswered", None, querying, "ArmRetry"),
         ("DpRankAnswered", 2, Resolution("Resolved", 2), ""),
         ("DpRankAnswered", 1, Resolution("Resolved", 2), ""),
     ]
-    tell(REFERENCE, "resolution", *asked)
+    assert_story(REFERENCE, "resolution", *asked)
     always = Machines(PROTOCOL, PROTOCOL.profile("reference+dp_lookup=query"))
-    tell(
+    assert_story(
         always, "resolution", ("TopologyLearned", (4, True, 3), querying, "QueryDpRank"), *asked[1:]
     )
 
 
 def test_a_peer_is_suspected_after_misses_and_dead_when_its_epoch_changes() -> None:
-    tell(
+    assert_story(
         REFERENCE,
         "peer",
         ("ProbeAnswered", 0, Peer("Alive", 0), ""),
@@ -249,7 +249,7 @@ def test_a_peer_is_suspected_after_misses_and_dead_when_its_epoch_changes() -> N
 
 
 def test_sglang_does_not_notice_that_a_peer_was_restarted() -> None:
-    tell(
+    assert_story(
         SGLANG,
         "peer",
         ("ProbeAnswered", 0, Peer("Alive", 0), ""),
@@ -259,7 +259,7 @@ def test_sglang_does_not_notice_that_a_peer_was_restarted() -> None:
 
 def test_a_request_walks_through_the_queues_of_prefill() -> None:
     queued = STARTS["prefill_request"]._replace
-    tell(
+    assert_story(
         REFERENCE,
         "prefill_request",
         ("RequestArrived", None, queued(state="Bootstrap"), ""),
@@ -268,13 +268,13 @@ def test_a_request_walks_through_the_queues_of_prefill() -> None:
         ("TransferAgreed", None, queued(state="Done"), ""),
         ("DropAgreed", None, queued(state="Done"), ""),
     )
-    refuse(REFERENCE, "prefill_request", queued(state="Bootstrap"), "TransferAgreed")
-    refuse(REFERENCE, "prefill_request", queued(state="Done"), "RequestArrived")
+    assert_illegal(REFERENCE, "prefill_request", queued(state="Bootstrap"), "TransferAgreed")
+    assert_illegal(REFERENCE, "prefill_request", queued(state="Done"), "RequestArrived")
 
 
 def test_a_request_walks_through_the_queues_of_decode() -> None:
     queued = STARTS["decode_request"]._replace
-    tell(
+    assert_story(
         REFERENCE,
         "decode_request",
         ("RequestArrived", None, queued(state="Preallocation"), ""),
@@ -283,35 +283,37 @@ def test_a_request_walks_through_the_queues_of_decode() -> None:
         ("GenerationFinished", None, queued(state="Done"), ""),
     )
     for state in ("Preallocation", "Transfer", "Running"):
-        after, orders = REFERENCE.decode_request.step(queued(state=state), "DropAgreed")
-        assert (after, orders) == (queued(state="Done"), ())
-    refuse(REFERENCE, "decode_request", queued(state="Unqueued"), "MemoryGranted")
+        after, actions = REFERENCE.decode_request.step(queued(state=state), "DropAgreed")
+        assert after == queued(state="Done")
+        assert actions == ()
+    assert_illegal(REFERENCE, "decode_request", queued(state="Unqueued"), "MemoryGranted")
 
 
 def test_a_collective_completes_when_everyone_has_entered() -> None:
     shape = ("min", 3)
-    tell(
+    assert_story(
         REFERENCE,
         "collective",
         ("RankEntered", (1, 2, shape), Collective("Open", 0b10, shape), ""),
         ("RankEntered", (1, 2, shape), Collective("Open", 0b10, shape), ""),
         ("RankEntered", (0, 2, shape), Collective("Complete", 0b11, shape), "DeliverDecision"),
     )
-    refuse(
+    assert_illegal(
         REFERENCE, "collective", Collective("Complete", 0b11, shape), "RankEntered", (0, 2, shape)
     )
 
 
 def test_a_collective_of_different_shapes_blocks_its_ranks() -> None:
-    """Queues had diverged, so one rank reduced three polls and the other two; gloo hung."""
+    """If queues diverge, one rank reduces three polls and the other two, and gloo hangs."""
     state, _ = REFERENCE.collective.step(Collective(), "RankEntered", (0, 2, ("min", 3)))
-    state, orders = REFERENCE.collective.step(state, "RankEntered", (1, 2, ("min", 2)))
-    assert (state.state, spelled(orders)) == ("Mismatched", "BlockRanks")
+    state, actions = REFERENCE.collective.step(state, "RankEntered", (1, 2, ("min", 2)))
+    assert state.state == "Mismatched"
+    assert spelled(actions) == "BlockRanks"
 
 
 def test_the_router_answers_at_the_first_failure() -> None:
     failed = Routed("Answered", "prefill aborted")
-    tell(
+    assert_story(
         REFERENCE,
         "router",
         (
@@ -322,15 +324,17 @@ def test_the_router_answers_at_the_first_failure() -> None:
         ),
         ("DecodeAnswered", None, failed, ""),
     )
-    tell(REFERENCE, "router", ("DecodeAnswered", None, Routed("Answered"), "AnswerClient(ok)"))
+    assert_story(
+        REFERENCE, "router", ("DecodeAnswered", None, Routed("Answered"), "AnswerClient(ok)")
+    )
     left = Routed("Answered", "client_left")
-    tell(REFERENCE, "router", ("ClientLeft", None, left, "AnswerClient(failed) CancelLeg"))
+    assert_story(REFERENCE, "router", ("ClientLeft", None, left, "AnswerClient(failed) CancelLeg"))
 
 
 def test_sglang_routers_wait_for_both_legs() -> None:
     """The client of a failed prefill waits until decode times out."""
     half = Routed("HalfFailed", "prefill aborted")
-    tell(
+    assert_story(
         SGLANG,
         "router",
         ("LegFailed", ("prefill", "prefill aborted"), half, ""),
@@ -343,8 +347,8 @@ def test_sglang_routers_wait_for_both_legs() -> None:
     )
 
 
-HOUSE = Path(__file__).resolve().parents[3]
-CARRIERS = {
+ROOT = Path(__file__).resolve().parents[3]
+EXECUTORS = {
     "attempt": ["statemachine/prefill/attempts.py"],
     "ending": [
         f"statemachine/{name}.py"
@@ -363,22 +367,15 @@ CARRIERS = {
     "collective": ["sim/schedulers/lockstep.py"],
     "router": ["sim/schedulers/router.py"],
 }
-"""Who steps the machines of a role and knows its orders by name."""
+"""Role -> the files that step its machines and execute their actions by name."""
 
 
-def test_every_order_is_carried_out() -> None:
-    """ReportHealthy and ReportUnhealthy were ordered once, and no driver did anything
-    about them.
-    """
-    for role, files in CARRIERS.items():
-        named = {
-            name
-            for file in files
-            for name in re.findall(r'"([A-Z]\w+)"', (HOUSE / file).read_text())
-        }
-        for profile in PROTOCOL.profiles.values():
-            rows = [row for cell in profile.roles[role].cells.values() for row in cell]
-            ordered = {name: row.place for row in rows for name, _ in row.actions}
-            assert ordered and ordered.keys() <= named, (
-                f"{role}: no code carries out {ordered.keys() - named}"
-            )
+@pytest.mark.parametrize("role", EXECUTORS)
+def test_every_action_of_a_table_is_executed_by_some_code(role: str) -> None:
+    source = "\n".join((ROOT / file).read_text() for file in EXECUTORS[role])
+    executed = set(re.findall(r'"([A-Z]\w+)"', source))
+    for profile in PROTOCOL.profiles.values():
+        rows = [row for cell in profile.roles[role].cells.values() for row in cell]
+        declared = {name for row in rows for name, _ in row.actions}
+        assert declared
+        assert declared <= executed, profile.name

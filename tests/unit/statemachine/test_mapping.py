@@ -20,7 +20,8 @@ TOPOLOGIES: list[dict[str, Any]] = tomllib.loads(TABLE.read_text())["topology"]
 
 @pytest.mark.parametrize("topology", TOPOLOGIES, ids=lambda topology: topology["name"])
 def test_a_decode_rank_contacts_whom_sglang_contacts(topology: dict[str, Any]) -> None:
-    prefill, decode = Sizes(**topology["prefill"]), Sizes(**topology["decode"])
+    prefill = Sizes(**topology["prefill"])
+    decode = Sizes(**topology["decode"])
     assert map_ranks(prefill, decode, topology["rank"], topology.get("mla", False)) == Mapping(
         tp_ranks=tuple(topology["tp_ranks"]),
         destinations_required=topology["destinations"],

@@ -1,6 +1,4 @@
-"""Peer identity: a process is (name, epoch), and the silence of one is never held
-against another.
-"""
+"""A process is (name, epoch), and the silence of one is never held against another."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ class Decode(Observer):
 @pytest.mark.parametrize("old, new", [(1, 2), (2, 1)], ids=["later clock", "earlier clock"])
 @pytest.mark.parametrize("silent_for", [0.5, 1, 2, 4])
 def test_a_successor_has_the_full_time_to_answer_and_no_more(silent_for, old, new):
-    """The last unanswered probe of a dead prefill failed the first request at its successor."""
+    """A dead prefill's last unanswered probe must not fail the first request at its successor."""
     decode = Decode()
     decode.look_up("P0", old)
     decode.advance(silent_for)
@@ -43,9 +41,7 @@ def test_a_successor_has_the_full_time_to_answer_and_no_more(silent_for, old, ne
     decode.advance(1.75)
     assert ("suspected", "P0", new) not in decode.said
     assert ("replaced", "P0", old) in decode.said
-    assert not decode.peers.confirm_quiet("P0", old), (
-        "a successor is no proof: the old process may only be paused"
-    )
+    assert not decode.peers.confirm_quiet("P0", old), "the old process may only be paused"
     decode.advance(1.5)
     assert ("suspected", "P0", new) in decode.said
 
@@ -76,12 +72,14 @@ def test_a_late_answer_about_the_old_instance_does_not_replace_the_new_one():
         decode.advance(0.5)
         decode.heard("P0", 2)
     assert decode.said[:2] == [("suspected", "P0", 1), ("replaced", "P0", 1)]
-    assert (decode.look_up("P0", 2), decode.look_up("P0", 1)) == ("usable", "stale")
+    assert decode.look_up("P0", 2) == "usable"
+    assert decode.look_up("P0", 1) == "stale"
 
 
 def test_a_predecessor_that_drains_and_its_successor_are_both_usable():
     decode = Decode()
-    assert decode.look_up("P0", 1) == decode.look_up("P0", 2) == "usable"
+    assert decode.look_up("P0", 1) == "usable"
+    assert decode.look_up("P0", 2) == "usable"
     for _ in range(20):
         decode.advance(0.5)
         decode.heard("P0", 1)
@@ -89,14 +87,16 @@ def test_a_predecessor_that_drains_and_its_successor_are_both_usable():
     assert decode.said == []
     decode.peers.ended("P0", 1)
     assert decode.said == [("replaced", "P0", 1)]
-    assert decode.peers.confirm_quiet("P0", 1) and not decode.peers.confirm_quiet("P0", 2)
+    assert decode.peers.confirm_quiet("P0", 1)
+    assert not decode.peers.confirm_quiet("P0", 2)
 
 
 def test_an_instance_whose_exit_was_seen_gets_no_new_request_while_its_last_messages_arrive():
     decode = Decode()
     decode.look_up("P0", 1)
     decode.peers.closing("P0", 1)
-    assert (decode.look_up("P0", 1), decode.said) == ("stale", [])
+    assert decode.look_up("P0", 1) == "stale"
+    assert decode.said == []
     decode.peers.ended("P0", 1)
     assert decode.said == [("replaced", "P0", 1)]
 

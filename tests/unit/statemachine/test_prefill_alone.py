@@ -36,7 +36,8 @@ def test_a_write_waits_for_the_grant_of_every_rank_and_only_missing_ones_are_ask
     assert prefill.take_sent() == ["D0/tp0 WriteRequest", "D0/tp1 WriteRequest"]
     prefill.rank.receive(WriteGrant(OWN, "D0/tp0", OWN))
     prefill.rank.restored("D0")
-    assert (prefill.take_sent(), prefill.writes) == (["D0/tp1 WriteRequest"], [])
+    assert prefill.take_sent() == ["D0/tp1 WriteRequest"]
+    assert prefill.writes == []
     prefill.rank.receive(WriteGrant(OWN, "D0/tp1", OWN))
     assert len(prefill.writes) == 2
 
@@ -45,7 +46,9 @@ def test_a_write_waits_for_the_grant_of_every_rank_and_only_missing_ones_are_ask
 def test_a_grant_to_or_from_another_instance_allows_nothing(field):
     prefill = Prefill()
     prefill.start(asks_first=True)
-    prefill.rank.receive(WriteGrant(OWN, "D0", OWN)._replace(**{field: OWN._replace(epoch=1)}))
+    other_instance = OWN._replace(epoch=1)
+    grant = WriteGrant(OWN, "D0", OWN)._replace(**{field: other_instance})
+    prefill.rank.receive(grant)
     assert prefill.writes == []
 
 
@@ -59,10 +62,14 @@ def test_a_grant_that_was_not_asked_for_allows_nothing():
 @pytest.mark.parametrize("fails_first", [False, True])
 def test_a_failed_request_waits_for_no_grant(fails_first):
     prefill = admitted("D0", asks_first=True)
-    calls = [lambda: prefill.rank.send(OWN.pair, PAGES, True), prefill.gets_abort]
-    for call in reversed(calls) if fails_first else calls:
-        call()
-    assert (prefill.freed, prefill.rank.is_quiet) == ([1, 2], True)
+    if fails_first:
+        prefill.gets_abort()
+        prefill.rank.send(OWN.pair, PAGES, True)
+    else:
+        prefill.rank.send(OWN.pair, PAGES, True)
+        prefill.gets_abort()
+    assert prefill.freed == [1, 2]
+    assert prefill.rank.is_quiet is True
 
 
 def test_a_chunk_that_comes_before_the_metadata_does_not_waive_the_grant():
@@ -71,7 +78,8 @@ def test_a_chunk_that_comes_before_the_metadata_does_not_waive_the_grant():
     prefill.rank.send(OWN.pair, (1,), False)
     prefill.gets_metadata(asks_first=True)
     prefill.rank.send(OWN.pair, (2,), True)
-    assert (prefill.take_sent(), prefill.writes) == (["D0 WriteRequest"], [])
+    assert prefill.take_sent() == ["D0 WriteRequest"]
+    assert prefill.writes == []
 
 
 def test_writes_are_posted_in_the_order_of_the_ranks_and_not_of_their_metadata():
@@ -86,17 +94,16 @@ def test_a_write_that_fails_while_it_is_posted_is_the_last():
         side_effect=lambda writer, own, *chunk: writer.write_ended(own, "failed")
     )
     prefill.rank.send(OWN.pair, PAGES, True)
-    assert (prefill.post.call_count, prefill.state(), prefill.rank.stopped) == (
-        1,
-        "Failed transfer_error",
-        False,
-    )
+    assert prefill.post.call_count == 1
+    assert prefill.state() == "Failed transfer_error"
+    assert prefill.rank.stopped is False
 
 
 def test_a_prompt_that_ends_early_is_not_written():
     prefill = admitted("D0")
     prefill.rank.send(OWN.pair, (1,), True)
-    assert (prefill.state(), prefill.writes) == ("Failed page_count_mismatch", [])
+    assert prefill.state() == "Failed page_count_mismatch"
+    assert prefill.writes == []
 
 
 def test_a_new_write_does_not_overtake_one_that_waits_for_an_aux_row():
@@ -122,9 +129,11 @@ def test_a_drain_waits_for_the_unsent_chunk_of_a_released_request():
     prefill.rank.send(OWN.pair, PAGES, True, None, lambda: False)
     prefill.give_up()
     prefill.rank.drain()
-    assert (prefill.freed, prefill.rank.is_drained) == ([], False)
+    assert prefill.freed == []
+    assert prefill.rank.is_drained is False
     prefill.wait(0.01)
-    assert (prefill.freed, prefill.rank.is_drained) == ([1, 2], True)
+    assert prefill.freed == [1, 2]
+    assert prefill.rank.is_drained is True
 
 
 def test_the_write_of_one_cache_group_counts_as_progress():
@@ -179,7 +188,8 @@ def test_an_aborted_announcement_is_not_blamed_on_its_memory():
     prefill.gets_metadata()
     prefill.gets_abort()
     prefill.admit(attempt=0)
-    assert (prefill.state(), prefill.reasons) == ("Failed aborted", {})
+    assert prefill.state() == "Failed aborted"
+    assert prefill.reasons == {}
 
 
 def test_decodes_reason_for_an_abort_is_kept():
@@ -305,13 +315,15 @@ def test_a_tombstone_keeps_a_long_page_list_only_if_the_next_request_inherits_it
 
 def test_a_destination_that_is_overwritten_no_longer_ties_its_rank_to_the_room():
     prefill = admitted("D0", "D1", profile=profile_with(identity="room"))
-    assert [prefill.rank.concerns(node, 0) for node in ("D0", "D1")] == [False, True]
+    assert prefill.rank.concerns("D0", 0) is False
+    assert prefill.rank.concerns("D1", 0) is True
 
 
 def test_a_profile_that_forgets_an_early_abort_keeps_nothing_of_it():
     prefill = Prefill(profile_with("early-abort-is-forgotten"))
     prefill.gets_abort(reason="out of memory")
-    assert not prefill.reasons and not any(prefill.rank.kept().values())
+    assert not prefill.reasons
+    assert not any(prefill.rank.kept().values())
 
 
 # -- the quota of announcements
@@ -351,7 +363,8 @@ def registered(**config):
 
 def test_a_rank_cannot_serve_while_its_server_is_down():
     prefill = registered()
-    watch, health = ServerWatch(prefill.rank, "P0"), []
+    watch = ServerWatch(prefill.rank, "P0")
+    health = []
     for status in ("refused", "refused", 200):
         watch.answered(status, 0)
         health.append(prefill.rank.can_serve())
@@ -377,7 +390,8 @@ def test_a_stopped_rank_registers_nothing_again():
     prefill.rank.stop_loop("a bug")
     prefill.rank.registrar.register("ServerRestarted")
     prefill.wait(1000)
-    assert prefill.http == [] and prefill.rank.kept()["untold"] == 1
+    assert prefill.http == []
+    assert prefill.rank.kept()["untold"] == 1
 
 
 def test_a_rank_can_unregister_without_a_drain():
@@ -385,7 +399,8 @@ def test_a_rank_can_unregister_without_a_drain():
     prefill.serve()
     prefill.rank.registrar.register("LeaveRequested")
     prefill.answer()
-    assert (prefill.rank.registrar.state, prefill.take_sent()) == ("Left", [])
+    assert prefill.rank.registrar.state == "Left"
+    assert prefill.take_sent() == []
 
 
 def test_a_dp_rank_is_refreshed_until_one_rank_of_decode_has_published():
@@ -418,7 +433,8 @@ def test_an_illegal_admission_registers_no_dp_rank():
     prefill = Prefill(**LOOKUP)
     for _ in range(2):
         prefill.admit(attempt=0)
-    assert (prefill.state(), len(prefill.http)) == ("Failed illegal_fact", 1)
+    assert prefill.state() == "Failed illegal_fact"
+    assert len(prefill.http) == 1
 
 
 def test_a_failed_registration_is_not_repeated_once_decode_has_the_request():
@@ -444,24 +460,25 @@ def test_a_request_that_a_drain_rejects_is_listed_for_a_late_search(late_search,
     prefill = Prefill(profile_with(late_search=late_search), **LOOKUP)
     prefill.rank.drain()
     entry = prefill.admit()
-    assert (len(prefill.http), prefill.rank.cause_of(entry.incarnation)) == (
-        calls,
-        "endpoint_draining",
-    )
+    assert len(prefill.http) == calls
+    assert prefill.rank.cause_of(entry.incarnation) == "endpoint_draining"
 
 
 @pytest.mark.parametrize("arrives", [Prefill.gets_metadata, Prefill.gets_keep_alive])
-@pytest.mark.parametrize("is_admitted", [False, True])
+@pytest.mark.parametrize(("is_admitted", "sent_count"), [(False, 1), (True, 0)])
 def test_a_conflict_is_not_relayed_for_a_request_that_has_come_during_the_query(
-    arrives, is_admitted
+    arrives, is_admitted, sent_count
 ):
     prefill = Prefill(sizes=Sizes(dp=2), dp=1)
     arrives(prefill)
     prefill.wait(1)
     if is_admitted:
         prefill.admit()
-    prefill.answer(200, dict.fromkeys(prefill.http[0].detail[0], 0))
-    assert ["dp_conflict" in each for each in prefill.take_sent()] == [True] * (not is_admitted)
+    queried_rooms = prefill.http[0].detail[0]
+    prefill.answer(200, dict.fromkeys(queried_rooms, 0))
+    sent = prefill.take_sent()
+    assert len(sent) == sent_count
+    assert all("dp_conflict" in message for message in sent)
 
 
 def test_a_conflict_is_not_relayed_for_a_room_that_was_evicted_during_the_query():

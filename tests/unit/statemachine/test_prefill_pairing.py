@@ -1,6 +1,4 @@
-"""How prefill pairs requests with decode's uses of a room: the guards of the table, and orders that
-are rare.
-"""
+"""How prefill pairs requests with decode's uses of a room: the guards, and rare interleavings."""
 
 from operator import methodcaller as step
 
@@ -12,14 +10,15 @@ from kvpoll.statemachine.prefill import room_uses
 from kvpoll.statemachine.prefill.attempt_guards import AttemptGuards
 from kvpoll.statemachine.ranks.messages import Abort, KeepAlive
 
-ADMIT, COMPUTE, GIVE_UP = step("admit"), step("admit", is_computing=True), step("give_up")
-METADATA, ABORT, START, SERVE = (
-    step("gets_metadata"),
-    step("gets_abort"),
-    step("start"),
-    step("serve"),
-)
-UNNUMBERED, NUMBERED = step("admit", room=9), step("admit", room=9, attempt=0)
+ADMIT = step("admit")
+COMPUTE = step("admit", is_computing=True)
+GIVE_UP = step("give_up")
+METADATA = step("gets_metadata")
+ABORT = step("gets_abort")
+START = step("start")
+SERVE = step("serve")
+UNNUMBERED = step("admit", room=9)
+NUMBERED = step("admit", room=9, attempt=0)
 DELETE = step("wait", 151)
 FAILURE = [ADMIT, METADATA, GIVE_UP]
 
@@ -119,8 +118,9 @@ GUARDS = {
         "a failure": (False, FAILURE),
     },
 }
-"""Guard -> situation -> its value, the steps that lead there, and the message if it is not D0's
-first abort.
+"""Guard -> situation -> its value, the steps that lead there, and the message.
+
+The default message is D0's first abort.
 """
 
 
@@ -128,47 +128,49 @@ first abort.
     ("guard", "situation"), [(guard, each) for guard in GUARDS for each in GUARDS[guard]]
 )
 def test_a_guard_means_what_the_table_takes_it_for(guard, situation):
-    expected, steps, message, *_ = *GUARDS[guard][situation], abort()
-    assert getattr(AttemptGuards(after(*steps).rank.attempts, 7, message), guard) == expected
+    expected, steps, *given = GUARDS[guard][situation]
+    message = given[0] if given else abort()
+    prefill = after(*steps)
+    guards = AttemptGuards(prefill.rank.attempts, 7, message)
+    assert getattr(guards, guard) == expected
+
+
+KEPT = "Announced aborted"
 
 
 @pytest.mark.parametrize(
-    ("steps", "node", "is_kept"),
+    ("steps", "node", "state"),
     [
-        pytest.param([*FAILURE, DELETE], "D1", True, id="another use"),
-        pytest.param([*FAILURE, DELETE], "D0", False, id="a repeat"),
+        pytest.param([*FAILURE, DELETE], "D1", KEPT, id="another use"),
+        pytest.param([*FAILURE, DELETE], "D0", "Absent", id="a repeat"),
         pytest.param(
             [*FAILURE, DELETE, step("gets_metadata", to_epoch=5)],
             "D1",
-            True,
+            KEPT,
             id="after a stray message",
         ),
-        pytest.param([COMPUTE, METADATA, GIVE_UP, DELETE], "D1", False, id="prefill first"),
+        pytest.param([COMPUTE, METADATA, GIVE_UP, DELETE], "D1", "Absent", id="prefill first"),
         pytest.param(
             [*FAILURE, DELETE, ADMIT, step("give_up", attempt=1), DELETE],
             "D1",
-            False,
+            "Absent",
             id="an orphan's use",
         ),
     ],
 )
-def test_an_abort_for_a_deleted_room_is_kept_only_if_its_request_may_still_come(
-    steps, node, is_kept
-):
+def test_an_abort_for_a_deleted_room_is_kept_only_if_its_request_may_still_come(steps, node, state):
     prefill = after(*steps)
     prefill.gets_abort(node)
     assert prefill.take_sent() == [f"{node} AbortAck"]
-    assert prefill.state() == ("Announced aborted" if is_kept else "Absent")
+    assert prefill.state() == state
 
 
 def test_metadata_for_another_instance_does_not_take_the_request():
     prefill = after(ADMIT)
     prefill.gets_metadata(to_epoch=5)
     prefill.gets_metadata("D1")
-    assert (prefill.state(), prefill.take_sent()) == (
-        "WaitingForInput",
-        ["D0 Status Failed prefill_lost"],
-    )
+    assert prefill.state() == "WaitingForInput"
+    assert prefill.take_sent() == ["D0 Status Failed prefill_lost"]
 
 
 def test_a_position_in_a_group_is_taken_by_pages_and_not_by_a_keep_alive():
@@ -179,16 +181,15 @@ def test_a_position_in_a_group_is_taken_by_pages_and_not_by_a_keep_alive():
 
 
 def test_repeated_duplicates_do_not_grow_a_room():
-    prefill = after(
-        METADATA, *(step("gets_metadata", f"D{each}") for each in range(1, 40)), METADATA
-    )
+    duplicates = [step("gets_metadata", f"D{number}") for number in range(1, 40)]
+    prefill = after(METADATA, *duplicates, METADATA)
     assert len(prefill.rank.attempts.uses[7]) == room_uses.USES_MAX + 1
 
 
 def test_only_the_current_use_is_remembered_beyond_the_time_after_which_decode_reuses_numbers():
-    current, old, young = (
-        room_uses.Use(attempt, OWN, ("D0",), t) for attempt, t in ((2, 0), (0, 0), (1, 9))
-    )
+    current = room_uses.Use(2, OWN, ("D0",), since_s=0)
+    old = room_uses.Use(0, OWN, ("D0",), since_s=0)
+    young = room_uses.Use(1, OWN, ("D0",), since_s=9)
     assert room_uses.recent([current, old, young], current=2, since_s=5) == (current, young)
 
 
@@ -210,13 +211,15 @@ def test_an_announcement_keeps_decodes_number_unless_the_rank_counts_the_room(st
 def test_a_use_that_has_ended_is_not_notified_of_the_next(steps):
     prefill = after(*steps)
     prefill.gets_metadata("D1")
-    assert (prefill.state(), prefill.take_sent()) == ("Announced", [])
+    assert prefill.state() == "Announced"
+    assert prefill.take_sent() == []
 
 
 def test_a_numbered_retry_does_not_report_the_earlier_attempt_as_lost():
     prefill = after(METADATA)
     prefill.admit(attempt=1)
-    assert (prefill.state(), prefill.take_sent()) == ("Bootstrapping", [])
+    assert prefill.state() == "Bootstrapping"
+    assert prefill.take_sent() == []
 
 
 def test_an_announcement_that_decode_aborts_is_abandoned():
@@ -256,14 +259,15 @@ def test_each_use_gets_its_whole_wait_for_a_newer_request():
     assert prefill.take_sent() == ["D0 Status Failed aborted"]
 
 
-def test_the_time_of_a_failure_and_not_of_its_release_tells_a_late_partner_from_a_retry():
+def test_a_late_partner_is_distinguished_from_a_retry_by_the_time_of_the_failure_not_the_release():
     prefill = after(
         ADMIT, lambda prefill: prefill.rank.abort(OWN.pair, "aborted"), step("wait", 2), GIVE_UP
     )
     prefill.gets_metadata()
     prefill.admit()
     prefill.wait(0)
-    assert (prefill.state(), prefill.take_sent()) == ("WaitingForInput", [])
+    assert prefill.state() == "WaitingForInput"
+    assert prefill.take_sent() == []
 
 
 def test_a_draining_rank_refuses_the_next_use_of_an_expired_announcement():
@@ -283,38 +287,50 @@ def test_an_aborted_announcement_uses_up_its_number(identity):
     assert prefill.rank.upcoming(7) == 4
 
 
-@pytest.mark.parametrize(("identity", "attempt"), [("incarnation", 4), ("room", 0)])
-def test_a_rank_counts_on_from_the_engines_number_unless_it_ignores_attempts(identity, attempt):
+@pytest.mark.parametrize(
+    ("identity", "attempt", "keeps_state"), [("incarnation", 4, True), ("room", 0, False)]
+)
+def test_a_rank_counts_on_from_the_engines_number_unless_it_ignores_attempts(
+    identity, attempt, keeps_state
+):
     prefill = Prefill(profile_with(identity=identity))
     assert prefill.rank.upcoming(7) == 0
     prefill.admit(attempt=3)
     assert prefill.rank.upcoming(7) == attempt
-    assert bool(prefill.rank.attempts.states) == (identity == "incarnation")
+    assert bool(prefill.rank.attempts.states) == keeps_state
 
 
 # -- decode ranks with different epochs
 
-FIRST, CONFLICT = step("gets_metadata", "D0/tp0", siblings=3), "Status Failed epoch_conflict"
+FIRST = step("gets_metadata", "D0/tp0", siblings=3)
+CONFLICT = "Status Failed epoch_conflict"
 
 
-@pytest.mark.parametrize("is_admitted", [False, True])
+@pytest.mark.parametrize(
+    ("steps", "acknowledgements", "state"),
+    [
+        pytest.param([FIRST], ["D0/tp0 AbortAck"], "Announced epoch_conflict", id="announced"),
+        pytest.param([ADMIT, FIRST], [], "Failed epoch_conflict", id="admitted"),
+    ],
+)
 @pytest.mark.parametrize("last_epoch", [0, 1])
-def test_each_rank_of_a_group_with_two_epochs_is_notified_once(is_admitted, last_epoch):
-    prefill = after(*[ADMIT] * is_admitted, FIRST)
+def test_each_rank_of_a_group_with_two_epochs_is_notified_once(
+    steps, acknowledgements, state, last_epoch
+):
+    prefill = after(*steps)
     prefill.gets_metadata("D0/tp1", epoch=1, siblings=3)
     prefill.gets_metadata("D0/tp2", epoch=last_epoch, siblings=3)
-    expected = [f"D0/tp{tp} {CONFLICT}" for tp in range(3)] + ["D0/tp0 AbortAck"] * (
-        not is_admitted
-    )
-    assert sorted(prefill.take_sent()) == sorted(expected)
-    assert prefill.state() == f"{'Failed' if is_admitted else 'Announced'} epoch_conflict"
+    conflicts = [f"D0/tp{tp} {CONFLICT}" for tp in range(3)]
+    assert sorted(prefill.take_sent()) == sorted(conflicts + acknowledgements)
+    assert prefill.state() == state
 
 
 def test_a_conflict_that_decode_reports_reaches_the_rest_of_that_group_only():
     prefill = after(step("gets_abort", "D0/tp0", cause="epoch_conflict"))
     prefill.gets_metadata("D0/tp1", epoch=1)
     prefill.gets_metadata("D0/tp1", attempt=1)
-    assert (prefill.take_sent(), prefill.state()) == ([f"D0/tp1 {CONFLICT}"], "Announced")
+    assert prefill.take_sent() == [f"D0/tp1 {CONFLICT}"]
+    assert prefill.state() == "Announced"
 
 
 def test_a_rank_that_aborts_after_the_success_is_no_witness_of_a_conflict():
@@ -367,5 +383,6 @@ def test_an_epoch_conflict_is_found_between_ranks_that_are_known_already():
 )
 def test_another_epoch_is_no_conflict_if_it_may_be_another_group(steps, second):
     prefill = after(FIRST, *steps)
-    prefill.gets_metadata(**{"node": "D0/tp1", "epoch": 1} | second)
+    fields = {"node": "D0/tp1", "epoch": 1} | second
+    prefill.gets_metadata(**fields)
     assert not [each for each in prefill.take_sent() if CONFLICT in each]

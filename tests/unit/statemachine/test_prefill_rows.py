@@ -1,6 +1,4 @@
-"""Prefill's aux rows, and the end of failed writes: a sender whose host does nothing until the test
-says so.
-"""
+"""Prefill's aux rows and the end of failed writes, on a host where the test ends each write."""
 
 from __future__ import annotations
 
@@ -16,8 +14,10 @@ from kvpoll.statemachine.ranks.host import Destination, Listing
 
 
 class Scene(Stage):
-    """posted: room -> to whom the end of its write is reported. settled: peers whose failed writes
-    were ended.
+    """A prefill rank whose writes stay in flight.
+
+    posted: room -> the object that is notified of the end of its write.
+    settled: the peers whose failed writes were ended.
     """
 
     def __init__(self, rows: int) -> None:
@@ -44,24 +44,30 @@ class Scene(Stage):
         self.posted[room].write_ended(Incarnation(room, 0, 0), outcome)
         self.until(self.world.now + 0.01)
 
-    def counts(self) -> tuple[int, int]:
-        kept = self.rank.kept()
-        return kept["aux_rows"], kept["waiting_writes"]
+    def rows_in_use(self) -> int:
+        return self.rank.kept()["aux_rows"]
+
+    def waiting_writes(self) -> int:
+        return self.rank.kept()["waiting_writes"]
 
 
 def test_a_paused_peer_leaves_the_last_quarter_of_the_rows_to_the_others() -> None:
     scene = Scene(rows=8)
     for room in range(1, 21):
         scene.send("D0", room)
-    assert scene.counts() == (6, 14)
+    assert scene.rows_in_use() == 6
+    assert scene.waiting_writes() == 14
     scene.send("D1", 100)
     assert [writer.row for writer in scene.posted.values()] == [0, 1, 2, 3, 4, 5, 6]
     for room in (100, *range(1, 21)):
         scene.end(room, "completed")
         rows = [writer.row for writer in scene.rank.rows.in_use.values()]
-        assert len(set(rows)) == len(rows) and all(row < 8 for row in rows)
+        assert len(set(rows)) == len(rows)
+        assert all(row < 8 for row in rows)
     assert [room for room in scene.posted if room != 100] == list(range(1, 21))
-    assert scene.counts() == (0, 0) and scene.rank.is_quiet
+    assert scene.rows_in_use() == 0
+    assert scene.waiting_writes() == 0
+    assert scene.rank.is_quiet
 
 
 def test_the_ranks_of_an_unreachable_tp_group_take_no_more_rows_than_one() -> None:
@@ -88,14 +94,17 @@ def test_a_write_that_waits_for_a_row_is_given_up_with_its_request() -> None:
         scene.send("D0", room)
     scene.rank.abort((2, 0), "client_left")
     scene.end(1, "completed")
-    assert list(scene.posted) == [1, 3] and (2, 0) not in scene.rank.held
+    assert list(scene.posted) == [1, 3]
+    assert (2, 0) not in scene.rank.held
 
 
 def test_a_write_whose_row_another_rank_fills_takes_none() -> None:
     scene = Scene(rows=1)
     scene.send("D0", 1)
     scene.send("D0", 2, row=None)
-    assert list(scene.posted) == [1, 2] and scene.counts() == (1, 0)
+    assert list(scene.posted) == [1, 2]
+    assert scene.rows_in_use() == 1
+    assert scene.waiting_writes() == 0
 
 
 def test_a_rank_is_unhealthy_while_failed_writes_hold_all_its_rows() -> None:
@@ -103,9 +112,11 @@ def test_a_rank_is_unhealthy_while_failed_writes_hold_all_its_rows() -> None:
     scene.send("D0", 1)
     scene.send("D1", 2)
     scene.end(1, "failed")
-    assert list(scene.posted) == [1] and not scene.of(HealthReported, node="P0")[-1].healthy
+    assert list(scene.posted) == [1]
+    assert not scene.of(HealthReported, node="P0")[-1].healthy
     scene.end(1, "settled")
-    assert list(scene.posted) == [1, 2] and scene.of(HealthReported, node="P0")[-1].healthy
+    assert list(scene.posted) == [1, 2]
+    assert scene.of(HealthReported, node="P0")[-1].healthy
 
 
 def test_a_failed_write_is_over_when_its_target_has_ended_and_not_when_it_has_a_successor() -> None:
@@ -113,7 +124,8 @@ def test_a_failed_write_is_over_when_its_target_has_ended_and_not_when_it_has_a_
     scene.send("D0", 1)
     scene.end(1, "failed")
     scene.rank.peers.meet("D0", Listing(1))
-    assert scene.rank.peers.find("D0", 0).is_replaced and scene.settled == []
+    assert scene.rank.peers.find("D0", 0).is_replaced
+    assert scene.settled == []
     scene.rank.peers.ended("D0", 0)
     assert scene.settled == ["D0"]
 

@@ -25,11 +25,11 @@ def draining(profile=None):
     return decode
 
 
-@pytest.mark.parametrize("identity", ["incarnation", "room"])
-def test_a_retry_waits_for_its_room_if_attempts_are_told_apart(identity):
-    assert draining(profile_with(identity=identity)).admit().is_parked == (
-        identity == "incarnation"
-    )
+@pytest.mark.parametrize(("identity", "waits"), [("incarnation", True), ("room", False)])
+def test_a_retry_waits_for_its_room_if_attempts_are_distinguished(identity, waits):
+    decode = draining(profile_with(identity=identity))
+    retry = decode.admit()
+    assert retry.is_parked == waits
 
 
 def test_an_abort_ends_the_wait_for_a_room():
@@ -66,13 +66,12 @@ def test_a_rejected_request_cannot_touch_the_holder_even_if_attempts_are_ignored
     prefill.admit()
     prefill.wait(1)
     rival = prefill.admit(is_computing=True)
-    assert (rival.rejected, prefill.rank.poll(rival)) == ("room_in_use", "Bootstrapping")
+    assert rival.rejected == "room_in_use"
+    assert prefill.rank.poll(rival) == "Bootstrapping"
     prefill.rank.computed((7, 1))
     prefill.give_up(attempt=1)
-    assert (prefill.state(), prefill.rank.timers.due_s(OWN.pair, "bootstrap")) == (
-        "Bootstrapping",
-        120,
-    )
+    assert prefill.state() == "Bootstrapping"
+    assert prefill.rank.timers.due_s(OWN.pair, "bootstrap") == 120
 
 
 def test_a_committed_request_cannot_touch_the_next_in_its_room_even_if_attempts_are_ignored():
@@ -98,7 +97,7 @@ def test_a_late_release_does_not_keep_a_room_number_longer():
 
 
 @pytest.mark.parametrize(("identity", "rejected"), [("incarnation", "room_in_use"), ("room", None)])
-def test_a_deleted_failure_cannot_be_opened_again_if_attempts_are_told_apart(identity, rejected):
+def test_a_deleted_failure_cannot_be_opened_again_if_attempts_are_distinguished(identity, rejected):
     prefill = Prefill(profile_with(identity=identity))
     prefill.admit(attempt=0)
     prefill.give_up()
@@ -121,7 +120,8 @@ def test_refusing_a_peer_leaves_its_successes_alone():
     decode.expose()
     decode.gets_status()
     decode.rank.refuse_peer(decode.rank.peers.find("P0", 0), Problem("too old", "incompatible"))
-    assert (decode.freed, decode.reasons) == ([], {})
+    assert decode.freed == []
+    assert decode.reasons == {}
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,8 @@ def test_a_step_is_emitted_if_it_does_something_that_is_recorded_or_monitored(
     is_recording, is_wanted, facts
 ):
     prefill = Prefill(heeds=lambda role, fact, before, after: after == "Failed")
-    prefill.stream.recording, prefill.wants = is_recording, lambda kind: is_wanted
+    prefill.stream.recording = is_recording
+    prefill.wants = lambda kind: is_wanted
     prefill.admit()
     for _ in range(2):
         prefill.rank.abort(OWN.pair, "aborted")
@@ -144,7 +145,8 @@ def test_a_step_is_emitted_if_it_does_something_that_is_recorded_or_monitored(
 
 
 def test_the_next_attempt_is_reported_only_when_it_may_change():
-    prefill, changed = Prefill(), []
+    prefill = Prefill()
+    changed = []
     prefill.rank.numbers.on_change = changed.append
     prefill.admit(attempt=0)
     prefill.give_up()
@@ -156,42 +158,53 @@ def test_the_actions_of_a_custom_table_need_their_role_their_message_and_their_t
     prefill = Prefill()
     prefill.rank.act("AnswerKeepAlive", OWN, None, None)
     prefill.rank.act("RenewDeadline", OWN, "bootstrap", None)
-    assert (prefill.sent, prefill.marks) == ([], [])
+    assert prefill.sent == []
+    assert prefill.marks == []
     prefill.rank.act("RejectRequest", OWN, None, None)
     with pytest.raises(LookupError, match="a sender has no action SendMetadata"):
         prefill.rank.act("SendMetadata", OWN, None, None)
 
 
 def test_a_message_for_the_other_role_is_ignored():
-    prefill, decode = Prefill(), Decode()
+    prefill = Prefill()
+    decode = Decode()
     prefill.start()
     decode.expose()
     prefill.rank.receive(Leaving(OWN, "D0", 0))
     decode.rank.receive(WriteGrant(OWN, "P0", OWN))
-    assert (prefill.state(), decode.state()) == ("Transferring", "WaitingForInput")
+    assert prefill.state() == "Transferring"
+    assert decode.state() == "WaitingForInput"
 
 
 def test_rooms_are_found_by_engine_rank_and_epoch():
-    decode, visited = Decode(prefill=Sizes(dp=2)), []
-    for room, engine in ((6, "P0"), (7, "P0"), (8, "P1")):
-        decode.set_up(room, engine=engine)
-    for key, rooms in {
-        ("P0", None): [6, 7],
-        ("P0", 0): [6, 7],
-        ("P0", 1): [],
-        ("P0/dp1", 0): [7],
-    }.items():
-        assert [each.incarnation.room for each in decode.rank.rooms_of(*key)] == rooms
+    decode = Decode(prefill=Sizes(dp=2))
+    decode.set_up(6, engine="P0")
+    decode.set_up(7, engine="P0")
+    decode.set_up(8, engine="P1")
+
+    def rooms_of(name, epoch):
+        return [each.incarnation.room for each in decode.rank.rooms_of(name, epoch)]
+
+    assert rooms_of("P0", None) == [6, 7]
+    assert rooms_of("P0", 0) == [6, 7]
+    assert rooms_of("P0", 1) == []
+    assert rooms_of("P0/dp1", 0) == [7]
+
     decode.give_up(room=6)
+    visited = []
     decode.rank.for_rooms("P0", None, lambda room: visited.append(room.incarnation.room))
     assert visited == [7]
 
 
 def test_a_request_that_another_has_ended_is_not_advanced():
-    waiting, advanced = ["a", "b"], []
-    device_waits.check(
-        waiting, lambda each: None, lambda each: (advanced.append(each), waiting.clear())
-    )
+    waiting = ["a", "b"]
+    advanced = []
+
+    def advance_and_end_the_others(request):
+        advanced.append(request)
+        waiting.clear()
+
+    device_waits.check(waiting, lambda each: None, advance_and_end_the_others)
     assert advanced == ["a"]
 
 
@@ -208,7 +221,8 @@ def test_an_attempt_number_from_the_engine_ends_the_ranks_own_count():
     rank = Prefill().rank
     rank.pair_of(7, None)
     rank.pair_of(7, 5)
-    assert (7 in rank.numbers, rank.numbers.engine_counts) == (False, True)
+    assert (7 in rank.numbers) is False
+    assert rank.numbers.engine_counts is True
 
 
 def test_a_room_that_a_defect_has_opened_in_advance_goes_to_the_next_request():
@@ -226,8 +240,8 @@ def test_a_room_that_ends_again_counts_as_the_newest():
         numbers.forget(room, now_s)
         numbers.remember(OWN._replace(room=room), None)
     numbers.expire(11.5)
-    for is_kept in (numbers.__contains__, numbers.remembers):
-        assert list(filter(is_kept, (7, 8, 9))) == [7, 9]
+    assert [room for room in (7, 8, 9) if room in numbers] == [7, 9]
+    assert [room for room in (7, 8, 9) if numbers.remembers(room)] == [7, 9]
 
 
 # -- peers
@@ -239,19 +253,19 @@ def with_peer():
     return decode, decode.rank.peers, decode.rank.peers.find("P0", 0)
 
 
-def test_an_observed_exit_is_proof_before_any_heartbeat_is_missed():
+def test_an_observed_exit_counts_before_any_heartbeat_is_missed():
     decode, table, _ = with_peer()
     assert not table.confirm_quiet("P0", 0)
     decode.exited.add(("P0", 0))
     assert table.confirm_quiet("P0", 0)
 
 
-@pytest.mark.parametrize("misses", [0, 1])
-def test_metadata_is_repeated_when_a_silent_peer_is_heard_again(misses):
+@pytest.mark.parametrize(("misses", "sent"), [(0, []), (1, ["P0 Metadata"])])
+def test_metadata_is_repeated_when_a_silent_peer_answers_again(misses, sent):
     decode, table, _ = with_peer()
     decode.miss("P0", times=misses)
     table.heard("P0", 0)
-    assert decode.take_sent() == ["P0 Metadata"] * misses
+    assert decode.take_sent() == sent
 
 
 def test_a_lost_instance_is_replaced_by_the_next_and_is_not_its_own_successor():
@@ -272,7 +286,7 @@ def test_the_abort_for_a_lost_instance_reaches_a_known_successor_at_once():
     assert [message.addressed.epoch for _, message in decode.sent] == [0, 1]
 
 
-def test_an_older_instance_at_the_same_address_is_no_sign_of_life():
+def test_an_older_instance_at_the_same_address_does_not_reset_the_misses():
     decode = Decode()
     newer = decode.rank.peers.meet("P0", Listing(2))
     decode.miss("P0", 2, times=1)
@@ -284,7 +298,8 @@ def test_quick_retries_do_not_start_for_a_peer_that_is_lost():
     decode = Decode(profile_with(heartbeat_retry_s=0.2))
     peer = decode.rank.peers.meet("P0", Listing(0))
     decode.miss("P0")
-    assert (QuickRetries(decode.rank, None, None).closed(peer), decode.calls) == (False, [])
+    assert QuickRetries(decode.rank, None, None).closed(peer) is False
+    assert decode.calls == []
 
 
 def test_the_end_of_an_instance_is_handled_once():
@@ -293,18 +308,21 @@ def test_the_end_of_an_instance_is_handled_once():
     for _ in range(2):
         decode.rank.peers.ended("P0", 0)
     decode.miss("P0")
-    assert (decode.marks, decode.unwatched) == (["peer_died"], ["P0"])
+    assert decode.marks == ["peer_died"]
+    assert decode.unwatched == ["P0"]
 
 
 def test_the_end_of_an_engine_covers_its_ranks_that_are_no_longer_watched():
-    decode, names = Decode(), ("P0/tp0", "P1/tp0")
+    decode = Decode()
+    names = ("P0/tp0", "P1/tp0")
     for name in names:
         for epoch in (0, 1):
             decode.rank.peers.meet(name, Listing(epoch))
         decode.miss(name)
     decode.rank.peers.ended("P0", 0)
     assert decode.unwatched[:2] == [*names]
-    assert [decode.rank.peers.confirm_quiet(name, 0) for name in names] == [True, False]
+    assert decode.rank.peers.confirm_quiet("P0/tp0", 0) is True
+    assert decode.rank.peers.confirm_quiet("P1/tp0", 0) is False
 
 
 @pytest.mark.parametrize(("limit", "name"), [(2, "P0"), (1, "own P0")])
@@ -314,7 +332,8 @@ def test_the_names_of_ended_peers_are_dropped_only_beyond_a_limit(limit, name):
         table.meet(each, Listing(0, own_name=f"own {each}"))
     with mock.patch.object(peers, "FORMER_MAX", limit):
         table.ended("P0", 0)
-    assert (table.names_of("own P0"), table.names_of("own P1")) == ((name,), ("P1",))
+    assert table.names_of("own P0") == (name,)
+    assert table.names_of("own P1") == ("P1",)
 
 
 # -- timers
@@ -332,7 +351,8 @@ def test_jumps_of_the_clock_do_not_multiply_the_wake_ups():
 
 @pytest.mark.parametrize(("pause_s", "count"), [(0, 1), (1, timers.SLICE)])
 def test_a_new_slice_begins_only_after_a_pause(pause_s, count):
-    clock, done = Clock(), []
+    clock = Clock()
+    done = []
     work = timers.Timers(clock, {}, None)
     work.spread(id, range(timers.SLICE - 1))
     clock.advance(pause_s)

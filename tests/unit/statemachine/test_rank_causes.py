@@ -1,4 +1,4 @@
-"""Whoever hears of a failure second says the first cause."""
+"""The side that learns of a failure second reports the original cause."""
 
 from __future__ import annotations
 
@@ -47,11 +47,12 @@ for_s = 5
 def test_both_sides_and_the_client_name_the_first_cause(
     text: str, profile: str, rid: str, cause: str
 ) -> None:
-    """Every client of an admission timeout was told ``aborted_by_decode``."""
+    """The client of an admission timeout, for example, must not get ``aborted_by_decode``."""
     run = Played(text, profile)
-    (told,) = run.of(Resulted, rid=rid)
+    (result,) = run.of(Resulted, rid=rid)
     failed = {step.node: step.cause for step in run.of(Stepped, poll_after="Failed")}
-    assert (told.cause, failed) == (cause, {"P0": cause, "D0": cause})
+    assert result.cause == cause
+    assert failed == {"P0": cause, "D0": cause}
 
 
 ROOM_COMES_BACK = """
@@ -72,20 +73,14 @@ probes = 0
 """
 
 
-def test_a_failure_is_told_with_its_cause_when_the_room_has_been_taken_again() -> None:
-    """Found by exploring shared-room: prefill knew only the room's new use, and decode was told
-    ``room_lost``.
-    """
+def test_a_failure_keeps_its_cause_when_the_room_has_been_taken_again() -> None:
+    """If prefill knew only the room's new use, it would answer decode with ``room_lost``."""
     run = Played(ROOM_COMES_BACK)
-    assert (
-        run.of(Resulted, rid="r0")[0].cause == "bootstrap_timeout" and run.outcome.violations == {}
-    )
+    assert run.of(Resulted, rid="r0")[0].cause == "bootstrap_timeout"
+    assert run.outcome.violations == {}
 
 
-def test_whoever_is_aborted_before_the_first_token_is_told() -> None:
-    """Between the commit and the first token decode gave the pages back and told nobody: the client
-    waited for ever.
-    """
+def test_a_client_is_answered_after_an_abort_between_the_commit_and_the_first_token() -> None:
     stage = Stage(Topology(decode=EngineShape(iteration_s=1.0)))
     cluster = stage.cluster()
     cluster.router.submit("r0", 512, 4)
@@ -103,4 +98,5 @@ def test_an_abort_that_was_early_is_remembered_with_its_cause() -> None:
     prefill.receive(messages.Abort(A, 0, "D0", A, "client_left"))
     prefill._open(Request("r0", A.pair, 1.0, 512, 4, 0, 0, 0, 0))
     (failed,) = stage.of(Stepped, node="P0", poll_after="Failed")
-    assert (failed.poll_before, failed.cause) == ("Announced", "client_left")
+    assert failed.poll_before == "Announced"
+    assert failed.cause == "client_left"

@@ -1,6 +1,4 @@
-"""What a rank decides with an answer of its host: memory that does not fit, writes to end or to
-refuse, leaving.
-"""
+"""How a rank handles memory that does not fit, writes to end or to refuse, and a drain."""
 
 from __future__ import annotations
 
@@ -20,8 +18,10 @@ PAGES = 4
 
 
 class Scene(Stage):
-    """A cluster whose host gives these answers, and one request that its ranks are told of
-    by hand.
+    """A cluster with one request, which the test delivers to the ranks by hand.
+
+    problem: why the host cannot write to decode's memory.
+    refuses: whether the host can refuse late writes.
     """
 
     def __init__(
@@ -40,12 +40,22 @@ class Scene(Stage):
         self.explained: list[str] = []
         self.abandoned: list[Any] = []
         self.refused: list[Any] = []
+
+        def explain(own: Any, reason: str | None) -> None:
+            if reason:
+                self.explained.append(reason)
+
+        def refuse(node: str, own: Any) -> bool:
+            self.refused.append(own)
+            return refuses
+
         world: Any = self.world
         world.problem = lambda destination: problem
-        world.explain = lambda own, reason: reason and self.explained.append(reason)
+        world.explain = explain
         world.abandon = lambda node, own: self.abandoned.append(own)
-        world.refuse = lambda node, own: bool(self.refused.append(own)) or refuses
-        cluster = self.cluster_of = self.cluster()
+        world.refuse = refuse
+        cluster = self.cluster()
+        self.engines = cluster
         self.prefill: Any = cluster.rank("P0")
         self.scheduler: Any = cluster.worker("P0")
         self.decode: Any = cluster.rank("D0")
@@ -59,7 +69,7 @@ class Scene(Stage):
         """Decode's metadata arrives, with so many pages."""
         self.prefill.receive(messages.Metadata(A, Destination("D0", A, 0, tuple(range(count)), 0)))
 
-    def seen(self) -> tuple[str, str | None]:
+    def poll_and_cause(self) -> tuple[str, str | None]:
         """Poll and cause of the room on prefill; the scheduler clears it soon after its end."""
         steps = [
             step
@@ -70,7 +80,7 @@ class Scene(Stage):
 
     def expose(self) -> None:
         """Decode's pages are known to prefill; then the client leaves."""
-        self.cluster_of.worker("D0")._open(self.request)
+        self.engines.worker("D0")._open(self.request)
         self.until(self.world.now + 0.5)
         assert self.decode.rooms[A.room].local.lease == "Exposed"
         self.world.network.severed.append(("P0", "D0"))
@@ -82,9 +92,7 @@ class Scene(Stage):
 def test_memory_that_cannot_be_written_to_fails_the_request_at_once(
     profile: str, is_early: bool
 ) -> None:
-    """Whether decode's pages come before the request or after it: long before a page of KV is
-    computed.
-    """
+    """It fails before any KV is computed, whether decode's pages or the request come first."""
     scene = Scene(profile, problem="number of KV heads differs")
     if is_early:
         scene.publish()
@@ -92,31 +100,31 @@ def test_memory_that_cannot_be_written_to_fails_the_request_at_once(
         scene.open()
     else:
         scene.open()
-        assert scene.seen()[0] == "Bootstrapping"
+        assert scene.poll_and_cause()[0] == "Bootstrapping"
         scene.publish()
-    assert scene.seen() == ("Failed", "layout_mismatch")
+    assert scene.poll_and_cause() == ("Failed", "layout_mismatch")
     assert scene.explained == ["number of KV heads differs"]
 
 
-def test_what_decode_gives_up_no_life_of_prefill_waits_for() -> None:
-    """Decode had found the life before this one, and heard of its end; the request has reached the
-    next one.
-    """
+def test_an_abort_for_the_former_prefill_process_also_ends_the_request_on_its_successor() -> None:
+    """Decode knew only the process that has ended, but the request has reached its successor."""
     scene = Scene()
-    scene.cluster_of.prefill[0].crash()
-    scene.cluster_of.prefill[0].start()
-    scene.prefill, scene.scheduler = scene.cluster_of.rank("P0"), scene.cluster_of.worker("P0")
+    scene.engines.prefill[0].crash()
+    scene.engines.prefill[0].start()
+    scene.prefill = scene.engines.rank("P0")
+    scene.scheduler = scene.engines.worker("P0")
     scene.open()
-    assert scene.seen() == ("Bootstrapping", None)
+    assert scene.poll_and_cause() == ("Bootstrapping", None)
     scene.prefill.receive(messages.Abort(A, 0, "D0", A, "prefill_lost"))
-    assert scene.seen() == ("Failed", "prefill_lost")
+    assert scene.poll_and_cause() == ("Failed", "prefill_lost")
 
 
-def test_what_gets_no_bytes_needs_no_memory() -> None:
+def test_the_memory_of_a_destination_without_pages_is_not_checked() -> None:
     scene = Scene(problem="no such memory")
     scene.open()
     scene.publish(0)
-    assert scene.seen() == ("WaitingForInput", None) and scene.explained == []
+    assert scene.poll_and_cause() == ("WaitingForInput", None)
+    assert scene.explained == []
 
 
 def compute(scene: Scene, *chunks: int) -> None:
@@ -133,34 +141,47 @@ def compute(scene: Scene, *chunks: int) -> None:
         first += tokens
 
 
-@pytest.mark.parametrize(
-    ("published", "chunks", "told"),
-    [
-        (PAGES, (3, 1), None),
-        (PAGES - 1, (2, 2), "prefill has 4 pages, decode published 3"),
-        (PAGES - 2, (3, 1), "prefill has 3 pages or more, decode published 2"),
-        (PAGES + 1, (3, 1), "prefill has 4 pages, decode published 5"),
-    ],
-)
-def test_a_prompt_of_another_length_than_decode_has_published_fails(
-    published: int, chunks: tuple[int, ...], told: str | None
-) -> None:
-    """SGLang hands a shortened prompt off, and decode believes the pages that nobody has filled."""
-    scene = Scene()
+def transferred(profile: str, published: int, chunks: tuple[int, ...]) -> Scene:
+    """Decode publishes so many pages, and prefill sends these chunks."""
+    scene = Scene(profile)
     scene.open()
     scene.publish(published)
     compute(scene, *chunks)
     scene.until(scene.world.now + 0.5)
-    if told is None:
-        assert scene.seen() == ("Success", None)
-    else:
-        assert scene.seen() == ("Failed", "page_count_mismatch") and scene.explained == [told]
-    unchecked = Scene("sglang-0.5.23")
-    unchecked.open()
-    unchecked.publish(published)
-    compute(unchecked, *chunks)
-    unchecked.until(unchecked.world.now + 0.5)
-    assert unchecked.seen() == ("Success", None) and unchecked.explained == []
+    return scene
+
+
+MISMATCHES = [
+    (PAGES - 1, (2, 2), "prefill has 4 pages, decode published 3"),
+    (PAGES - 2, (3, 1), "prefill has 3 pages or more, decode published 2"),
+    (PAGES + 1, (3, 1), "prefill has 4 pages, decode published 5"),
+]
+
+
+def test_a_prompt_of_the_published_length_succeeds() -> None:
+    scene = transferred("reference", PAGES, (3, 1))
+    assert scene.poll_and_cause() == ("Success", None)
+
+
+@pytest.mark.parametrize(("published", "chunks", "reason"), MISMATCHES)
+def test_a_prompt_of_another_length_than_decode_has_published_fails(
+    published: int, chunks: tuple[int, ...], reason: str
+) -> None:
+    scene = transferred("reference", published, chunks)
+    assert scene.poll_and_cause() == ("Failed", "page_count_mismatch")
+    assert scene.explained == [reason]
+
+
+@pytest.mark.parametrize(
+    ("published", "chunks"), [(PAGES, (3, 1)), *(case[:2] for case in MISMATCHES)]
+)
+def test_sglang_does_not_check_the_length_of_a_prompt(
+    published: int, chunks: tuple[int, ...]
+) -> None:
+    """So decode uses pages that were never filled."""
+    scene = transferred("sglang-0.5.23", published, chunks)
+    assert scene.poll_and_cause() == ("Success", None)
+    assert scene.explained == []
 
 
 def test_the_writes_of_a_failed_request_are_given_up_once() -> None:
@@ -172,56 +193,61 @@ def test_the_writes_of_a_failed_request_are_given_up_once() -> None:
     scene.prefill.deliver("AbortRequested", A, "client_left")
     scene.prefill.deliver("AbortRequested", A, "again")
     assert scene.abandoned == [A]
-    left = Scene(failed_writes="left")
-    left.open()
-    left.publish()
-    compute(left, 3)
-    left.prefill.deliver("AbortRequested", A, "client_left")
-    assert left.seen() == ("Failed", "client_left") and left.abandoned == []
+
+
+def test_a_profile_may_leave_the_writes_of_a_failed_request_running() -> None:
+    scene = Scene(failed_writes="left")
+    scene.open()
+    scene.publish()
+    compute(scene, 3)
+    scene.prefill.deliver("AbortRequested", A, "client_left")
+    assert scene.poll_and_cause() == ("Failed", "client_left")
+    assert scene.abandoned == []
 
 
 # -- the fence
 
 
-def test_a_fence_frees_the_pages_without_a_word_of_their_writer() -> None:
+def test_a_fence_frees_the_pages_without_an_acknowledgement() -> None:
     scene = Scene(refuses=True)
     scene.expose()
     began_s = scene.world.now
     scene.until(began_s + 1.0)
     assert scene.refused == [A, A], "and once more as they are given back"
-    ((fence,), (released,)) = scene.of(Fenced), scene.of(Released, node="D0", pool="kv")
-    assert fence == Fenced(pytest.approx(began_s + 0.1), "D0", A) and released.t == fence.t
+    (fence,) = scene.of(Fenced)
+    (released,) = scene.of(Released, node="D0", pool="kv")
+    assert fence == Fenced(pytest.approx(began_s + 0.1), "D0", A)
+    assert released.t == fence.t
     assert "pages_quarantined" not in scene.world.marks
 
 
-def test_who_cannot_refuse_waits_for_proof_and_tries_again() -> None:
+def test_a_rank_that_cannot_refuse_writes_tries_again_until_it_gets_an_acknowledgement() -> None:
     scene = Scene(drain_timeout_s=2)
     scene.expose()
     scene.until(scene.world.now + 5.0)
     assert scene.refused == [A, A, A]
-    assert scene.of(Fenced) == scene.of(Released, node="D0", pool="kv") == []
+    assert scene.of(Fenced) == []
+    assert scene.of(Released, node="D0", pool="kv") == []
     assert scene.decode.rooms[A.room].local.lease == "Quarantined"
     scene.decode.receive(messages.AbortAck(A, 0, 0))
     scene.until(scene.world.now + 5.0)
-    assert scene.refused == [A, A, A, A] and scene.of(Released, node="D0", pool="kv")
+    assert scene.refused == [A, A, A, A]
+    assert scene.of(Released, node="D0", pool="kv")
 
 
-def test_what_an_acknowledged_writer_had_sent_is_refused_all_the_same() -> None:
-    """A proxy delivered it later, into pages that were in use again. Its word is the proof, so no
-    fence is one.
-    """
+def test_late_bytes_are_refused_even_after_an_acknowledgement() -> None:
+    """A proxy could deliver them into reused pages. The acknowledgement frees them, not a fence."""
     scene = Scene(refuses=True)
     scene.expose()
     scene.decode.receive(messages.AbortAck(A, 0, 0))
     scene.until(scene.world.now + 1.0)
-    assert scene.refused == [A] and scene.of(Fenced) == []
+    assert scene.refused == [A]
+    assert scene.of(Fenced) == []
     assert scene.of(Released, node="D0", pool="kv")
 
 
-def test_no_life_of_a_writer_proves_the_end_of_another() -> None:
-    """One that was stopped and replaced wrote into pages that were free: when its successor had
-    spoken, or had died.
-    """
+def test_neither_the_acknowledgement_nor_the_exit_of_a_successor_frees_pages() -> None:
+    """The replaced process may only be paused, and could still write into them."""
     scene = Scene()
     scene.expose()
     peers = scene.decode.peers
@@ -236,7 +262,7 @@ def test_no_life_of_a_writer_proves_the_end_of_another() -> None:
 
 
 @pytest.mark.parametrize("defect", ["pages-reused-at-once", "pages-reused-after-timeout"])
-def test_where_pages_go_without_proof_nobody_asks_for_one(defect: str) -> None:
+def test_a_defect_that_reuses_pages_early_asks_for_no_fence(defect: str) -> None:
     scene = Scene(f"reference+{defect}", refuses=True)
     scene.expose()
     scene.until(scene.world.now + 1.0)
@@ -256,8 +282,9 @@ def test_a_draining_rank_unregisters_when_decode_has_found_it_and_its_requests_g
     scene.publish()
     compute(scene, PAGES)
     scene.until(scene.world.now + 0.5)
-    assert scene.seen() == ("Success", None)
-    assert scene.prefill.registrar.state == "Left" and scene.prefill.is_drained
+    assert scene.poll_and_cause() == ("Success", None)
+    assert scene.prefill.registrar.state == "Left"
+    assert scene.prefill.is_drained
     (answer,) = scene.of(Answered, node="P0", route="DELETE /route")
     assert answer.status == 200
     scene.prefill.drain()
@@ -265,9 +292,7 @@ def test_a_draining_rank_unregisters_when_decode_has_found_it_and_its_requests_g
 
 
 def test_a_rank_that_has_left_stays_away_when_the_server_is_restarted() -> None:
-    """Its answer was lost with the server; the new one does not know the rank, and is not told of
-    it.
-    """
+    """The old server never answered the DELETE, and the rank must not register with the new one."""
     scene = Scene()
     cluster = scene.world.cluster
     server = cluster.server_of("P0")
@@ -277,33 +302,32 @@ def test_a_rank_that_has_left_stays_away_when_the_server_is_restarted() -> None:
     assert scene.prefill.registrar.state == "Left"
     server.start()
     scene.until(scene.world.now + 60.0)
-    assert scene.prefill.registrar.state == "Left" and server.registry.ranks == ()
+    assert scene.prefill.registrar.state == "Left"
+    assert server.registry.ranks == ()
 
 
-def test_a_rank_whose_loop_has_ended_can_unregister_and_one_whose_process_has_ended_sends_nothing() -> (
-    None
-):
+def test_a_rank_whose_loop_has_ended_can_unregister() -> None:
     scene = Scene("sglang-0.5.23")
     scene.prefill.stop_loop("illegal fact")
     scene.prefill.drain()
     scene.until(scene.world.now + 1.0)
-    assert (
-        scene.prefill.registrar.state == "Left"
-        and len(scene.of(Requested, route="DELETE /route")) == 1
-    )
-    ended = Scene("sglang-0.5.23")
-    ended.prefill.timers.stopped = True
-    ended.prefill.drain()
-    assert ended.prefill.is_drained and ended.of(Requested, route="DELETE /route") == []
+    assert scene.prefill.registrar.state == "Left"
+    assert len(scene.of(Requested, route="DELETE /route")) == 1
+
+
+def test_a_rank_whose_process_has_ended_does_not_unregister() -> None:
+    scene = Scene("sglang-0.5.23")
+    scene.prefill.timers.stopped = True
+    scene.prefill.drain()
+    assert scene.prefill.is_drained
+    assert scene.of(Requested, route="DELETE /route") == []
 
 
 # -- a dead sibling
 
 
-def test_a_dead_prefill_rank_is_told_to_its_living_siblings_in_the_same_moment() -> None:
-    """Both stages write to one decode rank. The living one used to hear of it drain_timeout_s later
-    (L2).
-    """
+def test_decode_reports_a_dead_prefill_rank_to_its_siblings_at_once() -> None:
+    """Both stages write to one decode rank. The survivor must not wait for a timeout (L2)."""
     stage = Stage(Topology(prefill=shape(pp=2, kv_pages=64), decode=shape(kv_pages=64)))
     cluster: Any = stage.cluster()
     request = Request("r0", A.pair, 1.0, 2048, 4, 0, 0, 0, 0)

@@ -1,4 +1,4 @@
-"""What a rank waits for comes, or it is told at once that it never will."""
+"""A rank gets what it waits for, or learns at once that it never will."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ from kvpoll.statemachine.ranks.messages import Abort
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
 def test_a_request_that_comes_after_its_metadata_is_not_forgotten(profile: str) -> None:
-    """Where early metadata makes the room ready, opening it changes no poll: nobody woke the
-    scheduler for 300 s.
-    """
+    """If early metadata makes a room ready, opening it changes no poll, yet must wake the loop."""
     stage = Stage(profile=profile)
     cluster = stage.cluster()
     send = stage.world.network.send
@@ -49,20 +47,16 @@ requests = [
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_a_prompt_that_can_never_fit_is_refused_at_once(side: str) -> None:
-    """It held up every request behind it until its deadline: 114 s on prefill's side, 55 s on
-    decode's.
-    """
+    """Otherwise it would block every request behind it until its timeout."""
     run = two_requests(side, 8000)
-    told = {event.rid: (event.ok, event.cause) for event in run.of(Resulted)}
-    assert told["r0"] == (False, "prompt_too_long")
-    assert told["r1"] == (True, None)
+    results = {event.rid: (event.ok, event.cause) for event in run.of(Resulted)}
+    assert results["r0"] == (False, "prompt_too_long")
+    assert results["r1"] == (True, None)
     assert max(event.t for event in run.of(Resulted) if event.rid in ("r0", "r1")) < 2.0
 
 
 def test_requests_wait_for_the_pages_of_every_stage() -> None:
-    """Stage 0 has its pages back first. It went on at once, and the next stage failed the request
-    for want of pages.
-    """
+    """Stage 0 gets its pages back first. If it went on, the next stage would have too few."""
     run = Played("""
 [topology.prefill]
 pp = 4
@@ -81,25 +75,36 @@ until_s = 0.2
     assert run.outcome.causes == {}
 
 
-def test_a_prefill_rank_that_waits_for_pages_is_idle() -> None:
-    """Its loop turned a thousand times a second: 116,559 events instead of 311."""
-    late = '[[fault]]\nkind = "write_late"\ntarget = "P0"\nat_s = 0.9\nfor_s = 0.19\nshare = 1.0\nlate_s = '
-    short, long = (two_requests("prefill", 4000, f"{late}{late_s}") for late_s in (5, 15))
-    waited_s = [
-        run.of(Resulted, rid="r1")[0].t - run.of(Resulted, rid="r0")[0].t for run in (short, long)
-    ]
-    assert min(waited_s) > 0
+def after_a_late_write(late_s: float, **values: str) -> Played:
+    """The second request waits for prefill's pages, which a late write of the first holds."""
+    fault = f"""
+[[fault]]
+kind = "write_late"
+target = "P0"
+at_s = 0.9
+for_s = 0.19
+share = 1.0
+late_s = {late_s}"""
+    return two_requests("prefill", 4000, fault, **values)
+
+
+def test_a_prefill_rank_that_waits_for_pages_only_sends_keep_alives() -> None:
+    """A loop that polled for pages would add a thousand events in each second of the wait."""
+    short = after_a_late_write(5)
+    long = after_a_late_write(15)
+    for run in (short, long):
+        assert run.of(Resulted, rid="r1")[0].t > run.of(Resulted, rid="r0")[0].t
     assert long.outcome.events - short.outcome.events <= 6, "one round of keep-alives"
-    short, long = (
-        two_requests("prefill", 4000, f"{late}{late_s}", deadlines="fixed") for late_s in (5, 15)
-    )
+
+
+def test_with_fixed_deadlines_a_prefill_rank_that_waits_for_pages_is_idle() -> None:
+    short = after_a_late_write(5, deadlines="fixed")
+    long = after_a_late_write(15, deadlines="fixed")
     assert short.outcome.events == long.outcome.events
 
 
-def test_a_survey_sees_searches_and_what_came_too_early_or_could_not_be_told() -> None:
-    """R1 did not know of the searches for prefill ranks, nor of messages that wait for the next
-    attempt at a room, nor of requests of which the bootstrap server has not heard where they run.
-    """
+def test_a_survey_counts_lookups_early_messages_and_unregistered_dp_ranks() -> None:
+    """The leak check (R1) sees only what a survey counts."""
     stage = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"))
     cluster = stage.cluster()
     cluster.servers[0].stop()
@@ -110,13 +115,12 @@ def test_a_survey_sees_searches_and_what_came_too_early_or_could_not_be_told() -
     prefill.receive(Abort(retry, 0, "D0", retry, "client_left"))
     assert dict(cluster.worker("D0").survey().tables)["searches"] == 1
     left = dict(prefill.survey().tables)
-    assert (left["early"], left["untold"]) == (1, 1)
+    assert left["early"] == 1
+    assert left["untold"] == 1
 
 
-def test_nobody_is_declared_dead_who_lives() -> None:
-    """Detectors of prefill began with decode's epoch at -1, and took the first answer for that of a
-    second life.
-    """
+def test_a_partitioned_peer_is_suspected_but_not_declared_dead() -> None:
+    """Decode's first answer to a probe must not look like that of a restarted process."""
     stage = Stage()
     cluster = stage.cluster()
     cluster.router.submit("r0", 512, 4)  # ranks watch only the peers that they have met

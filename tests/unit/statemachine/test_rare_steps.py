@@ -1,6 +1,4 @@
-"""The interpreter and the pure functions on inputs that need a defect, a custom table or an unusual
-order.
-"""
+"""The interpreter and the pure functions, on inputs that need a defect or a rare interleaving."""
 
 import pickle
 from dataclasses import replace
@@ -25,7 +23,8 @@ from kvpoll.statemachine.roles import Ending, Machines, Registration, Routed
 from kvpoll.statemachine.view import as_transitions
 from kvpoll.statemachine.words import GUARDS, observe
 
-REFERENCE, BY_ROOM = profile_with(), profile_with(identity="room")
+REFERENCE = profile_with()
+BY_ROOM = profile_with(identity="room")
 RETRY = OWN._replace(attempt=1)
 
 # -- illegal facts and incomplete protocols
@@ -36,38 +35,34 @@ RETRY = OWN._replace(attempt=1)
 def test_an_illegal_fact_raises_an_error_that_can_cross_processes(method, fact):
     with pytest.raises(IllegalFact) as raised:
         method(Machine("registration", REFERENCE), Registration(), fact, None)
-    assert (
-        str(pickle.loads(pickle.dumps(raised.value)))
-        == f"{fact} is illegal for a registration in Unregistered"
-    )
+    copy = pickle.loads(pickle.dumps(raised.value))
+    assert str(copy) == f"{fact} is illegal for a registration in Unregistered"
 
 
 def test_an_illegal_fact_that_was_built_with_keywords_can_cross_processes():
-    assert (
-        pickle.loads(pickle.dumps(IllegalFact(role="sender", state="Absent", fact="Cleared"))).fact
-        == "Cleared"
-    )
+    error = IllegalFact(role="sender", state="Absent", fact="Cleared")
+    copy = pickle.loads(pickle.dumps(error))
+    assert copy.fact == "Cleared"
 
 
 @pytest.mark.parametrize(
-    ("role", "changed", "is_shipped", "error"),
+    ("role", "state", "changed", "is_shipped", "error"),
     [
-        ("router", "router", False, BadInput),
-        ("router", "router", True, IllegalFact),
-        ("router", "peer", False, IllegalFact),
-        ("sender", "sender", False, IllegalFact),
+        ("router", Routed(), "router", False, BadInput),
+        ("router", Routed(), "router", True, IllegalFact),
+        ("router", Routed(), "peer", False, IllegalFact),
+        ("sender", Local(), "sender", False, IllegalFact),
     ],
 )
 def test_a_users_defect_is_blamed_for_an_illegal_fact_only_in_a_small_table_that_it_changes(
-    role, changed, is_shipped, error
+    role, state, changed, is_shipped, error
 ):
     defect = SimpleNamespace(
         lines={changed: ()}, places={changed: "mine.toml:3"}, is_shipped=is_shipped
     )
+    profile = replace(REFERENCE, defects=(defect,))
     with pytest.raises(error, match="Undeclared is illegal"):
-        Machine(role, replace(REFERENCE, defects=(defect,))).step(
-            Routed() if role == "router" else Local(), "Undeclared"
-        )
+        Machine(role, profile).step(state, "Undeclared")
 
 
 @pytest.mark.parametrize(
@@ -91,17 +86,20 @@ def test_a_protocol_must_declare_exactly_the_decisions_that_are_implemented(answ
 
 
 @pytest.mark.parametrize(
-    ("poll", "fact", "incarnation"),
+    ("poll", "fact", "incarnation", "expected_actions"),
     [
-        ("Retired", "Cleared", RETRY),
-        ("Bootstrapping", "Cleared", RETRY),
-        ("Retired", "RequestOpened", RETRY._replace(epoch=1)),
+        ("Retired", "Cleared", RETRY, ()),
+        ("Bootstrapping", "Cleared", RETRY, ()),
+        ("Retired", "RequestOpened", RETRY._replace(epoch=1), (("RejectRequest", None),)),
     ],
 )
-def test_a_later_attempt_takes_a_room_only_by_opening_it_in_the_same_epoch(poll, fact, incarnation):
+def test_a_later_attempt_takes_a_room_only_by_opening_it_in_the_same_epoch(
+    poll, fact, incarnation, expected_actions
+):
     room = Room(OWN, Local(poll, owned=True))
     after, actions, _ = RoomMachine("sender", REFERENCE).take(room, fact, incarnation, 1)
-    assert (after, actions) == (room, (("RejectRequest", None),) * (fact == "RequestOpened"))
+    assert after == room
+    assert actions == expected_actions
 
 
 @pytest.mark.parametrize(
@@ -114,26 +112,29 @@ def test_only_a_later_attempt_of_the_same_epoch_is_ahead(profile, epoch, expecte
 
 
 def test_a_profile_without_identities_opens_a_room_for_any_epoch():
-    machine, stale = RoomMachine("sender", BY_ROOM), OWN._replace(epoch=1)
-    assert machine.take(machine.absent(OWN), "RequestOpened", stale, 1)[0].incarnation == stale
-    assert [decisions.entry_key(each, (7, 1)) for each in (REFERENCE, BY_ROOM)] == [(7, 1), 7]
+    machine = RoomMachine("sender", BY_ROOM)
+    stale = OWN._replace(epoch=1)
+    room, _, _ = machine.take(machine.absent(OWN), "RequestOpened", stale, 1)
+    assert room.incarnation == stale
+
+
+@pytest.mark.parametrize(("profile", "key"), [(REFERENCE, (7, 1)), (BY_ROOM, 7)])
+def test_a_dp_rank_is_filed_under_its_attempt_unless_attempts_are_ignored(profile, key):
+    assert decisions.entry_key(profile, (7, 1)) == key
 
 
 # -- guards and actions
 
 
 def test_a_failure_without_a_cause_is_named_after_its_fact():
-    assert (
-        Machine("sender", REFERENCE).step(Local("Bootstrapping"), "AbortRequested")[0].cause
-        == "AbortRequested"
-    )
+    state, _ = Machine("sender", REFERENCE).step(Local("Bootstrapping"), "AbortRequested")
+    assert state.cause == "AbortRequested"
 
 
 @pytest.mark.parametrize(("failed", "other"), [("prefill", "decode"), ("decode", "prefill")])
 def test_the_router_cancels_the_other_leg(failed, other):
-    assert ("CancelLeg", other) in Machine("router", REFERENCE).step(
-        Routed(), "LegFailed", (failed, "aborted")
-    )[1]
+    _, actions = Machine("router", REFERENCE).step(Routed(), "LegFailed", (failed, "aborted"))
+    assert ("CancelLeg", other) in actions
 
 
 @pytest.mark.parametrize(
@@ -155,7 +156,8 @@ def test_a_guard_of_the_other_side_is_false():
 
 def test_the_other_actions_of_a_row_are_carried_out_when_a_caller_asks_for_one():
     class Recorded(Endings):
-        _guards, _act = mock.Mock(), mock.Mock()
+        _guards = mock.Mock()
+        _act = mock.Mock()
 
     endings = Recorded(SimpleNamespace(host=SimpleNamespace(machines=Machines(load(), REFERENCE))))
     Recorded._guards.return_value = type("Seen", (), {"waits_for_memory": True})()
@@ -181,10 +183,8 @@ def test_only_the_failure_of_a_request_is_passed_on(poll, cause, expected):
 
 
 def test_only_the_pages_of_a_dropped_request_are_quarantined():
-    assert [agreement.needs_quarantine(True, was_dropped) for was_dropped in (True, False)] == [
-        True,
-        False,
-    ]
+    assert agreement.needs_quarantine(was_given_pages=True, was_dropped=True) is True
+    assert agreement.needs_quarantine(was_given_pages=True, was_dropped=False) is False
 
 
 @pytest.mark.parametrize(
@@ -202,15 +202,16 @@ def test_a_success_concludes_only_a_transfer_that_is_still_wanted(queue, cause, 
 @pytest.mark.parametrize(
     ("rule", "dropped"),
     [
-        ("consensus_good_only", ""),
-        ("consensus_and_local_failed", "a"),
-        ("consensus_or_local_failed", "ab"),
+        ("consensus_good_only", []),
+        ("consensus_and_local_failed", ["a"]),
+        ("consensus_or_local_failed", ["a", "b"]),
     ],
 )
 def test_each_ring_drops_its_own_share_of_the_local_failures(rule, dropped):
-    found = agreement.stage_decisions(
-        profile_with(pp_decision=rule), Ring(dropped=("a", "c")), "abc", dict.fromkeys("ab")
-    )
+    ring = Ring(dropped=("a", "c"))
+    queue = ["a", "b", "c"]
+    failed_here = {"a": None, "b": None}
+    found = agreement.stage_decisions(profile_with(pp_decision=rule), ring, queue, failed_here)
     assert found == [Decision(rid, "drop") for rid in dropped]
 
 
@@ -224,24 +225,22 @@ def test_only_mla_has_ranks_that_write_nothing(mla, writers):
 
 
 def test_a_compact_page_list_joins_and_splits_itself():
-    compact, cache = (
-        mock.Mock(groups.CompactPages),
-        [groups.PageGroup("a", 0, 5), groups.PageGroup("b", 5, 5)],
-    )
+    compact = mock.Mock(groups.CompactPages)
+    cache = [groups.PageGroup("a", 0, 5), groups.PageGroup("b", 5, 5)]
     assert groups.joined((1,), [2]) == (1, 2)
     assert groups.joined((1,), compact) is compact.join.return_value
     assert groups.split(cache, compact) is compact.split.return_value
     assert compact.mock_calls == [mock.call.join(((1,), compact)), mock.call.split([5])]
 
 
-def test_a_transport_that_refuses_writes_needs_no_grants():
-    assert [
-        write_guard(refuses, proves_exit=False, can_fence=False) for refuses in (True, False)
-    ] == ["", "grants"]
+@pytest.mark.parametrize(("refuses_writes", "guard"), [(True, ""), (False, "grants")])
+def test_a_transport_that_refuses_writes_needs_no_grants(refuses_writes, guard):
+    assert write_guard(refuses_writes, proves_exit=False, can_fence=False) == guard
 
 
 def test_the_source_of_a_write_is_free_once_no_byte_can_move():
-    assert [frees_source(False, may_move) for may_move in (True, False)] == [False, True]
+    assert frees_source(is_offer=False, may_move=True) is False
+    assert frees_source(is_offer=False, may_move=False) is True
 
 
 # -- the table of DP ranks
@@ -259,15 +258,29 @@ def test_a_numbered_entry_reaches_no_other_attempt(profile, rank):
     assert table.rank((7, 1), "D0", 0.0) == rank
 
 
-@pytest.mark.parametrize("is_claimed", [False, True])
-def test_an_entry_that_is_filed_again_does_not_delay_the_expiry_of_others(is_claimed):
+def assert_room_8_expires_on_time(table, filed_s):
+    expired_s = filed_s + REFERENCE.number("dp_entry_timeout_s")
+    table.expire(expired_s)
+    assert table.rank((8, None), None, expired_s) is None
+
+
+def test_an_unclaimed_entry_that_is_filed_again_does_not_delay_the_expiry_of_others():
     table = dp_table()
-    for now_s, room, dp in ((0, 7, 0), (0, 7, 1), (10, 8, 0), (20, 7, 0))[is_claimed:]:
-        table.register((room, None), dp, now_s)
-        if is_claimed and room == 7:
-            assert table.rank((7, 0), "D0", now_s) == dp
-    table.expire(now_s := 10 + REFERENCE.number("dp_entry_timeout_s"))
-    assert table.rank((8, None), None, now_s) is None
+    table.register((7, None), rank=0, now_s=0)
+    table.register((7, None), rank=1, now_s=0)
+    table.register((8, None), rank=0, now_s=10)
+    table.register((7, None), rank=0, now_s=20)
+    assert_room_8_expires_on_time(table, filed_s=10)
+
+
+def test_a_claimed_entry_that_is_filed_again_does_not_delay_the_expiry_of_others():
+    table = dp_table()
+    table.register((7, None), rank=1, now_s=0)
+    assert table.rank((7, 0), "D0", now_s=0) == 1
+    table.register((8, None), rank=0, now_s=10)
+    table.register((7, None), rank=0, now_s=20)
+    assert table.rank((7, 0), "D0", now_s=20) == 0
+    assert_room_8_expires_on_time(table, filed_s=10)
 
 
 # -- diagrams
@@ -278,7 +291,8 @@ def arrows(view, fact):
 
 
 def test_a_view_has_arrows_only_where_a_fact_does_something():
-    router, sender = as_transitions("router", REFERENCE), as_transitions("sender", REFERENCE)
+    router = as_transitions("router", REFERENCE)
+    sender = as_transitions("sender", REFERENCE)
     assert router.lease is None
     assert arrows(router, "DecodeAnswered") == {("Waiting", None), ("Waiting", "Answered")}
     assert arrows(router, "PrefillAnswered") == {("Waiting", None)}
@@ -289,12 +303,14 @@ def test_a_view_has_arrows_only_where_a_fact_does_something():
 
 
 @pytest.mark.parametrize("spare", [FOR_FAILOVER, FOR_LATE_LEG])
-@pytest.mark.parametrize("is_reused", [False, True])
-def test_a_spare_dp_entry_does_not_outlive_the_next_request_in_its_room(spare, is_reused):
+@pytest.mark.parametrize(("is_reused", "late_answer"), [(False, 0), (True, None)])
+def test_a_spare_dp_entry_does_not_outlive_the_next_request_in_its_room(
+    spare, is_reused, late_answer
+):
     table = DpTable(Machine("dp_entry", REFERENCE), REFERENCE)
     table.register((7, spare), rank=0, now_s=0)
     if is_reused:
         table.register((7, None), rank=1, now_s=0.1)
         assert table.rank((7, 0), "D0", now_s=0.2) == 1
     assert table.rank((7, 0), "D1", now_s=0.3) is None
-    assert table.rank((7, 0), "D1", now_s=5) == (None if is_reused else 0)
+    assert table.rank((7, 0), "D1", now_s=5) == late_answer

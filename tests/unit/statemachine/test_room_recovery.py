@@ -1,6 +1,4 @@
-"""A room serves a retry however its earlier attempts have ended. The engines give no attempt
-numbers.
-"""
+"""A room serves a retry however its earlier attempts have ended, without attempt numbers."""
 
 from __future__ import annotations
 
@@ -18,13 +16,14 @@ from kvpoll.sim.schedulers.direct import LegalCall
 from kvpoll.spec.trace import Committed
 from kvpoll.statemachine.ranks.host import Request
 
-ROOM, CANCEL_S = 7, 6.0
+ROOM = 7
+CANCEL_S = 6.0
 
 
 class Try(NamedTuple):
-    """What each engine does with an attempt: "serve", "decline", "abort" (after 0.1 s), or None if
-    it never gets it.
+    """What each engine does with an attempt.
 
+    prefill, decode: "serve", "decline", "abort" (after 0.1 s), or None if it never gets it.
     skew_s: how much later prefill gets it than decode.
     """
 
@@ -35,17 +34,21 @@ class Try(NamedTuple):
 
 
 class Room(Stage):
-    """A router that relays no failure, and cancels what still waits after CANCEL_S. cancelled:
-    those attempts.
+    """A router that relays no failure, and cancels what still waits after CANCEL_S.
+
+    cancelled: the attempts that it had to cancel.
     """
 
     def __init__(self):
         super().__init__(Topology(decode=shape(count=2), scheduler="direct", counts_attempts=False))
-        self.engines, self.count, self.cancelled = self.cluster(), 0, []
+        self.engines = self.cluster()
+        self.count = 0
+        self.cancelled = []
         self.world.leg_answered = lambda *answer: None
 
     def is_served(self, attempt: Try) -> bool:
-        world, before = self.world, len(self.of(Committed))
+        world = self.world
+        before = len(self.of(Committed))
         request = Request(
             f"r{self.count}", (ROOM, self.count), world.now, 64, 1, 0, 0, attempt.replica, 0
         )
@@ -54,29 +57,37 @@ class Room(Stage):
             ("P0", attempt.prefill, attempt.skew_s),
             (f"D{attempt.replica}", attempt.decode, -attempt.skew_s),
         )
-        for node, deed, late_s in legs:
-            if deed:
-                world.after(max(0.0, late_s), self.arrive, self.engines.worker(node), request, deed)
+        for node, reaction, late_s in legs:
+            if reaction:
+                world.after(
+                    max(0.0, late_s), self.arrive, self.engines.worker(node), request, reaction
+                )
         self.until(world.now + CANCEL_S)
         for worker in [self.engines.worker(node) for node, *_ in legs]:
-            self.cancelled += [attempt] * (request.rid in worker.jobs)
+            if request.rid in worker.jobs:
+                self.cancelled.append(attempt)
             worker.accept(("abort", request.rid, "client_left"))
         self.until(world.now + 2)
         return len(self.of(Committed)) > before
 
-    def arrive(self, worker, request, deed):
+    def arrive(self, worker, request, reaction):
         worker.accept(("open", request))
-        if deed == "decline":
+        if reaction == "decline":
             worker.call(LegalCall("decline", request.rid))
-        elif deed == "abort":
+        elif reaction == "abort":
             self.world.after(0.1, worker.accept, ("abort", request.rid, "aborted"))
 
 
-DEEDS = ("serve", "decline", "abort")
+REACTIONS = ("serve", "decline", "abort")
 ON_BOTH = [
-    Try(*deeds, skew_s) for deeds in product(DEEDS, DEEDS) for skew_s in (-2.5, -0.3, 0.3, 2.5)
+    Try(*reactions, skew_s)
+    for reactions in product(REACTIONS, REACTIONS)
+    for skew_s in (-2.5, -0.3, 0.3, 2.5)
 ]
-ON_ONE = [*(Try(deed, None) for deed in DEEDS), *(Try(None, deed) for deed in DEEDS)]
+ON_ONE = [
+    *(Try(reaction, None) for reaction in REACTIONS),
+    *(Try(None, reaction) for reaction in REACTIONS),
+]
 
 
 def histories(attempts, length):
@@ -95,12 +106,10 @@ def histories(attempts, length):
 def test_after_attempts_that_both_sides_have_ended_a_retry_is_served_however_late_one_side_is(
     length, retry
 ):
-    """One early abort left prefill an attempt ahead, and every later retry failed."""
-    assert [
-        each
-        for each, room in histories(ON_BOTH, length)
-        if not room.is_served(retry) or room.cancelled
-    ] == []
+    """If an early abort left prefill an attempt ahead, every later retry would fail."""
+    for history, room in histories(ON_BOTH, length):
+        assert room.is_served(retry), history
+        assert not room.cancelled, history
 
 
 @pytest.mark.parametrize(
@@ -110,9 +119,8 @@ def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_
     skew_s, replica
 ):
     retry = Try(skew_s=skew_s, replica=replica)
-    assert [
-        each for each, room in histories([Try(), *ON_ONE], 2) if not room.is_served(retry)
-    ] == []
+    for history, room in histories([Try(), *ON_ONE], 2):
+        assert room.is_served(retry), history
 
 
 @pytest.mark.parametrize("late_s", [1.5, 2.5, 4.5])
@@ -120,15 +128,18 @@ def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_
 def test_an_attempt_that_reached_one_side_costs_one_retry_at_most_if_that_side_is_always_late(
     first, late_s
 ):
-    room, retry = Room(), Try(skew_s=late_s if first.prefill else -late_s)
+    room = Room()
+    retry = Try(skew_s=late_s if first.prefill else -late_s)
     room.is_served(first)
     room.is_served(retry)
-    assert [room.is_served(retry) for _ in range(3)] == [True] * 3
+    for _ in range(3):
+        assert room.is_served(retry)
 
 
 def served_after_one_rejection(idle_s, seed):
-    """Of twelve requests in a room, the first never reaches prefill. The router cancels the other
-    leg of a failed one.
+    """Run twelve requests in one room, of which the first never reaches prefill.
+
+    The router cancels the other leg of a failed request.
     """
     requests = [
         {"at_s": 1 + 30 * n, "input_tokens": 512, "output_tokens": 2, "room": ROOM}
@@ -155,25 +166,24 @@ def served_after_one_rejection(idle_s, seed):
 
 @pytest.mark.parametrize("idle_s", [1, 2])
 def test_a_room_recovers_although_the_router_cancels_the_other_leg_of_a_wrong_guess(idle_s):
-    """Each cancellation looked like a new early abort and reset the wait, so no later request was
-    served.
-    """
+    """If each cancellation reset the wait like a new early abort, no retry would be served."""
     for seed in range(4):
         result = served_after_one_rejection(idle_s, seed)
-        assert result.outcome.succeeded == 10 and "L11" not in result.outcome.violations
+        assert result.outcome.succeeded == 10
+        assert "L11" not in result.outcome.violations
 
 
 def test_the_wait_grows_until_it_covers_legs_that_are_further_apart():
     assert served_after_one_rejection(8, 0).outcome.succeeded == 6
 
 
-@pytest.mark.parametrize("late_s", [-2.5, 2.5])
-def test_refusals_in_a_row_do_not_delay_the_end_of_their_late_legs(late_s):
+@pytest.mark.parametrize(
+    "attempt", [Try("decline", "serve", -2.5), Try("serve", "decline", 2.5)], ids=str
+)
+def test_refusals_in_a_row_do_not_delay_the_end_of_their_late_legs(attempt):
     room = Room()
     for _ in range(6):
-        room.is_served(
-            Try("serve", "decline", late_s) if late_s > 0 else Try("decline", "serve", late_s)
-        )
+        room.is_served(attempt)
     assert not room.cancelled
 
 
@@ -193,10 +203,11 @@ def test_a_retry_on_another_decode_is_served_after_the_first_has_died_with_the_r
 
 
 def test_an_early_refusal_ends_its_request_in_a_room_whose_tombstone_has_expired():
-    """Prefill's numbers had run ahead of decode's, so it took the abort for a late one."""
+    """Prefill's numbers are ahead of decode's, but it must not take the abort for a late one."""
     room = Room()
     for _ in range(2):
-        assert not room.is_served(Try("serve", "decline", 0.3)) and not room.cancelled
+        assert not room.is_served(Try("serve", "decline", 0.3))
+        assert not room.cancelled
         room.until(room.world.now + 160)
         assert not room.engines.rank("P0").rooms
 
@@ -217,4 +228,5 @@ def test_the_lookup_for_a_rejected_duplicate_does_not_take_the_dp_rank_of_a_late
             {"topology": topology, "workload": {"kind": "requests", "requests": requests}},
             seed=seed,
         )
-        assert result.holds and "L11" not in result.unchecked
+        assert result.holds
+        assert "L11" not in result.unchecked

@@ -1,6 +1,4 @@
-"""A room number comes back, and no engine counts its uses: real ranks and a network, and a router
-that tries again.
-"""
+"""A router retries under one room number, and no engine counts the attempts."""
 
 from __future__ import annotations
 
@@ -17,8 +15,10 @@ ROOM = 7
 
 
 class Try(NamedTuple):
-    """One use of the number. sides: who is asked for it, and how much later. lasts_s: so long until
-    its client leaves, if it was not served by then. Then the next one comes.
+    """One use of the room number.
+
+    sides: the sides that get the request, and the delay of each.
+    lasts_s: how long its client waits before it leaves and the next use begins.
     """
 
     sides: dict[str, float]
@@ -26,7 +26,7 @@ class Try(NamedTuple):
 
 
 class Router(Stage):
-    """It has one request, and tries it again and again under the same number."""
+    """Retries one request again and again under the same room number."""
 
     def __init__(self, tries: list[Try]) -> None:
         super().__init__()
@@ -38,12 +38,13 @@ class Router(Stage):
         post = world.post
 
         def noted(rank: Any, own: Any, destination: Any, *what: Any) -> None:
-            self.written.add(
-                (self.asked["P"][own.attempt], self.asked["D"][destination.incarnation.attempt])
-            )
+            prefills_use = self.asked["P"][own.attempt]
+            decodes_use = self.asked["D"][destination.incarnation.attempt]
+            self.written.add((prefills_use, decodes_use))
             post(rank, own, destination, *what)
 
-        world.post, world.leg_answered = noted, lambda *answer: None
+        world.post = noted
+        world.leg_answered = lambda *answer: None
         for number, each in enumerate(tries):
             end_s = world.now + max(each.sides.values(), default=0.0) + each.lasts_s
             for side, late_s in each.sides.items():
@@ -51,8 +52,9 @@ class Router(Stage):
             self.until(end_s)
 
     def ask(self, side: str, number: int, end_s: float) -> None:
-        """A use whose last one is ending waits for that. The rank counts the uses."""
-        rank, now = self.workers[side].rank, self.world.now
+        """Open a use on one side, once the previous one has ended there. The rank numbers it."""
+        rank = self.workers[side].rank
+        now = self.world.now
         room = rank.rooms.get(ROOM)
         if now >= end_s:
             return
@@ -79,9 +81,11 @@ TRIES = st.builds(Try, st.dictionaries(st.sampled_from("PD"), SOON, min_size=1),
 
 @given_quick_and_slow(st.lists(TRIES, max_size=4), SOON, SOON, examples=300)
 def test_each_use_is_written_for_itself_and_the_next_one_is_served(
-    tries: list[Try], first_s: float, second_s: float
+    tries: list[Try], prefill_late_s: float, decode_late_s: float
 ) -> None:
-    router = Router([*tries, Try({}, LONG_S), Try({"P": first_s, "D": second_s}, LONG_S)])
+    pause = Try({}, LONG_S)
+    last = Try({"P": prefill_late_s, "D": decode_late_s}, LONG_S)
+    router = Router([*tries, pause, last])
     assert all(ours == theirs for ours, theirs in router.written), router.written
     served = [router.asked["D"][event.incarnation.attempt] for event in router.of(Committed)]
     assert {(number, number) for number in served} <= router.written

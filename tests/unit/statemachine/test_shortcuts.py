@@ -17,28 +17,36 @@ REFERENCE = load().profile("reference")
 OWN = Incarnation(7, 0, 0)
 
 
-@pytest.mark.parametrize("field", ["expected", "arrived", "outstanding", "last", "asked"])
-def test_the_explorer_forgets_only_what_an_ended_room_never_reads(field):
-    machine = RoomMachine("receiver", REFERENCE)
-    inheriting = RoomMachine("receiver", load().changed(REFERENCE, (), {"identity": "room"}))
-    for poll, contacted, is_forgotten in (
-        ("Retired", 1, True),
-        ("Failed", 1, field == "arrived"),
-        ("Failed", 0, False),
-        ("WaitingForInput", 1, False),
-    ):
-        bare = Room(OWN, Local(poll, contacted=contacted))
-        room = Room(OWN, bare.local._replace(**{field: 1}))
-        assert machine.remembered(room) == (bare if is_forgotten else room)
-        assert inheriting.remembered(room) == room
+FIELDS = ["expected", "arrived", "outstanding", "last", "asked"]
+
+
+@pytest.mark.parametrize("field", FIELDS)
+@pytest.mark.parametrize(
+    ("poll", "contacted", "forgotten"),
+    [
+        ("Retired", 1, FIELDS),
+        ("Failed", 1, ["arrived"]),
+        ("Failed", 0, []),
+        ("WaitingForInput", 1, []),
+    ],
+)
+def test_the_explorer_forgets_only_what_an_ended_room_never_reads(
+    field, poll, contacted, forgotten
+):
+    bare = Room(OWN, Local(poll, contacted=contacted))
+    room = Room(OWN, bare.local._replace(**{field: 1}))
+    expected = bare if field in forgotten else room
+    assert RoomMachine("receiver", REFERENCE).remembered(room) == expected
+
+    # Without attempt numbers the next request inherits the room's fields.
+    by_room = load().changed(REFERENCE, (), {"identity": "room"})
+    assert RoomMachine("receiver", by_room).remembered(room) == room
 
 
 def test_a_step_that_was_taken_before_reads_no_row():
-    peer, attempt, sender = (
-        Machine("peer", REFERENCE),
-        Machine("attempt", REFERENCE),
-        RoomMachine("sender", REFERENCE),
-    )
+    peer = Machine("peer", REFERENCE)
+    attempt = Machine("attempt", REFERENCE)
+    sender = RoomMachine("sender", REFERENCE)
 
     def steps():
         for number in (1, 2):
@@ -52,13 +60,13 @@ def test_a_step_that_was_taken_before_reads_no_row():
 
 
 def test_prefills_answer_is_sent_only_to_a_router_that_uses_it():
-    assert awaits_prefill(
-        load().profile("reference+router-waits-for-both-legs")
-    ) and not awaits_prefill(REFERENCE)
+    assert awaits_prefill(load().profile("reference+router-waits-for-both-legs"))
+    assert not awaits_prefill(REFERENCE)
 
 
 def test_no_event_of_a_request_is_built_without_a_subscriber():
     with mock.patch.object(trace.Stream, "emit") as emit:
         assert Run(load(), scenario("one request"), REFERENCE, check=False)().succeeded
     built = {type(each.args[0]) for each in emit.call_args_list}
-    assert built and not built & {trace.Stepped, trace.Addressed, trace.Reserved, trace.Released}
+    assert built
+    assert not built & {trace.Stepped, trace.Addressed, trace.Reserved, trace.Released}

@@ -1,6 +1,4 @@
-"""Rules for inputs that only real hosts produce: addresses, late messages of a former process, and
-odd transports.
-"""
+"""Inputs that only real hosts produce: addresses, a former process's messages, odd transports."""
 
 from types import SimpleNamespace
 
@@ -34,10 +32,8 @@ def test_an_abort_goes_to_a_successor_only_once_its_predecessor_is_lost():
     assert peers.recipients("P0", 1, with_successor=True) == [1]
     for _ in range(2):
         peers.missed(old, is_refused=True)
-    assert [peers.recipients("P0", 1, with_successor=each) for each in (True, False)] == [
-        [1, 2],
-        [1],
-    ]
+    assert peers.recipients("P0", 1, with_successor=True) == [1, 2]
+    assert peers.recipients("P0", 1, with_successor=False) == [1]
 
 
 @pytest.mark.parametrize(("address", "is_replaced"), [("here", True), ("there", False)])
@@ -54,23 +50,21 @@ def test_silence_counts_as_a_refusal_if_another_process_answers_at_that_address(
 
 
 def test_the_end_of_an_engine_covers_only_its_ranks_of_that_epoch():
-    peers, instances = peer_table(), [("P0/tp0", 1), ("P0/tp1", 1), ("P0/tp2", 2), ("P1/tp0", 1)]
+    peers = peer_table()
+    instances = [("P0/tp0", 1), ("P0/tp1", 1), ("P0/tp2", 2), ("P1/tp0", 1)]
     for name, epoch in instances:
         peers.meet(name, Listing(epoch))
     peers.ended("P0", 1)
     peers.closing("P9", 1)
-    assert [peers.confirm_quiet(*each) for each in (*instances, ("P9", 1))] == [
-        True,
-        True,
-        False,
-        False,
-        False,
-    ]
+    quiet = [each for each in (*instances, ("P9", 1)) if peers.confirm_quiet(*each)]
+    assert quiet == [("P0/tp0", 1), ("P0/tp1", 1)]
 
 
 @pytest.mark.parametrize(("refusals", "misses"), [([False, True, False], 1), ([False, False], 0)])
 def test_only_the_first_quick_retry_is_repeated_without_a_refusal(refusals, misses):
-    due, missed, answers = [], [], iter(refusals)
+    due = []
+    missed = []
+    answers = iter(refusals)
     host = SimpleNamespace(
         profile=SimpleNamespace(number=lambda name: 0.2), after=lambda *call: due.append(call)
     )
@@ -78,43 +72,46 @@ def test_only_the_first_quick_retry_is_repeated_without_a_refusal(refusals, miss
         SimpleNamespace(host=host, stopped=False), lambda peer: next(answers), missed.append
     )
     peer = PeerInstance("P0", Listing(1))
-    assert [retries.closed(peer), retries.closed(peer)] == [True, False]
+    assert retries.closed(peer) is True
+    assert retries.closed(peer) is False
     for _, function, *arguments in due:
         function(*arguments)
-    assert (len(due), len(missed)) == (len(refusals), misses)
+    assert len(due) == len(refusals)
+    assert len(missed) == misses
 
 
 def test_a_former_process_is_ignored_for_a_while_and_a_repeat_always():
     serials = Serials(1)
-    messages = [
-        (1, 1, 0),
-        (1, 1, 0),
-        (1, 4, 0),
-        (2, 1, 0),
-        (1, 5, 1),
-        (3, 1, 1),
-        (2, 9, 1 + FORMER_S),
-    ]
-    results = [
-        serials.accept("channel", epoch, serial, 1, now_s) for epoch, serial, now_s in messages
-    ]
-    assert results == [0, "duplicate", 2, 0, "stale_sender", 0, 1]
+
+    def receive(epoch, serial, now_s):
+        """Return how many messages are missing before this one, or why it is dropped."""
+        return serials.accept("channel", epoch, serial, 1, now_s)
+
+    assert receive(epoch=1, serial=1, now_s=0) == 0
+    assert receive(epoch=1, serial=1, now_s=0) == "duplicate"
+    assert receive(epoch=1, serial=4, now_s=0) == 2
+    assert receive(epoch=2, serial=1, now_s=0) == 0
+    assert receive(epoch=1, serial=5, now_s=1) == "stale_sender"
+    assert receive(epoch=3, serial=1, now_s=1) == 0
+    assert receive(epoch=2, serial=9, now_s=1 + FORMER_S) == 1
 
 
-def test_grants_need_a_transport_without_other_proof_and_a_peer_that_can_ask():
-    cases = [("grants", True), ("grants", False), ("", True)]
-    assert [protection(guard, Path(False, can_ask=can_ask)) for guard, can_ask in cases] == [
-        "grants",
-        "",
-        "",
-    ]
+@pytest.mark.parametrize(
+    ("guard", "can_ask", "expected"),
+    [("grants", True, "grants"), ("grants", False, ""), ("", True, "")],
+)
+def test_grants_need_a_transport_without_another_guard_and_a_peer_that_can_ask(
+    guard, can_ask, expected
+):
+    assert protection(guard, Path(False, can_ask=can_ask)) == expected
 
 
-def test_an_abort_keeps_only_the_cause_of_an_earlier_failure():
-    reports = [
-        given_up("aborted", each) for each in (None, Report(SUCCESS), Report(FAILED, "first"))
-    ]
-    assert reports == [(FAILED, "aborted"), (FAILED, "aborted"), (FAILED, "first")]
+@pytest.mark.parametrize(
+    ("earlier", "cause"),
+    [(None, "aborted"), (Report(SUCCESS), "aborted"), (Report(FAILED, "first"), "first")],
+)
+def test_an_abort_keeps_only_the_cause_of_an_earlier_failure(earlier, cause):
+    assert given_up("aborted", earlier) == (FAILED, cause)
 
 
 def test_an_offer_for_an_unknown_room_is_answered_with_a_refusal():
@@ -124,9 +121,12 @@ def test_an_offer_for_an_unknown_room_is_answered_with_a_refusal():
 
 
 def test_an_abort_withdraws_only_its_own_ranks_deferred_messages():
-    backlog, own = Backlog(), Incarnation(7, 1, 0)
-    first, second = (Abort(own, tp, f"D0/tp{tp}", own, "aborted") for tp in (0, 1))
-    assert backlog.defer(7, first) and backlog.defer(7, second)
+    backlog = Backlog()
+    own = Incarnation(7, 1, 0)
+    first = Abort(own, 0, "D0/tp0", own, "aborted")
+    second = Abort(own, 1, "D0/tp1", own, "aborted")
+    assert backlog.defer(7, first)
+    assert backlog.defer(7, second)
     backlog.withdraw(7, first)
     assert backlog.resume(7) == [second]
 
@@ -135,10 +135,14 @@ def test_a_renewal_starts_no_timer():
     timers = Timers(SimpleNamespace(now=0.0, after=lambda *call: None), {"waiting": 5.0}, None)
     timers.arm(Incarnation(7, 0, 0), "waiting")
     assert not timers.renew(Incarnation(8, 0, 0), "waiting")
-    assert [timers.due_s((room, 0), "waiting") for room in (7, 8)] == [5.0, None]
+    assert timers.due_s((7, 0), "waiting") == 5.0
+    assert timers.due_s((8, 0), "waiting") is None
 
 
 def test_a_request_abandons_only_its_own_room():
     choice = RoomChoice()
-    assert choice.claim(7, "a") and choice.claim(8, "b")
-    assert (choice.abandon("b"), choice.abandon("c"), choice.claims) == (8, 0, {7: "a"})
+    assert choice.claim(7, "a")
+    assert choice.claim(8, "b")
+    assert choice.abandon("b") == 8
+    assert choice.abandon("c") == 0
+    assert choice.claims == {7: "a"}

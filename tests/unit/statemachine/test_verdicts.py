@@ -49,16 +49,20 @@ def test_a_rank_is_quiet_only_after_it_has_given_the_transfer_up() -> None:
 
 
 def test_only_changes_travel_and_a_final_verdict_closes_the_transfer() -> None:
-    verdicts, part = Verdicts[int, Part](), Part()
+    verdicts = Verdicts[int, Part]()
+    part = Part()
     verdicts.watch(1, part)
-    assert part.verdict == UNDECIDED and verdicts.changes({1: UNDECIDED}) == ()
+    assert part.verdict == UNDECIDED
+    assert verdicts.changes({1: UNDECIDED}) == ()
     failed = Verdict(FAILED, cause="late")
     assert verdicts.changes({1: failed}) == ((1, failed),)
     verdicts.apply(1, failed)
-    assert part.causes == ["late"] and verdicts.changes({1: Verdict(FAILED, cause="another")}) == ()
+    assert part.causes == ["late"]
+    assert verdicts.changes({1: Verdict(FAILED, cause="another")}) == ()
     assert list(verdicts.open) == [1]
     verdicts.apply(1, QUIET)
-    assert part.verdict == QUIET and not verdicts.open
+    assert part.verdict == QUIET
+    assert not verdicts.open
 
 
 def test_no_stage_frees_pages_while_another_still_writes() -> None:
@@ -66,6 +70,5 @@ def test_no_stage_frees_pages_while_another_still_writes() -> None:
     assert played.outcome.violations == {}
     late_s = played.of(WriteSettled, node="P0/pp1")[0].t
     assert played.of(WriteSettled, node="P0/pp0")[0].t < late_s - 1
-    assert all(
-        played.of(Released, node=node, pool="kv")[0].t > late_s for node in ("P0/pp0", "P0/pp1")
-    )
+    for node in ("P0/pp0", "P0/pp1"):
+        assert played.of(Released, node=node, pool="kv")[0].t > late_s

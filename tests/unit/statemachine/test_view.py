@@ -1,6 +1,4 @@
-"""The view through the library ``transitions`` and the table are the same machine: a walk
-says so.
-"""
+"""The view through the library ``transitions`` is the same machine as the table."""
 
 from __future__ import annotations
 
@@ -105,9 +103,8 @@ def reachable(machine: Machine) -> list[Any]:
     for state in found:
         for fact, detail in examples(machine.role.name):
             after, _ = outcome(machine, state, fact, detail)
-            if after not in known and all(
-                getattr(after, name, 0) <= most for name, most in LIMITS.items()
-            ):
+            is_in_limits = all(getattr(after, name, 0) <= most for name, most in LIMITS.items())
+            if after not in known and is_in_limits:
                 known.add(after)
                 found.append(after)
     return found
@@ -120,10 +117,8 @@ def test_the_memoized_choice_of_a_row_is_the_tables(role: str) -> None:
     assert {state[0] for state in states} == set(machine.role.states)
     for state in states:
         for fact, seen in examples(role):
-            assert machine.decide(state, fact, seen) == machine.step(state, fact, seen), (
-                state,
-                fact,
-            )
+            memoized = machine.decide(state, fact, seen)
+            assert memoized == machine.step(state, fact, seen), (state, fact)
 
 
 def walks() -> Iterator[Any]:
@@ -140,7 +135,8 @@ def walks() -> Iterator[Any]:
 @pytest.mark.parametrize(("role", "profile"), list(walks()))
 @pytest.mark.slow
 def test_view_and_table_agree_on_every_state_and_fact(role: str, profile: Profile) -> None:
-    machine, view = Machine(role, profile), as_transitions(role, profile)
+    machine = Machine(role, profile)
+    view = as_transitions(role, profile)
     states = reachable(machine)
     for state in states:
         for fact, detail in examples(role):
@@ -148,17 +144,24 @@ def test_view_and_table_agree_on_every_state_and_fact(role: str, profile: Profil
             assert outcome_in_view(view, state, fact, detail) == expected, (state, fact, detail)
             assert view.state == expected[0][0], (state, fact, detail)
     seen = {state[0] for state in states}
-    assert {machine.role.states[0]} < seen <= set(machine.role.states)
+    assert seen > {machine.role.states[0]}
+    assert seen <= set(machine.role.states)
 
 
-def test_a_view_tells_poll_lease_and_actions() -> None:
+def test_a_view_shows_poll_lease_and_actions() -> None:
     view = as_transitions(SENDER, REFERENCE)
-    assert (view.state, view.lease, view.actions) == ("Absent", "Unreserved", ())
+    assert view.state == "Absent"
+    assert view.lease == "Unreserved"
+    assert view.actions == ()
     assert view.offer("RequestOpened", 1) == (("ArmDeadline", "bootstrap"),)
     view.model.PagesReserved()
-    assert (view.state, view.lease, view.actions) == ("Bootstrapping", "Reserved", ())
+    assert view.state == "Bootstrapping"
+    assert view.lease == "Reserved"
+    assert view.actions == ()
     view.model.AbortRequested(detail="client_left")
-    assert (view.state, view.lease, view.local.cause) == ("Failed", "Released", "client_left")
+    assert view.state == "Failed"
+    assert view.lease == "Released"
+    assert view.local.cause == "client_left"
     assert view.actions[-1] == ("ReleasePages", None)
 
 
@@ -173,11 +176,14 @@ def test_an_illegal_fact_raises_the_same_error_and_moves_nothing() -> None:
             IllegalFact, match=r"^WritePosted is illegal for a sender in Bootstrapping$"
         ):
             illegal()
-        assert (view.state, view.local, view.actions) == ("Bootstrapping", before, ())
+        assert view.state == "Bootstrapping"
+        assert view.local == before
+        assert view.actions == ()
     view.offer("DestinationRegistered", (0, 1))
     with pytest.raises(IllegalFact, match=r"^WritePosted is illegal for a sender in Transferring$"):
         view.offer("WritePosted", True)  # the poll would allow it, the lease does not
-    assert view.state == view.local.poll == "WaitingForInput"
+    assert view.state == "WaitingForInput"
+    assert view.local.poll == "WaitingForInput"
     assert seen == ["RequestOpened", "DestinationRegistered"]
 
 
@@ -190,12 +196,12 @@ def test_callbacks_see_what_was_decided() -> None:
     view.machine.on_exit_Absent(lambda event: seen.append(event.event.name))
     view.offer("RequestOpened", 1)
     view.offer("AbortRequested", "client_left")
-    orders = (
+    actions = (
         ("CancelDeadline", "bootstrap"),
         ("CancelDeadline", "transfer"),
         ("NotifyDecode", "Failed"),
     )
-    assert seen == ["RequestOpened", ("Failed", "Released", orders)]
+    assert seen == ["RequestOpened", ("Failed", "Released", actions)]
 
 
 def test_the_users_object_becomes_the_model() -> None:
@@ -208,7 +214,8 @@ def test_the_users_object_becomes_the_model() -> None:
 
     request: Any = Request()
     view = as_transitions(SENDER, REFERENCE, request)
-    assert view.model is request and request.view is view
+    assert view.model is request
+    assert request.view is view
     for fact, detail in [
         ("RequestOpened", 1),
         ("PagesReserved", None),
@@ -218,9 +225,13 @@ def test_the_users_object_becomes_the_model() -> None:
         ("Cleared", None),
     ]:
         view.offer(fact, detail)
-    assert (request.state, view.lease, request.entered) == ("Failed", "Draining", [])
+    assert request.state == "Failed"
+    assert view.lease == "Draining"
+    assert request.entered == []
     request.WriteSettled()  # the lease is quiet, so a joint row retires the cleared room
-    assert (request.state, view.lease, request.entered) == ("Retired", "Released", ["WriteSettled"])
+    assert request.state == "Retired"
+    assert view.lease == "Released"
+    assert request.entered == ["WriteSettled"]
     assert view.actions == (("ReleasePages", None), ("ArmDeadline", "tombstone"))
 
 
@@ -231,7 +242,9 @@ def test_a_fact_offered_by_a_callback_waits_its_turn() -> None:
     )
     view.offer("RequestOpened", 1)
     view.offer("DestinationRegistered", (0, 1))
-    assert (view.state, view.local.arrived, view.local.cause) == ("Failed", 1, "changed_its_mind")
+    assert view.state == "Failed"
+    assert view.local.arrived == 1
+    assert view.local.cause == "changed_its_mind"
 
 
 def test_a_callback_that_raises_undoes_its_step() -> None:
@@ -244,19 +257,21 @@ def test_a_callback_that_raises_undoes_its_step() -> None:
     before = view.local
     with pytest.raises(RuntimeError, match=r"^not WaitingForInput$"):
         view.offer("DestinationRegistered", (0, 1))
-    assert (view.state, view.local) == ("Bootstrapping", before)
+    assert view.state == "Bootstrapping"
+    assert view.local == before
     view.offer("AbortRequested", "client_left")
     assert view.state == "Failed"
 
 
-def test_an_ignored_fact_orders_nothing() -> None:
+def test_an_ignored_fact_has_no_actions() -> None:
     view = as_transitions(SENDER, REFERENCE)
     view.offer("RequestOpened", 1)
     before = view.local
-    # heard in this state, but no guard holds
+    # This state has rows for the fact, but no guard holds.
     assert view.offer("DeadlineReached", "transfer") == ()
     assert view.offer("WriteCompleted") == ()  # no row in this state
-    assert (view.state, view.local) == ("Bootstrapping", before)
+    assert view.state == "Bootstrapping"
+    assert view.local == before
 
 
 def test_a_fact_without_rows_under_this_profile_is_known_all_the_same() -> None:
@@ -272,7 +287,7 @@ def test_a_wrong_fact_is_named() -> None:
     assert str(wrong.value) == "role 'sender' has no fact 'WritePost' (did you mean 'WritePosted'?)"
 
 
-def test_without_the_library_the_error_names_the_mend(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_the_library_the_error_names_the_fix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "transitions", None)
     with pytest.raises(ImportError, match=r"pip install '/path/to/kvpoll\[transitions\]'"):
         as_transitions(SENDER, REFERENCE)
@@ -289,7 +304,8 @@ def test_the_librarys_own_diagrams_work() -> None:
 
 
 def test_callbacks_are_registered_by_name_and_a_wrong_name_is_refused() -> None:
-    profile, seen = load().profile("reference"), []
+    profile = load().profile("reference")
+    seen = []
     names = ("before_state_change", "on_enter_Bootstrapping", "after_state_change")
     view = as_transitions(
         "sender", profile, **{name: lambda event, name=name: seen.append(name) for name in names}
