@@ -46,11 +46,11 @@ def huge(name):
 )
 def test_a_command_refuses_a_huge_file(command, capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    huge(command.split()[-1])
-    assert main(command.split()) == 2
-    assert re.search(
-        r"huge\S* is over [\d,]+ MiB, the limit of .*_SCALE=\d", capsys.readouterr().err
-    )
+    arguments = command.split()
+    huge(arguments[-1])
+    assert main(arguments) == 2
+    error = capsys.readouterr().err
+    assert re.search(r"huge\S* is over [\d,]+ MiB, the limit of .*_SCALE=\d", error)
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,9 @@ def test_the_proposed_setting_raises_the_limit(limit, monkeypatch, tmp_path):
     path.write_text(BEYOND_A_LIMIT[limit]())
     with pytest.raises(BadInput) as refused:
         Source(path)
-    monkeypatch.setenv(*str(refused.value).split()[-1].split("="))
+    proposed_setting = str(refused.value).split()[-1]
+    variable, value = proposed_setting.split("=")
+    monkeypatch.setenv(variable, value)
     assert list(Source(path).data) == ["x"]
 
 

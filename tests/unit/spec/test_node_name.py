@@ -7,9 +7,15 @@ from kvpoll.spec.node_name import NodeName
 
 def test_a_simulated_rank():
     name = NodeName.parse("P12/dp1/pp2/cp3/tp4")
-    assert (name.is_prefill, name.is_decode, name.is_bootstrap) == (True, False, False)
-    assert (name.engine, name.engine_number) == ("P12", 12)
-    assert (name.dp, name.pp, name.cp, name.tp) == (1, 2, 3, 4)
+    assert name.is_prefill is True
+    assert name.is_decode is False
+    assert name.is_bootstrap is False
+    assert name.engine == "P12"
+    assert name.engine_number == 12
+    assert name.dp == 1
+    assert name.pp == 2
+    assert name.cp == 3
+    assert name.tp == 4
     assert name.position_in_replica == "pp2/cp3/tp4"
     assert name.has_tp
     assert name.sibling(0) == "P12/dp1/pp2/cp3/tp0"
@@ -24,6 +30,7 @@ def test_an_engine_and_its_bootstrap_server_name_each_other(engine, server):
 @pytest.mark.parametrize("text", ["", "R", "P*", "host:80/tpx", "P" + "9" * 5000], ids=len)
 def test_any_text_is_accepted_and_given_back(text):
     name = NodeName.parse(text)
-    assert (str(name), name.tp) == (text, 0)
+    assert str(name) == text
+    assert name.tp == 0
     with pytest.raises(ValueError, match="no engine number"):
         _ = name.engine_number

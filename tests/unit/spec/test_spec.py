@@ -1,5 +1,6 @@
-"""What the spec says, and what its loader refuses: every mistake gets one line with file, line,
-cause and fix.
+"""What the spec declares, and what its loader refuses.
+
+Every mistake gets one line of error with the file, the line, the cause and the fix.
 """
 
 from __future__ import annotations
@@ -7,6 +8,7 @@ from __future__ import annotations
 import itertools
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from builders.protocol_pages import COMMAND, documents, write_docs
@@ -25,9 +27,7 @@ REFERENCE = load().profile("reference")
 
 
 def changed(old: str, new: str, after: str = "") -> tuple[str, int]:
-    """The real text with the first ``old`` behind ``after`` replaced by ``new``, and the line of
-    that.
-    """
+    """Replace the first ``old`` after ``after`` in the spec. Return the text and the line."""
     begin = TEXT.index(old, TEXT.index(after))
     return TEXT[:begin] + new + TEXT[begin + len(old) :], TEXT.count("\n", 0, begin) + 1
 
@@ -39,7 +39,7 @@ def refusal(text: str) -> str:
     return str(refused.value)
 
 
-# --- what the real files say ----------------------------------------------------------------------
+# --- the bundled files ----------------------------------------------------------------------------
 
 
 def test_every_machine_can_be_made_under_every_profile() -> None:
@@ -49,38 +49,59 @@ def test_every_machine_can_be_made_under_every_profile() -> None:
 
 
 def test_every_defect_can_stand_alone() -> None:
-    """None needs another one, so a person may add any to any profile that does not
-    contradict it.
-    """
+    """None needs another, so a user may add it to any profile that does not contradict it."""
     for name, defect in load().defects.items():
         alone = load().profile(f"reference+{name}")
         assert alone.digest != REFERENCE.digest, f"{name} changes nothing"
-        assert defect.title and defect.source
+        assert defect.title
+        assert defect.source
         Machines(load(), alone)
 
 
-def test_rooms_speak_of_polls_and_of_nothing_else() -> None:
+def test_the_states_of_a_room_are_poll_values() -> None:
     for name in ("sender", "receiver"):
         role = REFERENCE.roles[name]
-        assert (
-            set(role.states) <= POLL_NUMBERS.keys() | UNPOLLED
-            and set(role.terminal) == TERMINAL_POLLS
-        )
+        assert set(role.states) <= POLL_NUMBERS.keys() | UNPOLLED
+        assert set(role.terminal) == TERMINAL_POLLS
 
 
-def test_a_pair_of_profiles_differs_from_sglang_in_its_defect_alone() -> None:
-    """sglang#24772 and its like: http_calls used to be switched as well, which nobody saw."""
-    shipped = {defect.name for defect in load().profile("sglang-0.5.23").defects}
-    for name, profile in load().profiles.items():
-        if name.startswith(("before-", "after-")):
-            has = {defect.name for defect in profile.defects}
-            assert len(has - shipped) == (name.startswith("before-") or "27028" in name), name
-            assert shipped - has == profile.without.keys() and all(profile.without.values()), name
+ADDED_DEFECTS = {
+    "before-sglang-21299": 1,
+    "after-sglang-21299": 0,
+    "before-sglang-22901": 1,
+    "after-sglang-22901": 0,
+    "before-sglang-24772": 1,
+    "after-sglang-24772": 0,
+    "before-sglang-25125": 1,
+    "after-sglang-25125": 0,
+    "before-sglang-27028": 1,
+    "after-sglang-27028": 1,
+}
+"""The profile of a race -> how many defects it has that SGLang 0.5.23 lacks."""
+
+
+@pytest.mark.parametrize(("name", "added_count"), ADDED_DEFECTS.items())
+def test_the_profile_of_a_race_differs_from_sglang_only_in_its_own_defect(
+    name: str, added_count: int
+) -> None:
+    """Any other defect of SGLang that it leaves out needs a stated reason."""
+    of_sglang = {defect.name for defect in load().profile("sglang-0.5.23").defects}
+    profile = load().profiles[name]
+    own = {defect.name for defect in profile.defects}
+    assert len(own - of_sglang) == added_count
+    assert of_sglang - own == profile.without.keys()
+    assert all(profile.without.values())
+
+
+def test_every_profile_of_a_race_is_compared_with_sglang() -> None:
+    of_races = {name for name in load().profiles if name.startswith(("before-", "after-"))}
+    assert of_races == ADDED_DEFECTS.keys()
 
 
 def test_every_timeout_and_limit_is_read_by_some_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """A setting that nothing reads would be accepted and documented, and have no effect."""
-    read, number = set[str](), Profile.number
+    read = set[str]()
+    number = Profile.number
 
     def recording(profile: Profile, name: str) -> float:
         read.add(name)
@@ -88,20 +109,22 @@ def test_every_timeout_and_limit_is_read_by_some_run(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(Profile, "number", recording)
     request = {"at_s": 1.0, "input_tokens": 512, "output_tokens": 2, "room": 7}
-    one = {"workload": {"kind": "requests", "requests": [request]}}
+    one_request = {"workload": {"kind": "requests", "requests": [request]}}
     late = {"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 3.0, "for_s": 1.2}
     abort = {"kind": "decode_abort", "share": 1.0, "after_s": 0.5, "for_s": 1.2}
-    again = {
+    reused_room = {
         "workload": {"kind": "requests", "requests": [request, request | {"at_s": 1.6}]},
         "fault": [late, abort],
     }
     sim.run("main", minutes=0.5)
     sim.run("unheard-request")
-    sim.run(one, values={"transfer": "pull"})
-    sim.run(again, adapter="sglang")
-    sim.run(again | {"topology": {"transport": "nixl"}})
+    sim.run(one_request, values={"transfer": "pull"})
+    sim.run(reused_room, adapter="sglang")
+    sim.run(reused_room | {"topology": {"transport": "nixl"}})
     for kind in ("rank_crash", "false_suspicion"):
-        sim.run(one | {"fault": [{"kind": kind, "target": "P0", "at_s": 1.01, "for_s": 20}]})
+        sim.run(
+            one_request | {"fault": [{"kind": kind, "target": "P0", "at_s": 1.01, "for_s": 20}]}
+        )
     assert load().numbers.keys() - read == set()
 
 
@@ -113,7 +136,8 @@ def test_a_label_names_a_profile_and_all_that_is_changed_in_it() -> None:
         "reference+waiting_timeout_s=30,set-up-overwrites-failed,dp_lookup=query"
     )
     assert profile.name == "reference+set-up-overwrites-failed,dp_lookup=query,waiting_timeout_s=30"
-    assert profile["dp_lookup"] == "query" and profile.number("waiting_timeout_s") == 30.0
+    assert profile["dp_lookup"] == "query"
+    assert profile.number("waiting_timeout_s") == 30.0
     assert [defect.name for defect in profile.defects] == ["set-up-overwrites-failed"]
     assert load().profile(profile.name).digest == profile.digest
     assert load().profile("reference+dp_lookup=derive").name == "reference", "nothing is changed"
@@ -139,16 +163,14 @@ def test_a_label_names_a_profile_and_all_that_is_changed_in_it() -> None:
         ),
     ],
 )
-def test_a_label_that_names_what_there_is_not(label: str, cause: str) -> None:
+def test_a_label_with_an_unknown_name_or_a_bad_value_is_refused(label: str, cause: str) -> None:
     with pytest.raises(BadInput) as refused:
         load().profile(label)
     assert str(refused.value) == cause
 
 
-def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_anyway() -> None:
-    """Prefill gave up on a decode that waited for memory, and the only word about it was
-    a comment.
-    """
+def test_timeouts_in_the_wrong_relation_are_refused_with_the_invariant_at_risk() -> None:
+    """With these, prefill would give up on a decode that still waits for memory."""
     with pytest.raises(BadInput) as refused:
         load().sound(load().profile("reference+admission_timeout_s=200"))
     assert str(refused.value) == (
@@ -156,12 +178,19 @@ def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_a
         "lower the first or raise the second. Otherwise L7 (honest-timer) can break: "
         "A timeout starts only once the peer that it blames is able to act."
     )
+
+
+def test_a_defects_timeout_in_the_wrong_relation_is_named_on_its_line() -> None:
     mine = with_defect("[numbers]\nadmission_timeout_s = 200")
     with pytest.raises(BadInput, match=r"^mine.toml:3: admission_timeout_s \(200\) must be less"):
         mine.sound(mine.profile("reference+mine"))
+
+
+def test_a_limit_is_waived_for_a_profile_that_breaks_its_invariant_anyway() -> None:
     with pytest.raises(BadInput, match=r"\(30 \+ 5 = 35\) must be .* \(15 \* 1 = 15\).* L4"):
         load().sound(load().profile("reference+topology_attempts=15"))
-    assert load().sound(load().profile("sglang-0.5.23")).number("topology_attempts") == 15
+    sglang = load().sound(load().profile("sglang-0.5.23"))
+    assert sglang.number("topology_attempts") == 15
 
 
 # --- defects --------------------------------------------------------------------------------------
@@ -184,17 +213,15 @@ LegFailed = [
 
 
 def test_a_defect_changes_a_step_and_leaves_the_reference_as_it_was() -> None:
-    protocol, fails = (
-        with_defect(KEEPS_THE_OTHER_LEG),
-        (STARTS["router"], "LegFailed", ("prefill", "why")),
-    )
-    _, orders = Machine("router", protocol.profile("reference+mine")).step(*fails)
-    assert orders == (("AnswerClient", "failed"),)
-    _, orders = Machine("router", protocol.profile("reference")).step(*fails)
-    assert orders == (("AnswerClient", "failed"), ("CancelLeg", "decode"))
+    protocol = with_defect(KEEPS_THE_OTHER_LEG)
+    leg_fails = (STARTS["router"], "LegFailed", ("prefill", "why"))
+    _, actions = Machine("router", protocol.profile("reference+mine")).step(*leg_fails)
+    assert actions == (("AnswerClient", "failed"),)
+    _, actions = Machine("router", protocol.profile("reference")).step(*leg_fails)
+    assert actions == (("AnswerClient", "failed"), ("CancelLeg", "decode"))
 
 
-def test_rows_stand_where_one_was_taken_out_or_else_before_all_others() -> None:
+def test_a_new_row_replaces_a_removed_one_or_else_comes_first() -> None:
     protocol = with_defect("""
 [sender]
 PeerAborted = [
@@ -205,20 +232,21 @@ PeerAborted = [
 Cleared = ["+ Failed ignored"]
 """)
     sender = protocol.profile("reference+mine").roles["sender"]
-    told = [str(row) for row in sender.rows("Failed", "PeerAborted")]
-    assert told == [
+    rows = [str(row) for row in sender.rows("Failed", "PeerAborted")]
+    assert rows == [
         " if abort_was_asked ignored",
         " if not no_write_outstanding: AcknowledgeAbort(peer)",
         ": note_abort",
     ]
     assert [str(row) for row in sender.rows("Failed", "Cleared")] == [" ignored"], (
-        "what stood there is out of reach"
+        "the former rows are unreachable"
     )
     assert sender.rows("Success", "PeerAborted") == REFERENCE.roles["sender"].rows(
         "Success", "PeerAborted"
     )
 
 
+# The case, the defect's text, the line of the error, and its cause.
 DEFECTS = [
     ("role", "[recever]", 2, "unknown key or role 'recever' (did you mean 'receiver'?)"),
     ("key", 'brakes = ["S1"]', 2, "unknown key or role 'brakes' (did you mean 'breaks'?)"),
@@ -248,7 +276,7 @@ TAKEN_OUT = '"- Waiting -> Answered because detail: AnswerClient(failed), Cancel
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "error"),
     [
         ('"- Waiting -> Answered: CancelLeg"', "mine.toml:3: Waiting has no such row on LegFailed"),
         (
@@ -267,17 +295,17 @@ TAKEN_OUT = '"- Waiting -> Answered because detail: AnswerClient(failed), Cancel
     ],
 )
 def test_defects_that_contradict_the_protocol_or_each_other_are_both_named(
-    rows: str, said: str
+    rows: str, error: str
 ) -> None:
     protocol = with_defect(
         f"[router]\nLegFailed = [{rows}]", protocol=with_defect(KEEPS_THE_OTHER_LEG, "other")
     )
     with pytest.raises(BadInput) as refused:
-        protocol.profile("reference+other,mine" if "other" in said else "reference+mine")
-    assert str(refused.value) == said
+        protocol.profile("reference+other,mine" if "other" in error else "reference+mine")
+    assert str(refused.value) == error
 
 
-def test_two_defects_that_decide_otherwise_contradict_each_other() -> None:
+def test_two_defects_that_set_one_timeout_differently_contradict_each_other() -> None:
     protocol = with_defect("numbers = { drain_timeout_s = 7 }")
     protocol = with_defect("numbers = { drain_timeout_s = 8 }", "other", protocol)
     with pytest.raises(BadInput) as refused:
@@ -288,7 +316,7 @@ def test_two_defects_that_decide_otherwise_contradict_each_other() -> None:
     )
 
 
-def test_a_name_is_taken_once() -> None:
+def test_a_defect_cannot_take_the_name_of_another() -> None:
     with pytest.raises(
         BadInput,
         match=r"^health-says-alive.toml:1: defect 'health-says-alive' is already defined \(/",
@@ -314,7 +342,7 @@ def test_a_name_is_taken_once() -> None:
         ('without = { set-up = "why" }', "2: unknown defect of the base 'set-up' (valid: )"),
     ],
 )
-def test_a_mistake_in_a_profile(entry: str, cause: str) -> None:
+def test_a_mistake_in_a_profile_is_named_on_its_line(entry: str, cause: str) -> None:
     with pytest.raises(BadInput) as refused:
         with_profiles(load(), Source("profiles.toml", f'[mine]\n{entry}\ntitle = "mine"'))
     assert str(refused.value).startswith(f"profiles.toml:{cause}")
@@ -322,10 +350,10 @@ def test_a_mistake_in_a_profile(entry: str, cause: str) -> None:
 
 # --- mistakes in the protocol ---------------------------------------------------------------------
 
-SENDER, ROUTER = "[role.sender]", "[role.router]"
+SENDER = "[role.sender]"
+ROUTER = "[role.router]"
 
-# name, what stands there, what is written instead, behind which text, the message behind
-# "protocol.toml:LINE"
+# The case, the correct text, the mistake, the header that they follow, and the error's cause.
 ON_THE_LINE = [
     ("section", "[bounds]", "[bound]", "", "unknown key 'bound' (did you mean 'bounds'?)"),
     ("poll", "[poll]", "[poll]\nOdd = 7", "", f"the poll values must match the engines': {POLL_NUMBERS}"),
@@ -334,7 +362,7 @@ ON_THE_LINE = [
     ("lease", "Success with Exposed", "Success with Exposd", SENDER, "unknown state 'Exposd' (did you mean 'Exposed'?)"),
     ("action", "NotifyDecode(Success)", "NotifDecode(Success)", SENDER, "unknown action 'NotifDecode' (did you mean 'NotifyDecode'?)"),
     ("no row", "Waiting -> Answered", "Waiting => Answered", ROUTER, "'Waiting => Answered: AnswerClient(ok)' is not a valid row; write "),
-    ("nothing said", '"Answered ignored"', '"Answered"', ROUTER, "'Answered' is not a valid row; write "),
+    ("no effect", '"Answered ignored"', '"Answered"', ROUTER, "'Answered' is not a valid row; write "),
     ("out of reach", '"Answered ignored"', '"Waiting ignored"', ROUTER, "unreachable in Waiting: a row above it has no guards"),
     ("a pair elsewhere", "Unreserved -> Reserved", "Failed with Unreserved -> Released", SENDER, "'Poll with Lease' is a row of `pairs`, and only there"),
     ("a pair that rests", "Failed with Exposed -> Draining", "Failed with Exposed ignored", SENDER, "a row of pairs must lead to another state"),
@@ -345,61 +373,73 @@ ON_THE_LINE = [
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "after", "cause"), [c[1:] for c in ON_THE_LINE], ids=[c[0] for c in ON_THE_LINE]
+    ("old", "new", "after", "cause"),
+    [case[1:] for case in ON_THE_LINE],
+    ids=[case[0] for case in ON_THE_LINE],
 )
 def test_a_mistake_is_named_on_its_line(old: str, new: str, after: str, cause: str) -> None:
     text, line = changed(old, new, after)
-    said = refusal(text)
-    assert said.startswith(f"protocol.toml:{line}: {cause}"), said
+    error = refusal(text)
+    assert error.startswith(f"protocol.toml:{line}: {cause}"), error
 
 
-def test_a_cell_of_which_nothing_is_said() -> None:
+def test_a_fact_that_no_row_handles_in_some_state_is_refused() -> None:
     text, _ = changed(
         '"Absent, Announced, Success', '"Announced, Success', "[role.sender.AbortRequested]"
     )
-    said = "role 'sender': no row handles AbortRequested in Absent; add a row, or mark it ignored or illegal"
-    assert refusal(text).endswith(said)
+    error = "role 'sender': no row handles AbortRequested in Absent; add a row, or mark it ignored or illegal"
+    assert refusal(text).endswith(error)
     text, _ = changed('"Unknown, Known -> Known', '"Unknown, Known if rank_is_known -> Known')
     assert "no row handles DpRankRegistered in Unknown when no guard holds" in refusal(text)
 
 
-def test_a_state_that_nothing_leads_to_and_a_way_out_of_a_terminal_one() -> None:
+def test_an_unreachable_state_is_refused() -> None:
     text = TEXT.replace(
         'states = ["Waiting", "Answered"]', 'states = ["Waiting", "Answered", "Limbo"]'
     )
     text = text.replace('"Answered ignored"', '"Answered, Limbo ignored"')
     assert refusal(text).endswith("role 'router': no row ever leads to state 'Limbo'")
+
+
+def test_an_exit_from_a_terminal_state_is_refused() -> None:
     text, line = changed('"Answered ignored"', '"Answered -> Waiting"', ROUTER)
     assert refusal(text).endswith(
         f"terminal state 'Answered' has an exit to 'Waiting' (protocol.toml:{line})"
     )
 
 
-def test_what_no_code_carries_out_is_refused_where_machines_are_made() -> None:
-    text, line = changed("was_last_write", "was_last_rite", SENDER)
-    with pytest.raises(
-        BadInput, match=rf"^protocol.toml:{line}: unknown guard 'was_last_rite' \(did you mean"
-    ):
+@pytest.mark.parametrize(
+    ("old", "new", "kind"),
+    [("was_last_write", "was_last_rite", "guard"), ("uncount_write", "discount_write", "update")],
+)
+def test_a_machine_refuses_a_word_that_no_code_implements(old: str, new: str, kind: str) -> None:
+    text, line = changed(old, new, SENDER)
+    error = rf"^protocol.toml:{line}: unknown {kind} '{new}' \(did you mean"
+    with pytest.raises(BadInput, match=error):
         Machine("sender", parse(Source("protocol.toml", text)).profile("reference"))
-    text, line = changed("uncount_write", "discount_write", SENDER)
-    with pytest.raises(
-        BadInput, match=rf"^protocol.toml:{line}: unknown update 'discount_write' \(did you mean"
-    ):
-        Machine("sender", parse(Source("protocol.toml", text)).profile("reference"))
-    for old, new, cause in (
-        (
-            "[numbers]",
-            '[decision.mood]\nasks = "?"\ngood = "1"\nbad = "2"\n[numbers]',
-            "carries out mood = 'bad'",
-        ),
+
+
+NEW_DECISION = '[decision.mood]\nasks = "?"\ngood = "1"\nbad = "2"\n'
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "cause"),
+    [
+        ("[numbers]", f"{NEW_DECISION}[numbers]", "carries out mood = 'bad'"),
         ("stops_scheduler =", "ends_scheduler =", "lacks the answer 'stops_scheduler'"),
-    ):
-        protocol = parse(Source("protocol.toml", changed(old, new)[0]))
-        with pytest.raises(BadInput, match=cause):
-            Machines(protocol, protocol.profile("reference"))
+    ],
+    ids=["a new decision", "a renamed answer"],
+)
+def test_the_machines_refuse_decisions_that_differ_from_the_code(
+    old: str, new: str, cause: str
+) -> None:
+    text, _ = changed(old, new)
+    protocol = parse(Source("protocol.toml", text))
+    with pytest.raises(BadInput, match=cause):
+        Machines(protocol, protocol.profile("reference"))
 
 
-# --- what is no TOML at all -----------------------------------------------------------------------
+# --- files that are not TOML ----------------------------------------------------------------------
 
 
 def test_toml_that_does_not_parse_names_its_line() -> None:
@@ -410,20 +450,21 @@ def test_toml_that_does_not_parse_names_its_line() -> None:
     )
 
 
-def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
+def test_a_missing_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="cannot be read: No such file or directory; check the path"):
         Source(tmp_path / "gone.toml")
+
+
+def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "binary.toml").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(BadInput, match=":1: is not UTF-8 text; a TOML file was expected"):
         Source(tmp_path / "binary.toml")
 
 
-def test_nearest_lists_what_is_valid_when_nothing_is_close() -> None:
+def test_nearest_lists_up_to_twelve_valid_names_when_nothing_is_close() -> None:
     assert nearest("zzz", ["b", "a"]) == " (valid: a, b)"
-    assert (
-        nearest("zzz", map(str, range(13)))
-        == f" (valid: {', '.join(sorted(map(str, range(13)))[:12])}, ...)"
-    )
+    thirteen_names = map(str, range(13))
+    assert nearest("zzz", thirteen_names) == " (valid: 0, 1, 10, 11, 12, 2, 3, 4, 5, 6, 7, 8, ...)"
 
 
 # --- pages that show the spec ---------------------------------------------------------------------
@@ -457,45 +498,54 @@ def test_pictures_follow_the_profile() -> None:
         "  Waiting --> Answered: DecodeAnswered<br/>LegFailed<br/>ClientLeft",
         "  [*] --> Waiting",
     ]
-    assert "Waiting --> HalfFailed: LegFailed\n" in mermaid(sglang) and ">HalfFailed<" in svg(
-        sglang, "sglang"
-    )
+    assert "Waiting --> HalfFailed: LegFailed\n" in mermaid(sglang)
+    assert ">HalfFailed<" in svg(sglang, "sglang")
+
+
+LETTER_WIDTH = 0.61
+"""The widest that a monospaced letter is, as a share of its font size."""
+
+LINE_HEIGHT = 11
+SVG_TEXT = re.compile(r'<text x="(\d+)" y="(\d+)" [^>]*size="(\d+)"[^>]*>([^<]+)<')
+
+
+class TextBox(NamedTuple):
+    y: int
+    left: int
+    right: float
+
+    def overlaps(self, other: TextBox) -> bool:
+        is_on_one_line = abs(self.y - other.y) < LINE_HEIGHT
+        return is_on_one_line and other.left < self.right and self.left < other.right
+
+
+def text_boxes(picture: str) -> list[TextBox]:
+    return [
+        TextBox(int(y), int(x), int(x) + len(text) * int(size) * LETTER_WIDTH)
+        for x, y, size, text in SVG_TEXT.findall(picture)
+    ]
 
 
 def test_texts_of_a_picture_never_overlap() -> None:
-    """A monospaced letter is at most 0.61 of its size wide, so the room that a text takes
-    is known.
-    """
     for profile in load().profiles.values():
         for role in profile.roles.values():
-            drawn = re.findall(
-                r'<text x="(\d+)" y="(\d+)" [^>]*size="(\d+)"[^>]*>([^<]+)<',
-                svg(role, profile.name),
-            )
-            boxes = sorted(
-                (int(y), int(x), int(x) + len(text) * int(size) * 0.61)
-                for x, y, size, text in drawn
-            )
+            boxes = text_boxes(svg(role, profile.name))
             assert len(boxes) > len(role.states) / 2
-            for number, (y, left, right) in enumerate(boxes):
-                below = itertools.takewhile(lambda box, y=y: box[0] < y + 11, boxes[number + 1 :])
-                assert not [box for box in below if box[1] < right and left < box[2]], (
-                    role.name,
-                    profile.name,
-                )
+            pairs = itertools.combinations(boxes, 2)
+            overlapping = [(one, other) for one, other in pairs if one.overlaps(other)]
+            assert overlapping == [], (role.name, profile.name)
 
 
 def test_a_protocol_file_gets_the_bundled_attempts_and_endings_unless_it_has_its_own() -> None:
     """The files of earlier releases have neither."""
     assert "[role.ending]" not in TEXT
     assert parse(Source("mine.toml", TEXT)).roles["ending"] == REFERENCE.roles["ending"]
-    own = "".join(
-        (SPEC / "endings.toml").read_text(encoding="utf-8").partition("[role.ending]")[1:]
-    )
-    roles = parse(
-        Source("mine.toml", TEXT + own.replace("Listed: KeepListed", "Listed ignored"))
-    ).roles
-    assert [row.end for row in roles["ending"].rows("Listed", "ListingDue")] == ["ignored"]
+
+    bundled = (SPEC / "endings.toml").read_text(encoding="utf-8")
+    table = bundled[bundled.index("[role.ending]") :]
+    own_table = table.replace("Listed: KeepListed", "Listed ignored")
+    ending = parse(Source("mine.toml", TEXT + own_table)).roles["ending"]
+    assert [row.end for row in ending.rows("Listed", "ListingDue")] == ["ignored"]
 
 
 def test_a_limit_stays_waived_beside_a_defect_that_no_longer_lists_its_invariant() -> None:
