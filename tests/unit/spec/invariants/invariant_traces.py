@@ -1,6 +1,4 @@
-"""Words for short traces: two sides, a few requests, and one builder for each event that a story
-needs.
-"""
+"""Builders of short traces: two sides, a few requests, and one function for each event."""
 
 from __future__ import annotations
 
@@ -192,12 +190,11 @@ def committed(
     node: str = "D0",
     row_source: str | None = "P0/tp0",
 ) -> trace.Committed:
-    pages, ranks = list(contents or ()), ("P0/tp0", "P0/tp1")
-    held = (
-        None
-        if contents is None
-        else {rank: tuple(page.get(rank) for page in pages) for rank in ranks if pages}
-    )
+    pages = list(contents or ())
+    ranks = ("P0/tp0", "P0/tp1")
+    held = None
+    if contents is not None:
+        held = {rank: tuple(page.get(rank) for page in pages) for rank in ranks if pages}
     return trace.Committed(t, node, incarnation(A), ranks, held, row_pair, row_source)
 
 
@@ -230,11 +227,11 @@ def restored(t: float) -> trace.FaultEnded:
 
 
 def paused(t: float, node: str = "D0") -> trace.FaultBegan:
-    return trace.FaultBegan(t, node, "stands still", PAUSE, (node,))
+    return trace.FaultBegan(t, node, "paused", PAUSE, (node,))
 
 
 def went_on(t: float, node: str = "D0") -> trace.FaultEnded:
-    return trace.FaultEnded(t, node, "stands still", PAUSE)
+    return trace.FaultEnded(t, node, "paused", PAUSE)
 
 
 def surveyed(
@@ -247,9 +244,10 @@ def surveyed(
 
 
 def queued(t: float, delta: int, node: str = "D0") -> trace.Queued:
-    return trace.Queued(
-        t, node, "rid-7", *(("", "num_prealloc") if delta > 0 else ("num_prealloc", ""))
-    )
+    """A request enters (+1) or leaves (-1) the queue."""
+    if delta > 0:
+        return trace.Queued(t, node, "rid-7", left="", entered="num_prealloc")
+    return trace.Queued(t, node, "rid-7", left="num_prealloc", entered="")
 
 
 def repeated(t: float, node: str = "D0", repeat: int = 1) -> trace.Requested:

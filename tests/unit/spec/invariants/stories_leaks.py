@@ -1,4 +1,4 @@
-"""What is left, and what is said of it: R1 to R3, O1, O2."""
+"""Leaks, gauges and health: R1 to R3, O1, O2."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from unit.spec.invariants.invariant_traces import (
 from kvpoll.spec import trace
 
 
-def healthy(t: float, node: str, is_so: bool = True) -> trace.HealthReported:
-    return trace.HealthReported(t, node, is_so)
+def healthy(t: float, node: str, is_healthy: bool = True) -> trace.HealthReported:
+    return trace.HealthReported(t, node, is_healthy)
 
 
 def asked(t: float, status: int, route: str = "GET /route") -> trace.Answered:
@@ -48,11 +48,11 @@ STORIES: dict[str, list[Story]] = {
             [announced(1, "P0", A), announced(1, "P0", B), opened(2, "P0", before="Announced"),
              forgotten(11, "P0", B), announced(11, "P0", (9, 0)), stopped(12, "P0"), end(50)],
             []),
-        Story("an owner comes, but the poll of the room that did without stays",
+        Story("a request adopts the room without a change of its poll",
             [step(1, "P0", A, "DestinationRegistered", "Absent", "WaitingForInput"),
              step(2, "P0", A, "RequestOpened", "WaitingForInput", "WaitingForInput"), end(50)],
             []),
-        Story("the owner of another attempt is none",
+        Story("a request of another attempt does not adopt the room",
             [announced(1, "P0", A),
              step(2, "P0", A, "RequestOpened", "Announced", "Announced", meant=incarnation(A_AGAIN)),
              end(12)],
@@ -71,26 +71,26 @@ STORIES: dict[str, list[Story]] = {
     "O1": [
         Story("an idle gauge is not zero",
             [surveyed(1, gauges=(("num_running", 2.0),))], [("O1", 1, "D0", None)]),
-        Story("an idle gauge says zero while a request is in the queue",
+        Story("an idle gauge reports zero while a request is in the queue",
             [queued(0, 1), surveyed(1, gauges=(("num_prealloc", 0.0),))], [("O1", 1, "D0", None)]),
         Story("a request is in a queue without gauge",
             [queued(0, 1), surveyed(1)], [("O1", 1, "D0", None)]),
-        Story("all went that came",
+        Story("every request that entered has left",
             [queued(0, 1), queued(0, -1), surveyed(1, gauges=(("num_prealloc", 0.0),))], []),
-        Story("a queue of another node, or of another life",
+        Story("a queue of another node, or of a process that has ended",
             [queued(0, 1, "D1"), queued(0, 1), stopped(1, "D0"),
              surveyed(2, gauges=(("num_prealloc", 0.0),))],
             []),
     ],
     "O2": [
-        Story("a loop stops, and health says OK all the same",
+        Story("a loop stops, and the engine still reports healthy",
             [healthy(0, "P0"), trace.LoopStopped(1, "P0/tp1", "listener", "bad frame"), end(4)],
             [("O2", 3, "P0", None)]),
-        Story("ranks hang in a collective, and say so only minutes later",
+        Story("ranks hang in a collective, and the engine reports healthy long afterwards",
             [entered(1, "D0/tp0", 0), entered(1, "D0/tp1", 0, "gather"), healthy(99, "D0")], [("O2", 99, "D0", None)]),
-        Story("the bootstrap server has forgotten a rank, and nobody registers again",
+        Story("the bootstrap server has forgotten a rank, which does not register again",
             [healthy(0, "P0"), asked(1, 503), asked(2, 503), end(4)], [("O2", 3, "P0", None)]),
-        Story("the server is ready without a rank (C1)",
+        Story("the server is ready without a rank",
             [asked(1, 200), asked(2, 404)], [("O2", 2, "B0", None)]),
         Story("the decode with the same number stops meanwhile",
             [healthy(0, "P0"), asked(1, 503), stopped(2, "D0"), end(4)], [("O2", 3, "P0", None)]),
@@ -98,9 +98,9 @@ STORIES: dict[str, list[Story]] = {
         Story("a registration does not revive a stopped loop",
             [healthy(0, "P0"), asked(1, 503), trace.LoopStopped(2, "P0", "listener", "x"), asked(2, 200), end(9)],
             [("O2", 4, "P0", None)]),
-        Story("a stuck engine says so",
+        Story("a stuck engine reports unhealthy",
             [healthy(0, "D0"), trace.LoopStopped(1, "D0", "scheduler", "x"), healthy(1, "D0", False), end(9)], []),
-        Story("a rank registers again in time, an engine begins another life, a server only errs",
+        Story("a rank registers again in time, an engine restarts, a server only returns errors",
             [healthy(0, "P0"), asked(1, 503), asked(2, 200, "PUT /route"), asked(5, 500), end(9),
              trace.LoopStopped(10, "P0", "scheduler", "x"), stopped(11, "P0"), healthy(12, "P0"), end(20)],
             []),

@@ -1,6 +1,4 @@
-"""A fault moves a deadline by no more than the protocol needs: R1, L2, S6 and S9 around faults and
-shared rooms.
-"""
+"""A fault moves a deadline of R1, L2, S6 or S9 by no more than the protocol needs."""
 
 from __future__ import annotations
 
@@ -35,7 +33,9 @@ from kvpoll.spec.invariants import judge
 
 
 def times(invariant: str, *events: Any) -> list[float]:
-    return [t for _, t, *_ in found(judge([*events, end(500)], BOUNDS, [invariant]))]
+    """Return when these events violate the invariant."""
+    watch = judge([*events, end(500)], BOUNDS, [invariant])
+    return [violation.t for violation in watch.violations]
 
 
 HELD = [admitted(0), reserved(0, "D0", A, 11)]
@@ -46,36 +46,23 @@ DELAY = trace.FaultBegan(1, "P0", "cut", "message_delay", ())
 @pytest.mark.parametrize(
     ("events", "due"),
     [
-        ([FAILS], 12),
-        ([severed(1, "P0"), FAILS, restored(30)], 40),
-        ([DELAY, FAILS, restored(30)], 40),
-        ([FAILS, severed(3, "D1"), restored(9)], 12),
-        ([stopped(1, "P0"), FAILS, started(30, "P0")], 130),
-        ([posted(0, 1), stopped(1, "P0"), FAILS, started(30, "P0")], 130),
-        ([trace.GivenUp(1, "D0", A, "room_in_use"), FAILS], 102),
-        ([failed(1, "D0"), FAILS], 12),
-        ([severed(0, "B0"), failed(1, "D0"), FAILS, restored(30)], 40),
-        ([severed(0, "B0"), FAILS, restored(30)], 12),
-        ([stopped(1, "D0"), FAILS, started(30, "D0")], None),
+        pytest.param([FAILS], [12], id="plain"),
+        pytest.param([severed(1, "P0"), FAILS, restored(30)], [40], id="partition"),
+        pytest.param([DELAY, FAILS, restored(30)], [40], id="delay"),
+        pytest.param([FAILS, severed(3, "D1"), restored(9)], [12], id="others"),
+        pytest.param([stopped(1, "P0"), FAILS, started(30, "P0")], [130], id="crash"),
+        pytest.param([posted(0, 1), stopped(1, "P0"), FAILS, started(30, "P0")], [130], id="crash in a write"),
+        pytest.param([trace.GivenUp(1, "D0", A, "room_in_use"), FAILS], [102], id="refused room"),
+        pytest.param([failed(1, "D0"), FAILS], [12], id="unfound"),
+        pytest.param([severed(0, "B0"), failed(1, "D0"), FAILS, restored(30)], [40], id="no server"),
+        pytest.param([severed(0, "B0"), FAILS, restored(30)], [12], id="a server that is not needed"),
+        pytest.param([stopped(1, "D0"), FAILS, started(30, "D0")], [], id="the holder dies"),
     ],
-    ids=[
-        "plain",
-        "partition",
-        "delay",
-        "others",
-        "crash",
-        "crash in a write",
-        "refused room",
-        "unfound",
-        "no server",
-        "a server that is not needed",
-        "the holder dies",
-    ],
-)
-def test_r1_counts_from_the_end_of_a_fault_and_allows_a_timeout_only_where_nobody_can_tell(
-    events: Any, due: Any
+)  # fmt: skip
+def test_r1_counts_from_the_end_of_a_fault_and_allows_a_timeout_only_if_no_rank_can_report(
+    events: Any, due: list[float]
 ) -> None:
-    assert times("R1", *HELD, *events) == ([] if due is None else [due])
+    assert times("R1", *HELD, *events) == due
 
 
 @pytest.mark.parametrize(
@@ -107,12 +94,11 @@ def lost(t: float, pair: Any = A, message: str = "Abort") -> trace.Lost:
         ([lost(1.5, (0, 0), "Ping")], 3),
     ],
 )
-def test_l2_allows_one_heartbeat_interval_for_each_loss_that_delays_the_news(
+def test_l2_allows_one_heartbeat_interval_for_each_loss_that_delays_the_notice(
     losses: Any, due: float
 ) -> None:
-    assert times("L2", admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, "D0"), *losses) == [
-        due
-    ]
+    decode_fails = [admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, "D0")]
+    assert times("L2", *decode_fails, *losses) == [due]
 
 
 @pytest.mark.parametrize(
@@ -147,9 +133,9 @@ def test_s6_is_due_as_long_after_a_partition_as_after_the_mistake() -> None:
     assert times("S6", *mistake, severed(2, "P0"), restored(9.5)) == [11.5]
 
 
-@pytest.mark.parametrize(("told", "is_lie"), [("client_left", False), ("allocation_failed", True)])
+@pytest.mark.parametrize(("cause", "due"), [("client_left", []), ("allocation_failed", [3])])
 def test_s9_accepts_from_a_shared_room_only_what_has_happened_to_its_other_request(
-    told: str, is_lie: bool
+    cause: str, due: list[float]
 ) -> None:
     events = [
         admitted(0),
@@ -158,7 +144,7 @@ def test_s9_accepts_from_a_shared_room_only_what_has_happened_to_its_other_reque
         admitted(2, A_AGAIN),
         trace.Assigned(2, "P0", incarnation(A), A_AGAIN),
         trace.GivenUp(2.5, "R", A_AGAIN, "decode_abort"),
-        step(3, "P0", A, "PeerAborted", "Bootstrapping", "Failed", cause=told),
-        resulted(3, False, told, A_AGAIN),
+        step(3, "P0", A, "PeerAborted", "Bootstrapping", "Failed", cause=cause),
+        resulted(3, False, cause, A_AGAIN),
     ]
-    assert times("S9", *events) == [3] * is_lie
+    assert times("S9", *events) == due

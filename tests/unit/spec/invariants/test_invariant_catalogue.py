@@ -9,8 +9,7 @@ import pytest
 from kvpoll.spec.invariants import INVARIANTS
 
 
-def test_all_ids_and_classes() -> None:
-    """The catalogue, pinned: 29 ids, each in its class."""
+def test_the_catalogue_has_these_ids_in_these_classes() -> None:
     classes: dict[str, list[str]] = {}
     for ident, invariant in INVARIANTS.items():
         assert ident == invariant.id
@@ -24,15 +23,23 @@ def test_all_ids_and_classes() -> None:
     assert len(INVARIANTS) == 29
 
 
-def test_values_are_complete() -> None:
-    """Names are unique, sentences are sentences, and monitors know their id."""
+def test_the_names_are_unique() -> None:
     assert len({invariant.name for invariant in INVARIANTS.values()}) == 29
+
+
+def test_each_invariant_has_a_sentence_and_a_monitor_with_its_id() -> None:
     for invariant in INVARIANTS.values():
         assert invariant.sentence.endswith(".")
-        assert invariant.monitor is not None and (invariant.waits_for is not None) == (
-            invariant.id == "L3"
-        )
+        assert invariant.monitor is not None
         assert invariant.monitor.invariant == invariant.id
         assert (invariant.monitor.__doc__ or "").startswith(f"{invariant.id}. ")
+
+
+def test_only_l3_declares_what_it_waits_for() -> None:
+    waiting = [each.id for each in INVARIANTS.values() if each.waits_for is not None]
+    assert waiting == ["L3"]
+
+
+def test_an_invariant_cannot_be_changed() -> None:
     with pytest.raises(FrozenInstanceError):
         INVARIANTS["S1"].name = "other"  # type: ignore[misc]

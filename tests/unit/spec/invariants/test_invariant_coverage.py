@@ -53,28 +53,33 @@ def test_a_request_that_gets_more_time_on_two_ranks_is_counted_once() -> None:
     }
 
 
-def test_the_declared_exemptions_are_those_of_the_monitors() -> None:
+def source_of(monitor: type) -> str:
+    """Return the source of the modules that define a monitor and its base classes."""
+    modules = [inspect.getmodule(each) for each in (monitor, *monitor.__bases__)]
+    return "".join(inspect.getsource(module) for module in modules)
+
+
+def test_every_declared_exemption_is_named_by_its_monitor() -> None:
     assert list(scopes()) == list(INVARIANTS)
-    coverage = sim.run("main", minutes=1).coverage
-    assert (
-        len({name for each in coverage.values() for name in (*each.exempted, *each.relaxed)}) >= 5
-    )
     for name, scope in scopes().items():
-        monitor = INVARIANTS[name].monitor
-        modules = map(inspect.getmodule, (monitor, *monitor.__bases__))
-        source = "".join(map(inspect.getsource, modules))
-        assert [
-            each for each in (*scope.exempts, *scope.relaxes) if f'"{each}"' not in source
-        ] == []
-        assert coverage[name].exempted.keys() <= {
-            *scope.exempts,
-            *scopes()[scope.like or name].exempts,
-        }
+        source = source_of(INVARIANTS[name].monitor)
+        for exemption in (*scope.exempts, *scope.relaxes):
+            assert f'"{exemption}"' in source, name
+
+
+def test_every_exemption_of_a_run_is_declared() -> None:
+    coverage = sim.run("main", minutes=1).coverage
+    used = {name for each in coverage.values() for name in (*each.exempted, *each.relaxed)}
+    assert len(used) >= 5
+    for name, scope in scopes().items():
+        inherited = scopes()[scope.like or name].exempts
+        assert coverage[name].exempted.keys() <= {*scope.exempts, *inherited}
         assert coverage[name].relaxed.keys() <= scope.relaxes.keys()
 
 
 def test_a_tally_counts_on_in_bounded_memory() -> None:
-    tally, sizes = RunTally("L8"), []
+    tally = RunTally("L8")
+    sizes = []
     tracemalloc.start()
     for generation in range(4):
         for number in range(DISTINGUISHED):
@@ -85,9 +90,12 @@ def test_a_tally_counts_on_in_bounded_memory() -> None:
     assert sizes[3] < 1.2 * sizes[1]
 
 
-@pytest.mark.parametrize(("at_s", "checked", "exempted"), [(2, 0, {"no_clock": 1}), (60, 1, {})])
+@pytest.mark.parametrize(
+    ("at_s", "checked", "exempted", "is_unchecked"),
+    [(2, 0, {"no_clock": 1}, True), (60, 1, {}, False)],
+)
 def test_the_explorer_checks_a_retry_that_comes_after_the_faults(
-    at_s: int, checked: int, exempted: dict
+    at_s: int, checked: int, exempted: dict, is_unchecked: bool
 ) -> None:
     requests = [
         {"at_s": each, "input_tokens": 512, "output_tokens": 2, "room": 7} for each in (1, at_s)
@@ -95,16 +103,17 @@ def test_the_explorer_checks_a_retry_that_comes_after_the_faults(
     result = sim.explore(
         {"workload": {"kind": "requests", "requests": requests}, "timing": {"probes": 0}}
     )
-    assert result.holds and result.complete
+    assert result.holds
+    assert result.complete
     assert result.coverage["L11"] == Coverage("requests", checked, exempted)
-    assert ("L11" in result.unchecked) == (not checked)
+    assert ("L11" in result.unchecked) == is_unchecked
 
 
-@pytest.mark.parametrize(("more", "runs"), [([], 1), (["--seeds", "2", "--jobs", "1"], 2)])
+@pytest.mark.parametrize(("options", "runs"), [([], 1), (["--seeds", "2", "--jobs", "1"], 2)])
 def test_the_command_line_shows_the_counts(
-    more: list[str], runs: int, capsys: pytest.CaptureFixture[str]
+    options: list[str], runs: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = ["run", "retry-reaches-prefill-first", *more]
+    command = ["run", "retry-reaches-prefill-first", *options]
     main([*command, "--json"])
     result = json.loads(capsys.readouterr().out)
     assert result["coverage"]["L11"] == {

@@ -28,8 +28,8 @@ from kvpoll.spec.invariants import AGREEMENT_WINDOW, REMEMBERED, Recent, judge
 from kvpoll.spec.trace import PageTag
 
 
-def test_debts_are_forgotten_once_told() -> None:
-    """What was told at its deadline is neither kept nor told again when a fault ends."""
+def test_a_missed_deadline_is_reported_once_and_forgotten() -> None:
+    """The end of a later fault must not report it again."""
     events = [
         opened(0, "P0"),
         opened(0, "D0"),
@@ -47,7 +47,6 @@ def test_debts_are_forgotten_once_told() -> None:
 
 
 def test_recent_forgets_its_oldest() -> None:
-    """Bounded memory: the oldest entry goes first."""
     recent: Recent[int, str] = Recent(2)
     for number in (1, 2, 3):
         recent.remember(number, "x")
@@ -68,7 +67,7 @@ def test_s4_forgets_after_enough_others() -> None:
 
 
 def test_s7_compares_within_its_window() -> None:
-    """A rank that lags further than the window is not judged, one that lags less is."""
+    """A rank that lags by more than the window is not checked."""
 
     def lag(decisions: int) -> dict[str, int]:
         events: list[Any] = [decided(0, "P0/pp0", str(number)) for number in range(decisions)]
@@ -81,30 +80,32 @@ def test_s7_compares_within_its_window() -> None:
 
 def request(number: int) -> list[Any]:
     """A whole request that keeps every rule, from admission to empty tables."""
-    t, pair = float(number), (number, 0)
-    own, one = incarnation(pair), (number % 50,)
+    t = float(number)
+    pair = (number, 0)
+    own = incarnation(pair)
+    pages = (number % 50,)
     return [
         admitted(t, pair),
         opened(t, "P0", pair),
         opened(t, "D0", pair),
-        reserved(t, "D0", pair, *one),
-        reserved(t, "D0", pair, *one, pool="aux"),
+        reserved(t, "D0", pair, *pages),
+        reserved(t, "D0", pair, *pages, pool="aux"),
         step(t, "D0", pair, "PeerResolved", "Bootstrapping", "WaitingForInput"),
         trace.Addressed(t, "D0", own, "P0", 0, 0),
         step(t, "P0", pair, "DestinationRegistered", "Bootstrapping", "WaitingForInput"),
-        reserved(t, "P0", pair, *one),
-        trace.Computed(t, "P0", own, 0, one),
-        posted(t, number, pair, source=one, target=one, row=one[0]),
-        landed(t, number, pair, *one),
+        reserved(t, "P0", pair, *pages),
+        trace.Computed(t, "P0", own, 0, pages),
+        posted(t, number, pair, source=pages, target=pages, row=pages[0]),
+        landed(t, number, pair, *pages),
         settled(t, number),
         step(t, "P0", pair, "WriteCompleted", "WaitingForInput", "Success"),
         step(t, "D0", pair, "WriteCompleted", "WaitingForInput", "Success"),
         trace.Committed(t, "D0", own, ("P0",), {"P0": (PageTag(pair, "P0", 0, 0),)}, pair),
-        released(t, "P0", pair, *one, free=50),
+        released(t, "P0", pair, *pages, free=50),
         step(t, "P0", pair, "Cleared", "Success", "Absent"),
         resulted(t, True, pair=pair),
-        released(t, "D0", pair, *one, free=50),
-        released(t, "D0", pair, *one, free=50, pool="aux"),
+        released(t, "D0", pair, *pages, free=50),
+        released(t, "D0", pair, *pages, free=50, pool="aux"),
         step(t, "D0", pair, "Cleared", "Success", "Absent"),
     ]
 

@@ -31,7 +31,7 @@ def emitter(only: Iterable[str] | None = None) -> tuple[Stream, Watch, Callable[
 
 
 def test_watch_subscribes_only_to_what_it_needs() -> None:
-    """An event that no chosen monitor handles costs its producer one look."""
+    """An event that no chosen monitor handles costs its producer one lookup."""
     stream, watch, _ = emitter(["S10"])
     wanted = {cls.__name__ for cls in trace.EVENTS.values() if stream.wants(cls)}
     assert wanted == {"IllegalFactRaised", "LoopStopped", "Stepped"}
@@ -44,34 +44,33 @@ def test_watch_of_everything_has_a_monitor_for_each_invariant() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "mend"),
+    ("name", "hint"),
     [
         ("s1", "(did you mean 'S1'?)"),
         ("L77", "(did you mean 'L7'?)"),
         ("zzzz", "(valid: L1, L10, L11, L12, L2, L3, L4, L5, L6, L7, L8, L9, ...)"),
     ],
 )
-def test_wrong_id_is_told_with_the_nearest(name: str, mend: str) -> None:
-    """Bad input gives one clear line with the mend."""
+def test_an_unknown_id_is_refused_with_the_nearest(name: str, hint: str) -> None:
     with pytest.raises(InvariantError) as caught:
         Watch(Stream(), BOUNDS, ["S2", name])
-    assert str(caught.value) == f"{name!r} is not an invariant {mend}"
+    assert str(caught.value) == f"{name!r} is not an invariant {hint}"
     assert isinstance(caught.value, BadInput)
 
 
 def test_violations_are_emitted_once_each() -> None:
     """The first of each (invariant, pair, node) is kept and emitted; all are counted."""
     stream, watch, emit = emitter(["L6"])
-    heard: list[Violated] = []
-    stream.subscribe(Violated, heard.append)
+    emitted: list[Violated] = []
+    stream.subscribe(Violated, emitted.append)
     for t in range(3):
         emit(trace.Stalled(t, "D0", 9.0, "P0"))
     emit(trace.Stalled(3, "D1", 9.0, "P0"))
     assert found(watch) == [("L6", 0, "D0", None), ("L6", 3, "D1", None)]
-    assert heard == watch.violations
+    assert emitted == watch.violations
     assert watch.counts == {"L6": 4}
-    assert watch.first == {"L6": heard[0]}
-    assert heard[0].text == "one step waited 9 s for P0 (at most 0.5 s)"
+    assert watch.first == {"L6": emitted[0]}
+    assert emitted[0].text == "one step waited 9 s for P0 (at most 0.5 s)"
 
 
 def test_violations_are_capped_for_each_invariant() -> None:
@@ -85,10 +84,8 @@ def test_violations_are_capped_for_each_invariant() -> None:
     assert watch.violations[-1].invariant == "L5"
 
 
-def test_deadlines_of_several_monitors_are_told_in_order_of_time() -> None:
-    """One long silence, several monitors find what was due long ago: it is recorded as it
-    fell due.
-    """
+def test_deadlines_of_several_monitors_are_reported_in_order_of_time() -> None:
+    """After one long silence, several monitors find deadlines that passed long ago."""
     events = [
         admitted(0),
         opened(0, "P0"),
@@ -110,8 +107,8 @@ def test_deadlines_of_several_monitors_are_told_in_order_of_time() -> None:
     ]
 
 
-def test_advance_judges_only_what_time_has_passed() -> None:
-    """A deadline may be met exactly on time; it is told once time is past it, and only once."""
+def test_advance_checks_only_the_deadlines_that_have_passed() -> None:
+    """A deadline may be met exactly on time. It is reported once, when time is past it."""
     _, watch, emit = emitter(["L1"])
     emit(admitted(0))
     emit(admitted(5, B))
@@ -138,13 +135,11 @@ def test_monitor_without_bound_is_never_due() -> None:
     assert watch.counts == {}
 
 
-def test_judge_of_nothing_finds_nothing() -> None:
-    """An empty trace holds."""
+def test_an_empty_trace_holds() -> None:
     assert judge([], BOUNDS).violations == []
 
 
-def test_judge_reads_a_trace_that_already_names_violations() -> None:
-    """What another judge wrote into the trace is no evidence."""
+def test_violations_that_a_trace_already_names_are_ignored() -> None:
     assert judge([Violated(1, "D0", "L5", None, "old"), surveyed(2)], BOUNDS).violations == []
 
 

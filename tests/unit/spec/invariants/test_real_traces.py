@@ -36,4 +36,5 @@ FALSE_SUCCESS = [stopped(2, "D0"), resulted(3, True)]
 )
 def test_only_a_late_or_lost_event_is_excused(invariant, events, is_excused):
     assert judge(events, BOUNDS, only=[invariant]).violations
-    assert bool(judge(events, REAL, only=[invariant]).violations) != is_excused
+    holds_if_real = not judge(events, REAL, only=[invariant]).violations
+    assert holds_if_real == is_excused
