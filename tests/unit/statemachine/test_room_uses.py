@@ -81,11 +81,9 @@ TRIES = st.builds(Try, st.dictionaries(st.sampled_from("PD"), SOON, min_size=1),
 
 @given_quick_and_slow(st.lists(TRIES, max_size=4), SOON, SOON, examples=300)
 def test_each_use_is_written_for_itself_and_the_next_one_is_served(
-    tries: list[Try], prefill_late_s: float, decode_late_s: float
+    tries: list[Try], first_s: float, second_s: float
 ) -> None:
-    pause = Try({}, LONG_S)
-    last = Try({"P": prefill_late_s, "D": decode_late_s}, LONG_S)
-    router = Router([*tries, pause, last])
+    router = Router([*tries, Try({}, LONG_S), Try({"P": first_s, "D": second_s}, LONG_S)])
     assert all(ours == theirs for ours, theirs in router.written), router.written
     served = [router.asked["D"][event.incarnation.attempt] for event in router.of(Committed)]
     assert {(number, number) for number in served} <= router.written
