@@ -16,7 +16,7 @@ The model runs the shipped ranks and schedulers, and has no protocol logic of it
 The search sees only cells and moves:
 
 * ``search``, ``tables``, ``visited``: breadth first, which finds the shortest counterexamples.
-* ``proof``, ``native``: depth first and in C, which is faster if there is none.
+* ``depth_first``, ``native``: depth first and in C, which is faster if there is none.
 * ``judges``, ``properties``, ``liveness``: the invariants, in states and on cycles.
 * ``counterexample``: a path as a scenario for the simulator.
 """

@@ -1,5 +1,5 @@
 /* The explorer's inner loops, over states that are rows of value numbers: the successors of a block of states for
- * search.py, and for proof.py a depth-first search, with Tarjan's algorithm for cycles.
+ * search.py, and for depth_first.py a depth-first search, with Tarjan's algorithm for cycles.
  *
  * It knows nothing of the protocol. What a group of moves does to a combination of values, and what an operation does
  * to a value, it asks of native.py once and remembers. Of a state that is finished it keeps only a 64-bit hash.
@@ -429,7 +429,7 @@ static PyObject *expand_block(PyObject *module, PyObject *arguments) {
 
 static PyMethodDef methods[] = {
     {"tables", tables, METH_VARARGS, "tables(groups, width, budget): what the other two learn and share."},
-    {"search", search, METH_VARARGS, "search(tables, model, keeps_core, memory, wanted): see Pass in proof.py."},
+    {"search", search, METH_VARARGS, "search(tables, model, keeps_core, memory, wanted): see Pass in depth_first.py."},
     {"expand", expand_block, METH_VARARGS, "expand(tables, model, rows, forgets_effects): see Expander in native.py."},
     {NULL},
 };

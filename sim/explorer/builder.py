@@ -21,7 +21,7 @@ from kvpoll.sim.explorer.host import SURVIVOR, Host, Members, Step
 from kvpoll.sim.explorer.process import Write
 from kvpoll.sim.explorer.reductions import (
     ALL,
-    OF_PROOFS,
+    DEPTH_FIRST_ONLY,
     applicable,
     simplifiers,
     with_hidden_steps,
@@ -75,7 +75,7 @@ class MoveBuilder:
         topology: Topology,
         asks: list[Ask],
         plan: FaultPlan,
-        reductions: frozenset[str] = ALL - OF_PROOFS,
+        reductions: frozenset[str] = ALL - DEPTH_FIRST_ONLY,
         has_endless_retries: bool = False,
     ) -> None:
         faults = plan.by_kind

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.explorer import counterexample, native, offers, proof
+from kvpoll.sim.explorer import counterexample, depth_first, native, offers
 from kvpoll.sim.explorer.aims import FaultPlan
 from kvpoll.sim.explorer.budget import fault_mark
 from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
@@ -19,7 +19,7 @@ from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import PROMPT, liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
-from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_rooms
+from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.schedule import plan_faults
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.inputs.faults import kinds
@@ -250,7 +250,7 @@ def _run_fairly(
     """
 
     def run(has_endless_retries: bool) -> _Searched:
-        search = search_with(reductions - OF_PROOFS, has_endless_retries)
+        search = search_with(reductions - DEPTH_FIRST_ONLY, has_endless_retries)
         reduced = partial(search_with, reductions, has_endless_retries)
         result = _run_searches(search, reduced, limits, progress)
         result.witnessed.add((), map(type, search.system.start))
@@ -288,7 +288,7 @@ def _run_searches(
     """Run the breadth-first search and, if needed, the depth-first one.
 
     Breadth first comes first, since most defects show early. If none does, the depth-first search
-    of a more reduced system proves that there is none. If that finds a violation or reaches the
+    of a more reduced system shows that there is none. If that finds a violation or reaches the
     limit, the breadth-first search resumes, to find the shortest counterexamples.
     """
     deep = None
@@ -296,9 +296,9 @@ def _run_searches(
     if can_go_deep and limits.breadth_first < limits.states:
         search.run(lambda now: progress(now, search), limits.breadth_first, until_first=True)
         if search.stopped == "limit" and not search.found and search.visited.count < limits.states:
-            deep = proof.Proof(reduced(), progress, limits.states)
+            deep = depth_first.DepthFirstSearch(reduced(), progress, limits.states)
             deep.run(limits.only)
-            if deep.stopped not in (proof.FOUND, "limit"):
+            if deep.stopped not in (depth_first.FOUND, "limit"):
                 return _Searched(deep.reached, deep.stopped, {}, deep.witnessed)
             if not deep.found:
                 # A limit that was raised for the depth-first search would exhaust the memory here.

@@ -31,12 +31,14 @@ from kvpoll.statemachine.roles import Peer, Registration
 
 REGISTERED: Final = Registration("Registered", 1)
 
-OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded", "delivered"})
+DEPTH_FIRST_ONLY: Final = frozenset(
+    {"causes", "receipts", "relays", "contents", "unneeded", "delivered"}
+)
 """The reductions that only the depth-first search uses, so that counterexamples are found without
 them.
 """
 
-ALL: Final = OF_PROOFS | {
+ALL: Final = DEPTH_FIRST_ONLY | {
     "silent",
     "rounds",
     "commands",
@@ -49,7 +51,7 @@ ALL: Final = OF_PROOFS | {
     "counts",
 }
 
-WITH_CLOCK: Final = (ALL - OF_PROOFS - {"unheeded", "counts"}) | {"contents"}
+WITH_CLOCK: Final = (ALL - DEPTH_FIRST_ONLY - {"unheeded", "counts"}) | {"contents"}
 """The reductions that are still sound where a message can outlive a tombstone."""
 
 INJECTED: Final = "injected"
@@ -92,7 +94,7 @@ def applicable(
         wanted -= {"receipts", "relays", "unneeded", "delivered"}
     if profile["transfer"] == "pull":
         # Registering a lease sends nothing, and yet its timing matters.
-        wanted -= {"silent", *OF_PROOFS}
+        wanted -= {"silent", *DEPTH_FIRST_ONLY}
     return wanted
 
 

@@ -2,7 +2,7 @@
 
 Two states with the same hash would be taken for one. With n states the chance of that is about n^2
 / 2^65: one in three hundred thousand for ten million states, and one in four thousand for the
-hundred million of the largest proofs. ``make tlc`` compares verdicts with those of TLC.
+hundred million of the largest searches. ``make tlc`` compares verdicts with those of TLC.
 """
 
 from __future__ import annotations

@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from kvpoll.reports.pages.matrix import profile_digests
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer.explore import Limits, explore
-from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
+from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY
 from kvpoll.sim.inputs.scenario import Scenario, parse_scenario
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 
 PROTOCOL = load()
-PLAIN = ALL - OF_PROOFS - {"counts"}
+PLAIN = ALL - DEPTH_FIRST_ONLY - {"counts"}
 STATES = 5_000_000
 
 CLUSTERS = {

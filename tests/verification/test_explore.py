@@ -1,4 +1,4 @@
-"""What exploring the small scenarios says, and that each of its counterexamples is a fact."""
+"""The explorer's verdicts on the small scenarios, and the replay of its counterexamples."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.markers import quick
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.host import Host
-from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
+from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY
 from kvpoll.sim.inputs.scenario import find, load_scenario, parse_scenario
 from kvpoll.sim.simulator.run import Run
 from kvpoll.sim.simulator.world import World
@@ -24,7 +24,7 @@ from kvpoll.spec.source import BadInput, Source
 PROTOCOL = load()
 BROKEN = (("one-room-small", "before-sglang-24772"), ("shared-room-small", "sglang-0.5.23"))
 BROKEN_GROUP = ("tp-small", "sglang-0.5.23+set-up-overwrites-failed")
-"""Both ranks ask the bootstrap server: an order has to say whose request is answered."""
+"""Both ranks ask the bootstrap server: an interleaving must name whose call is answered."""
 
 STATES_MAX = {BROKEN_GROUP[0]: 6_000}
 
@@ -36,9 +36,8 @@ def explored(name: str, profile: str = "reference") -> Explored:
 
 
 @pytest.mark.slow
-def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() -> None:
-    """Prefill never said so: where decode failed after that, the client waited for ever (L1) for a
-    leg that was over.
+def test_a_router_that_waits_for_both_legs_gets_the_answer_of_the_successful_one() -> None:
+    """Otherwise the client would wait for ever (L1) if decode failed after prefill's success.
 
     If prefill gives a request up while decode waits for memory, decode learns of it by a
     keep-alive. That takes a clock, so L2 is neither broken nor passed.
@@ -60,7 +59,8 @@ def test_every_counterexample_breaks_the_same_invariant_in_the_simulator(
         text = write(PROTOCOL, found, broken)
         assert text is not None, f"{invariant} does not break when it is played"
         scenario = parse_scenario(Source("here.toml", text), PROTOCOL, "here")
-        assert scenario.profile == profile and scenario.order
+        assert scenario.profile == profile
+        assert scenario.order
         assert invariant in Run(PROTOCOL, scenario, PROTOCOL.profile(profile))().violations
 
 
@@ -80,7 +80,7 @@ FIRST_FILES = {
     "one room on two replicas": f"{TWICE}\n[topology.decode]\ndp = 2",
     "one room on two prefill engines": f"{TWICE}\n[topology.prefill]\ncount = 2",
 }
-"""What somebody writes who has no model of kvpoll in mind."""
+"""Scenarios that a new user might write."""
 
 
 def first_file(name: str, profile: str) -> Explored:
@@ -92,28 +92,38 @@ def first_file(name: str, profile: str) -> Explored:
     )
 
 
+CHECKS_RECOVERY = {"nothing but a request", "a kind of fault that is always tried"}
+"""The others have no probe, or a second replica that the explorer's one probe does not reach."""
+
+
 @pytest.mark.parametrize("name", quick(FIRST_FILES, *list(FIRST_FILES)[:4]))
 def test_whatever_lists_its_requests_can_be_explored_and_the_reference_holds(name: str) -> None:
-    """Without faults the probes never came; and an entry was forgotten before it was asked for."""
     found = first_file(name, "reference")
-    assert found.holds and not found.stopped and not found.unfired
-    # The explorer's one probe says nothing of a second replica.
-    probes_every_rank = "probes = 0" not in FIRST_FILES[name] and "dp = 2" not in FIRST_FILES[name]
-    assert ("L4" not in found.unjudged) is probes_every_rank
+    assert found.holds
+    assert not found.stopped
+    assert not found.unfired
+    if name in CHECKS_RECOVERY:
+        assert "L4" not in found.unjudged
+    else:
+        assert "L4" in found.unjudged
 
 
-def test_an_order_says_which_of_two_servers_answers() -> None:
+def test_a_counterexample_names_which_of_two_servers_answers() -> None:
     found = first_file("one room on two prefill engines", "sglang-0.5.23")
     assert len(found.broken) > 5
     assert all(write(PROTOCOL, found, broken) is not None for broken in found.broken.values())
 
 
 SHAPES = {
-    "plain": "",
-    "tensor ranks": "[topology.decode]\ntp = 2",
-    "pipeline stages": "[topology.prefill]\npp = 2",
+    "plain": ("", "[faults]\nclient_abort = 1"),
+    "tensor ranks": ("[topology.decode]\ntp = 2", ""),
+    "pipeline stages": ("[topology.prefill]\npp = 2", ""),
+    "a stage aborts": ("[topology.prefill]\npp = 2", "[faults]\npp_abort = 1"),
+    "a late server": ("", "[faults]\nbootstrap_late = 1"),
 }
-SHAPES |= {"a stage aborts": SHAPES["pipeline stages"], "a late server": ""}
+"""The topology and the faults of each small cluster."""
+
+# Reduction -> a cluster that has more states without it.
 LARGER_WITHOUT = {
     "answered": "plain", "commands": "plain", "repeats": "plain", "retired": "plain", "silent": "plain",
     "unheeded": "plain", "counts": "a late server",
@@ -130,17 +140,11 @@ class Verdict(NamedTuple):
 
 @functools.cache
 def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Verdict:
-    """One request, which a client may leave if each side has a single rank, and a pipeline stage
-    may abort.
-    """
-    faults = {
-        "plain": "[faults]\nclient_abort = 1",
-        "a stage aborts": "[faults]\npp_abort = 1",
-    }.get(shape, "")
-    faults = "[faults]\nbootstrap_late = 1" if shape == "a late server" else faults
+    """Explore one request on this cluster."""
+    topology, faults = SHAPES[shape]
     text = f"""
 title = "{shape}"
-{SHAPES[shape]}
+{topology}
 [workload]
 kind = "requests"
 requests = [{{ at_s = 1, input_tokens = 512, output_tokens = 2 }}]
@@ -158,28 +162,37 @@ probes = 0
     return Verdict(found.states, found.stopped, set(found.broken))
 
 
-@pytest.mark.parametrize("reduction", quick(sorted(ALL - OF_PROOFS), "retired", "silent"))
-def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) -> None:
-    """Running it found an order that no clock allows: the last token before the first."""
+@pytest.mark.parametrize("reduction", quick(sorted(ALL - DEPTH_FIRST_ONLY), "retired", "silent"))
+def test_a_reduction_leaves_states_out_and_the_reference_still_holds(reduction: str) -> None:
     shape = LARGER_WITHOUT[reduction]
-    for profile in ("reference", "before-sglang-24772"):
-        reduced, whole = of_shape(shape, profile, ALL), of_shape(shape, profile, ALL - {reduction})
-        assert not whole.stopped and reduced.broken == whole.broken
-        assert profile != "reference" or (reduced.states < whole.states and not reduced.broken)
+    reduced = of_shape(shape, "reference", ALL)
+    whole = of_shape(shape, "reference", ALL - {reduction})
+    assert not whole.stopped
+    assert not whole.broken
+    assert not reduced.broken
+    assert reduced.states < whole.states
+
+
+@pytest.mark.parametrize("reduction", quick(sorted(ALL - DEPTH_FIRST_ONLY), "retired", "silent"))
+def test_a_reduction_changes_no_verdict_on_a_defect(reduction: str) -> None:
+    shape = LARGER_WITHOUT[reduction]
+    reduced = of_shape(shape, "before-sglang-24772", ALL)
+    whole = of_shape(shape, "before-sglang-24772", ALL - {reduction})
+    assert not whole.stopped
+    assert reduced.broken == whole.broken
 
 
 @pytest.mark.slow
-def test_a_decode_rank_that_refuses_late_writes_needs_no_proof_unless_it_lies(
+def test_a_decode_rank_may_free_pages_early_only_if_it_really_refuses_late_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The fence was neither explored nor simulated: both hosts said that they cannot refuse."""
-    scenario, reference = (
-        load_scenario(find("refused-write"), PROTOCOL),
-        PROTOCOL.profile("reference"),
-    )
+    scenario = load_scenario(find("refused-write"), PROTOCOL)
+    reference = PROTOCOL.profile("reference")
     scenario = dataclasses.replace(scenario, budget={"write_late": 1, "total": 1})
     honest = explore(scenario, PROTOCOL, reference)
-    assert honest.holds and not honest.stopped and "S1" not in honest.unjudged
+    assert honest.holds
+    assert not honest.stopped
+    assert "S1" not in honest.unjudged
     monkeypatch.setattr(Host, "refuse", lambda host, node, own: True)
     lying = explore(scenario, PROTOCOL, reference, Limits(liveness=False))
     assert "S1" in lying.broken
@@ -192,9 +205,7 @@ def test_a_decode_rank_that_refuses_late_writes_needs_no_proof_unless_it_lies(
 
 @pytest.mark.slow
 def test_a_request_may_fail_where_the_bootstrap_server_came_late() -> None:
-    """The monitors were not told that this is a fault: after 290,000 states L8 said that nothing
-    had been done to it.
-    """
+    """A late server is a fault, so L8 must not count such a failure as needless."""
     scenario = load_scenario(find("bootstrap-late"), PROTOCOL)
     scenario = dataclasses.replace(
         scenario,
@@ -202,7 +213,8 @@ def test_a_request_may_fail_where_the_bootstrap_server_came_late() -> None:
         timing=dataclasses.replace(scenario.timing, probes=0),
     )
     found = explore(scenario, PROTOCOL, PROTOCOL.profile("reference"))
-    assert found.holds and not found.stopped
+    assert found.holds
+    assert not found.stopped
 
 
 OPTIONS = {
@@ -220,28 +232,24 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize(
-    ("said", "defect"), [(said, each) for said, defects in OPTIONS.items() for each in defects]
+    ("page", "name", "invariant", "defect"),
+    [(*claim, defect) for claim, defects in OPTIONS.items() for defect in defects],
 )
 @pytest.mark.slow
-def test_an_option_that_was_not_taken_breaks_what_its_decision_says(
-    said: tuple[str, str, str], defect: str
+def test_a_rejected_option_breaks_the_invariant_that_its_decision_record_names(
+    page: str, name: str, invariant: str, defect: str
 ) -> None:
-    """The pages had tables of what an earlier explorer had found; some of it was not true
-    any more.
-    """
-    page, name, invariant = said
-    text = (Path(__file__).parents[2] / "docs" / "decisions" / f"{page}.md").read_text(
-        encoding="utf-8"
-    )
-    assert f"kvpoll explore {name} " in text and f"`{defect}`" in text and invariant in text
+    record = Path(__file__).parents[2] / "docs" / "decisions" / f"{page}.md"
+    text = record.read_text(encoding="utf-8")
+    assert f"kvpoll explore {name} " in text
+    assert f"`{defect}`" in text
+    assert invariant in text
+
     others = "router-waits-for-both-legs," if name == "notices" else ""
     profile = PROTOCOL.profile(f"reference+{others}{defect}")
-    assert (
-        invariant
-        in explore(
-            load_scenario(find(name), PROTOCOL), PROTOCOL, profile, Limits(states=20_000)
-        ).broken
-    )
+    scenario = load_scenario(find(name), PROTOCOL)
+    found = explore(scenario, PROTOCOL, profile, Limits(states=20_000))
+    assert invariant in found.broken
 
 
 def test_what_cannot_be_explored_is_refused() -> None:
@@ -253,19 +261,19 @@ def test_what_cannot_be_explored_is_refused() -> None:
         explore(scenario, PROTOCOL, PROTOCOL.profile("reference"))
 
 
-@pytest.mark.parametrize(
-    ("stopped", "limits"),
-    [("limit", Limits(states=500)), ("memory", Limits(memory_bytes=1_500_000))],
-)
-def test_a_search_that_reaches_its_limit_says_so_and_judges_no_promise(
-    stopped: str, limits: Limits
-) -> None:
-    """Where its memory was full, all that it had found was lost."""
-    found = explore(
-        load_scenario(find("one-room"), PROTOCOL),
-        PROTOCOL,
-        PROTOCOL.profile("sglang-0.5.23"),
-        limits,
-    )
-    assert found.stopped == stopped and "did not end" in found.unjudged["L1"]
-    assert stopped == "limit" or "S4" in found.broken
+def explored_within(limits: Limits) -> Explored:
+    scenario = load_scenario(find("one-room"), PROTOCOL)
+    return explore(scenario, PROTOCOL, PROTOCOL.profile("sglang-0.5.23"), limits)
+
+
+def test_a_search_that_reaches_its_limit_of_states_leaves_liveness_unchecked() -> None:
+    found = explored_within(Limits(states=500))
+    assert found.stopped == "limit"
+    assert "did not end" in found.unjudged["L1"]
+
+
+def test_a_search_that_runs_out_of_memory_keeps_what_it_has_found() -> None:
+    found = explored_within(Limits(memory_bytes=1_500_000))
+    assert found.stopped == "memory"
+    assert "did not end" in found.unjudged["L1"]
+    assert "S4" in found.broken

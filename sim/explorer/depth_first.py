@@ -1,8 +1,9 @@
-"""Proves that no invariant is violated, by a depth-first search in C (``_search.c``).
+"""Checks the invariants in every state, by a depth-first search in C (``_search.c``).
 
 It is many times faster than the breadth-first search, and keeps eight bytes of each state. It has
-fewer states, because it gets more reductions (``OF_PROOFS``). It ends at the first violation, and
-its path there is long; ``explore.py`` then lets the breadth-first search find the shortest.
+fewer states, because it gets more reductions (``DEPTH_FIRST_ONLY``). It ends at the first
+violation, and its path there is long; ``explore.py`` then lets the breadth-first search find the
+shortest.
 
 Liveness needs no complete graph. A behaviour that violates a liveness property stays for ever in a
 cycle, or in a state in which no step is possible. Only these states, the *core*, are kept with
@@ -36,7 +37,7 @@ class Pass(NamedTuple):
     * ended: why it has stopped early, or "".
     * held: the bytes of its memory.
     * path: (row, move, which of its outcomes) of each step to where it has stopped.
-    * witnessed: for each number that ``Proof.witness`` has given, whether it was taken.
+    * witnessed: for each number that ``DepthFirstSearch.witness`` has given, whether it was taken.
     * rows, flagged, links: the core's states, their (hash, flags), and their edges.
     """
 
@@ -52,7 +53,7 @@ class Pass(NamedTuple):
     links: bytes
 
 
-class Proof(native.Model):
+class DepthFirstSearch(native.Model):
     """One depth-first search of a ``Search``'s system. The ``Search`` only numbers values and
     operations for it.
 
