@@ -20,7 +20,7 @@ SCENARIOS = {
 
 
 class Played(NamedTuple):
-    """A run that was watched: what came of it, and every event in order."""
+    """A recorded run: its outcome, and every event in order."""
 
     outcome: Outcome
     events: list[Any]
@@ -70,13 +70,13 @@ class Played(NamedTuple):
         return {node: tables for node, tables in found.items() if tables}
 
     def length(self, node: str, queue: str, until_s: float) -> int:
-        """How many requests stood in a queue at a time."""
+        """How many requests were in a queue at a time."""
         return sum(
             event.delta(queue) for event in self.of(trace.Queued, node=node) if event.t <= until_s
         )
 
     def gauge(self, queue: str) -> dict[str, int]:
-        """What a queue gauge says at the end, by node, counted from what entered and left."""
+        """The value of a queue's gauge at the end, by node, counted from what entered and left."""
         counts: Counter[str] = Counter()
         for event in self.of(trace.Queued):
             if queue in (event.left, event.entered):
@@ -85,8 +85,8 @@ class Played(NamedTuple):
 
 
 def expectation(name: str, label: str) -> Expectation:
-    (said,) = [said for said in SCENARIOS[name].expectations if said.profile.name == label]
-    return said
+    (found,) = [each for each in SCENARIOS[name].expectations if each.profile.name == label]
+    return found
 
 
 @functools.cache
@@ -95,7 +95,7 @@ def play(name: str, label: str) -> Played:
     return play_changed(SCENARIOS[name], expectation(name, label))
 
 
-def play_changed(scenario: Scenario, said: Expectation, **fields: Any) -> Played:
+def play_changed(scenario: Scenario, expected: Expectation, **fields: Any) -> Played:
     """A scenario with something changed; ``fields`` are further fields of Run."""
     events: list[Any] = []
-    return Played(Run(PROTOCOL, scenario, said.profile, collect=events, **fields)(), events)
+    return Played(Run(PROTOCOL, scenario, expected.profile, collect=events, **fields)(), events)

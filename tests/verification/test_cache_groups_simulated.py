@@ -1,6 +1,4 @@
-"""Cache groups in the simulator, in the explorer and on real processes, with a failure in any one
-of them.
-"""
+"""Cache groups in the simulator, the explorer and real processes, with a failure in any of them."""
 
 from __future__ import annotations
 
@@ -37,11 +35,15 @@ def test_a_write_fails_in_every_group_that_is_written_and_nothing_breaks(adapter
         failed |= {
             groups[each.write] for each in events if isinstance(each, WriteSettled) and not each.ok
         }
-    assert failed == set(groups.values()) == {0, 1, 2, 3}, "all but decode's own draft"
+    assert set(groups.values()) == {0, 1, 2, 3}, "all but decode's own draft"
+    assert failed == {0, 1, 2, 3}
 
 
-def test_every_order_of_two_groups_holds_unless_success_waits_for_only_one():
+def test_two_groups_hold_in_every_interleaving():
     assert not sim.explore(small(write_partial=1, write_late=1)).violations
+
+
+def test_a_success_that_waits_for_only_one_group_gives_wrong_kv():
     post = Chunks.post
 
     def post_uncounted(self, *arguments):
@@ -49,9 +51,8 @@ def test_every_order_of_two_groups_holds_unless_success_waits_for_only_one():
         self.rank.deliver("WriteCompleted", arguments[0].incarnation)
 
     with mock.patch.object(Chunks, "post", post_uncounted):
-        assert "S5" in {
-            each.invariant for each in sim.explore(small(write_late=1), only=["S5"]).violations
-        }
+        result = sim.explore(small(write_late=1), only=["S5"])
+    assert "S5" in {each.invariant for each in result.violations}
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
@@ -62,10 +63,9 @@ def test_a_required_group_on_one_side_fails_every_request(side):
         "workload": ONE,
         "timing": {"probes": 0},
     }
-    result = sim.run(scenario)
-    assert [(each.invariant, "(layout_mismatch)" in each.text) for each in result.violations] == [
-        ("L8", True)
-    ]
+    (violation,) = sim.run(scenario).violations
+    assert violation.invariant == "L8"
+    assert "(layout_mismatch)" in violation.text
 
 
 @pytest.mark.parametrize(

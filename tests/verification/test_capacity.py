@@ -1,6 +1,4 @@
-"""Without a fault nothing fails: any cluster serves what its topology says that it can hold at once
-(L8).
-"""
+"""Without a fault, any cluster serves the requests that its topology can hold at once (L8)."""
 
 from __future__ import annotations
 
@@ -15,13 +13,23 @@ from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 
-SMALL, MANY = (1, 1, 2, 4), (16, 32, 64, 256)
+SMALL = (1, 1, 2, 4)
+MANY = (16, 32, 64, 256)
+
+
+def side(rng: random.Random) -> str:
+    """Draw the sizes and the pool of prefill or decode."""
+    return f"""
+count = {rng.choice((1, 2))}
+dp = {rng.choice((1, 2))}
+tp = {rng.choice(SMALL)}
+kv_pages = {rng.choice(MANY)}"""
 
 
 def cluster(rng: random.Random) -> str:
     """Any sizes, pools and speeds."""
-    side = "count = {}\ndp = {}\ntp = {}\nkv_pages = {}\n"
-    drawn = [side.format(*map(rng.choice, ((1, 2), (1, 2), SMALL, MANY))) for _ in range(2)]
+    prefill = side(rng)
+    decode = side(rng)
     return f"""
 title = "drawn"
 [topology]
@@ -30,10 +38,10 @@ latency_s = {rng.choice((0.0002, 0.01))}
 [topology.prefill]
 pp = {rng.choice(SMALL)}
 tokens_per_s = {rng.choice((80_000, 2000, 500))}
-{drawn[0]}
+{prefill}
 [topology.decode]
 rows = {rng.choice((4, 16, 256))}
-{drawn[1]}
+{decode}
 [workload]
 kind = "synthetic"
 [timing]
@@ -43,7 +51,8 @@ hostile_s = 200
 
 def bursts(rng: random.Random, longest: int) -> list[Arrival]:
     """Some requests at once, and some time later again."""
-    found, t = [], 1.0
+    found = []
+    t = 1.0
     for _ in range(rng.randint(1, 6)):
         found += [
             Arrival(t, rng.randint(1, longest), rng.choice((1, 16, 300)))
@@ -55,7 +64,8 @@ def bursts(rng: random.Random, longest: int) -> list[Arrival]:
 
 @pytest.mark.parametrize("seed", quick(range(20), *range(8)))
 def test_what_fits_is_served(seed: int) -> None:
-    rng, protocol = random.Random(seed), load()
+    rng = random.Random(seed)
+    protocol = load()
     scenario = parse_scenario(Source("drawn.toml", cluster(rng)), protocol, "drawn")
     topology = scenario.topology
     pages = min(topology.prefill.kv_pages, topology.decode.kv_pages)

@@ -1,13 +1,11 @@
-"""Hypothesis makes up the story: requests, clients that leave, and every kind of fault, at moments
-of its choosing.
+"""Hypothesis draws requests, disconnects and every kind of fault, at moments of its choosing.
 
-One rule for each kind of `spec/faults.toml`, with values from the ranges that the kind declares;
-time passes by a rule, too. All invariants are asked after every rule, and at the end the cluster is
-healed, left alone and surveyed.
+There is one rule for each kind of `spec/faults.toml`, with values from the ranges that the kind
+declares, and one that lets time pass. All invariants are checked after every rule. At the end the
+cluster is healed, left alone and surveyed.
 
-What happened is known at any moment. A failure writes it as a scenario and names the `kvpoll run`
-line that repeats it. Times are multiples of 1/64 s, which floats hold exactly, so the scenario
-repeats every moment exactly.
+A failure writes what has happened as a scenario, and names the `kvpoll run` line that repeats it.
+Times are multiples of 1/64 s, which floats hold exactly, so the scenario repeats every moment.
 """
 
 from __future__ import annotations
@@ -55,15 +53,14 @@ TOPOLOGY = Topology(
     decode=EngineShape(count=2, sizes=Sizes(tp=1), kv_pages=128, rows=8),
 )
 TICK_S = 1 / 64
-"""Between any two things that happen, so that none of them share a moment and their order cannot be
-lost.
-"""
+"""The time between any two events, so that a written scenario keeps their order."""
 
 RANKS = {
     side: list(rank_names(side, getattr(TOPOLOGY, name)))
     for side, name in (("P", "prefill"), ("D", "decode"))
 }
-PREFILL, DECODE = ["P0"], ["D0", "D1"]
+PREFILL = ["P0"]
+DECODE = ["D0", "D1"]
 TARGETS = {
     "server": ["B0"],
     "prefill_engine": PREFILL,
@@ -89,7 +86,7 @@ class ClusterMachine(RuleBasedStateMachine):
         self.cluster = Cluster(self.world)
         self.injector = Injector(self.cluster, [])
         self.faults: list[Fault] = []
-        self.asks: list[Arrival] = []
+        self.arrivals: list[Arrival] = []
         self.started = False
         self.hostile_s: float | None = None
 
@@ -119,8 +116,8 @@ class ClusterMachine(RuleBasedStateMachine):
         """A request, or several in quick succession."""
         self.begin()
         for _ in range(1 + more):
-            self.asks.append(Arrival(self.world.now, input_tokens, output_tokens))
-            self.cluster.router.submit(f"r{len(self.asks) - 1}", input_tokens, output_tokens)
+            self.arrivals.append(Arrival(self.world.now, input_tokens, output_tokens))
+            self.cluster.router.submit(f"r{len(self.arrivals) - 1}", input_tokens, output_tokens)
             self.pass_time(TICK_S)
 
     @precondition(lambda self: self.cluster.router.active)
@@ -128,14 +125,12 @@ class ClusterMachine(RuleBasedStateMachine):
     def client_leaves(self, which: int) -> None:
         active = list(self.cluster.router.active)
         number = int(active[which % len(active)].removeprefix("r"))
-        self.asks[number] = self.asks[number]._replace(leaves_at_s=self.world.now)
+        self.arrivals[number] = self.arrivals[number]._replace(leaves_at_s=self.world.now)
         assert self.cluster.router.client_leaves(f"r{number}")
         self.pass_time(TICK_S)
 
     def strike(self, kind: Kind, node: str, values: dict[str, Any]) -> None:
-        """A fault begins now; one whose moment is fixed begins with the run, before anything
-        is up.
-        """
+        """Begin a fault now, or before the cluster starts if its kind has a fixed time."""
         given = {name: value for name, value in values.items() if name in kind.parameters}
         if "at_s" not in kind.draw:
             self.begin()
@@ -158,8 +153,8 @@ class ClusterMachine(RuleBasedStateMachine):
             self.fail()
 
     def teardown(self) -> None:
-        """Heal, let everything come to rest, survey, and judge what had to come true in the end."""
-        STRUCK.update(
+        """Heal the cluster, wait until it is idle, and check for hangs and leaks."""
+        FIRED.update(
             mark.removeprefix("fault:") for mark in self.world.marks if mark.startswith("fault:")
         )
         if self.started and not self.world.watch.first:
@@ -174,7 +169,7 @@ class ClusterMachine(RuleBasedStateMachine):
             self.every_invariant_holds()
 
     def fail(self) -> None:
-        """Write down what happened, and say how to repeat it."""
+        """Write the run as a scenario, and fail with the command that repeats it."""
         violated = next(iter(self.world.watch.first.values()))
         timing = Timing(hostile_s=self.hostile_s or self.world.now)
         scenario = Scenario(
@@ -182,7 +177,7 @@ class ClusterMachine(RuleBasedStateMachine):
             story=violated.text,
             topology=TOPOLOGY,
             timing=timing,
-            workload=lambda rng, until_s: self.asks,
+            workload=lambda rng, until_s: self.arrivals,
             faults=tuple(self.faults),
         )
         run = Run(PROTOCOL, scenario, PROTOCOL.profile(self.profile))
@@ -195,8 +190,8 @@ class ClusterMachine(RuleBasedStateMachine):
         )
 
 
-STRUCK: set[str] = set()
-"""Kinds of fault that really did something, in any example."""
+FIRED: set[str] = set()
+"""Kinds of fault that have fired in some example."""
 
 
 def drawn(value: Any) -> st.SearchStrategy[Any]:
@@ -212,33 +207,39 @@ def drawn(value: Any) -> st.SearchStrategy[Any]:
 
 
 def fault_rule(kind: Kind) -> Callable[..., None]:
-    """The rule of one kind: it strikes, and now and then there are requests for it to strike at.
+    """Make the rule of one kind: it injects the fault, and may then submit requests.
 
-    Whether a kind that can only begin with the run is there is drawn at the beginning.
+    For a kind that can only begin with the run, the rule draws whether it happens at all.
     """
     values = {name: drawn(value) for name, value in kind.draw.items() if name != "target"}
     if kind.parameters.get("peer") == "required":
         values["peer"] = st.sampled_from(DECODE)
 
     def strike(
-        self: ClusterMachine, node: str, values: dict[str, Any], there: bool, asked: int
+        self: ClusterMachine, node: str, values: dict[str, Any], happens: bool, request_count: int
     ) -> None:
-        if there:
+        if happens:
             self.strike(kind, node, values)
-        if asked:
-            self.submit(4000, 8, asked - 1)
+        if request_count:
+            self.submit(4000, 8, request_count - 1)
 
     strike.__name__ = f"fault_{kind.name}"
     nodes = st.sampled_from(TARGETS[kind.draw["target"]])
-    at_first = "at_s" in kind.draw
-    there = st.booleans() if at_first else st.just(True)
-    made: Callable[..., None] = (initialize if at_first else rule)(
-        node=nodes,
-        values=st.fixed_dictionaries(values),
-        there=there,
-        asked=st.just(0) if at_first else st.integers(0, 4),
-    )(strike)
-    return made
+    if "at_s" in kind.draw:
+        as_rule = initialize(
+            node=nodes,
+            values=st.fixed_dictionaries(values),
+            happens=st.booleans(),
+            request_count=st.just(0),
+        )
+    else:
+        as_rule = rule(
+            node=nodes,
+            values=st.fixed_dictionaries(values),
+            happens=st.just(True),
+            request_count=st.integers(0, 4),
+        )
+    return as_rule(strike)
 
 
 for each in kinds().values():
@@ -246,7 +247,7 @@ for each in kinds().values():
 
 
 class ShippedMachine(ClusterMachine):
-    """The same under what SGLang ships."""
+    """The same cluster with SGLang's protocol."""
 
     profile = "sglang-0.5.23"
 
@@ -264,26 +265,25 @@ BOUNDED = settings(
 
 @pytest.mark.slow
 def test_the_reference_holds_whatever_happens() -> None:
-    """And nearly every kind of fault did something meanwhile; a pipeline stage, say, is not aborted
-    in each story.
-    """
-    STRUCK.clear()
+    """Nearly every kind of fault must fire; a rare one, like a stage's abort, may not."""
+    FIRED.clear()
     run_state_machine_as_test(ClusterMachine, settings=BOUNDED)
-    assert len(STRUCK) >= 20, sorted(kinds().keys() - STRUCK)
+    assert len(FIRED) >= 20, sorted(kinds().keys() - FIRED)
 
 
-def test_what_is_shipped_breaks_and_the_printed_line_repeats_it(
+def test_sglangs_protocol_breaks_and_the_printed_line_repeats_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     found_only = settings(BOUNDED, phases=[Phase.generate])
     with pytest.raises(AssertionError) as failure:
         run_state_machine_as_test(ShippedMachine, settings=found_only)
-    told = re.match(
+    reported = re.match(
         r"(\w+) broke at (\S+) s: .*; to repeat it:\n(kvpoll run .*)", str(failure.value)
     )
-    assert told is not None
-    name, t, line = told.groups()
+    assert reported is not None
+    name, t, line = reported.groups()
     capsys.readouterr()
     assert main([*shlex.split(line)[1:], "--json"]) == 1
     first = json.loads(capsys.readouterr().out)["violations"][0]
-    assert (first["invariant"], first["t"]) == (name, float(t))
+    assert first["invariant"] == name
+    assert first["t"] == float(t)

@@ -1,5 +1,6 @@
-"""Pipeline stages on decode, in the simulator. ``kvpoll explore decode-pipeline`` tries every
-interleaving.
+"""Pipeline stages on decode, in the simulator.
+
+``kvpoll explore decode-pipeline`` tries every interleaving.
 """
 
 from __future__ import annotations

@@ -38,7 +38,8 @@ def test_a_fault_that_has_used_up_its_count_excuses_no_later_request(kind):
     fault = {"kind": kind, "target": "P0", "at_s": 0.9}
     result = sim.run(scenario({"at_s": 1}, {"at_s": 20}, fault=[fault], timing={"probes": 0}))
     assert result.holds
-    assert (result.coverage["L8"].checked, result.coverage["L8"].exempted) == (1, {"own_fault": 1})
+    assert result.coverage["L8"].checked == 1
+    assert result.coverage["L8"].exempted == {"own_fault": 1}
 
 
 def test_the_explorer_lets_an_attempt_during_a_drain_fail_the_one_that_it_overlaps():
@@ -64,7 +65,8 @@ def test_a_hang_under_the_pull_protocol_blames_no_rank():
                 super().dispatch(request, side)
 
     violated = sim.run("happy", hooks=[SkipsDecode], **PULL).outcome.violations["L1"]
-    assert (violated.node, violated.text) == ("R", "the client has no answer 240 s after admission")
+    assert violated.node == "R"
+    assert violated.text == "the client has no answer 240 s after admission"
 
 
 @pytest.mark.slow
@@ -93,7 +95,8 @@ def test_a_fault_that_hits_a_share_of_requests_excuses_only_those(kind):
     )
     assert result.holds
     assert not result.outcome.unfired
-    assert result.coverage["L8"].checked == result.outcome.succeeded > 0
+    assert result.outcome.succeeded > 0
+    assert result.coverage["L8"].checked == result.outcome.succeeded
 
 
 def test_a_rival_does_not_excuse_the_failure_of_a_request_that_is_being_sent():

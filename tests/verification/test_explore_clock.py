@@ -1,12 +1,11 @@
-"""The explorer with a clock runs keep-alives, renewals and expiries, and catches defects of the
-rules that need time.
-"""
+"""With a clock the explorer runs keep-alives, renewals and expiries, and catches their defects."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 import pytest
+from support.markers import quick
 
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Limits, explore
@@ -21,11 +20,13 @@ slow = pytest.mark.slow
 
 def explored(name, budget, defect="", only=None):
     scenario = load_scenario(find(name), PROTOCOL)
-    scenario = scenario if budget is None else replace(scenario, budget=budget)
+    if budget is not None:
+        scenario = replace(scenario, budget=budget)
     protocol = PROTOCOL.with_defects(
         [PROTOCOL.read_defect(Source("mine.toml", f'title = "mine"\n{defect}'))]
     )
-    profile = protocol.profile(labelled(scenario.profile, ["mine"] * bool(defect)))
+    added = ["mine"] if defect else []
+    profile = protocol.profile(labelled(scenario.profile, added))
     return protocol, explore(scenario, protocol, profile, Limits(first=True, only=only))
 
 
@@ -54,9 +55,10 @@ def explored(name, budget, defect="", only=None):
 )
 def test_the_reference_holds(name, budget, marks, checked):
     _, found = explored(name, budget)
-    assert (
-        found.holds and not found.stopped and marks <= found.marks and checked not in found.unjudged
-    )
+    assert found.holds
+    assert not found.stopped
+    assert marks <= found.marks
+    assert checked not in found.unjudged
 
 
 AHEAD = """[attempt]
@@ -69,11 +71,9 @@ DEFECTS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(
-    "says", [pytest.param(each, marks=[slow] * bool(n)) for n, each in enumerate(DEFECTS)]
-)
-def test_a_defect_is_caught_and_its_counterexample_runs(says):
-    name, budget, invariant, defect = DEFECTS[says]
+@pytest.mark.parametrize("title", quick(DEFECTS, "a keep-alive renews nothing"))
+def test_a_defect_is_caught_and_its_counterexample_runs(title):
+    name, budget, invariant, defect = DEFECTS[title]
     protocol, found = explored(name, budget, defect, (invariant,))
     text = write(protocol, found, found.broken[invariant])
     scenario = parse_scenario(Source("here.toml", text), PROTOCOL, "here")
@@ -82,14 +82,16 @@ def test_a_defect_is_caught_and_its_counterexample_runs(says):
 
 @slow
 def test_a_partition_ends_although_no_message_waits_for_it():
-    """The search stopped there, and took a running tombstone for a leak."""
+    """If the search stopped there, it would take a running tombstone for a leak."""
     scenario = load_scenario(find("clock-tombstones"), PROTOCOL)
     found = explore(
         replace(scenario, timing=replace(scenario.timing, hostile_s=2)),
         PROTOCOL,
         PROTOCOL.profile("reference"),
     )
-    assert found.holds and not found.stopped and not found.unfired
+    assert found.holds
+    assert not found.stopped
+    assert not found.unfired
 
 
 def test_a_fault_that_has_no_meaning_with_a_clock_is_refused():

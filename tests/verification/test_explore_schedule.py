@@ -1,4 +1,4 @@
-"""The explorer injects the fault that a file describes, and says what it has not checked."""
+"""The explorer injects the fault that a file describes, and reports what it has not checked."""
 
 import json
 
@@ -107,7 +107,8 @@ def test_an_incomplete_search_does_not_print_holds(tmp_path, capsys):
     assert "holds" not in capsys.readouterr().out.replace(str(path), "")
     assert main([*command, "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
-    assert (printed["verdict"], printed["complete"]) == ("holds", False)
+    assert printed["verdict"] == "holds"
+    assert printed["complete"] is False
 
 
 def test_a_defect_names_what_it_needs(capsys):

@@ -99,7 +99,9 @@ def test_pages_whose_decode_leg_is_lost_are_freed_by_the_bootstrap_timeout(histo
 @pytest.mark.parametrize(
     ("identity", "invariants"), [("numbers", set()), ("digest", set()), ("neither", {"S5"})]
 )
-def test_only_a_number_or_a_digest_tells_a_late_prefill_leg_from_a_retry(identity, invariants):
+def test_only_a_number_or_a_digest_distinguishes_a_late_prefill_leg_from_a_retry(
+    identity, invariants
+):
     deployment = Deployment(identity, "plain")
     retry = scenario_of(("drain", "timeout", "prefill2", "decode2"), deployment)
     # The rejection answers the first client before it would give up.
@@ -108,12 +110,13 @@ def test_only_a_number_or_a_digest_tells_a_late_prefill_leg_from_a_retry(identit
 
     history = ("drain", "timeout", "prefill", "prefill2", "decode2")
     late = sim.run(scenario_of(history, deployment))
-    assert broken(late) == known_limits(history, deployment) == invariants
+    assert broken(late) == invariants
+    assert known_limits(history, deployment) == invariants
 
 
 @pytest.mark.parametrize("identity", ["numbers", "digest"])
 @pytest.mark.parametrize("silent_rank", ["D1/tp0", "D1/tp1"])
-def test_a_tp_group_takes_over_from_one_of_which_a_rank_was_not_heard(silent_rank, identity):
+def test_a_tp_group_takes_over_from_one_with_an_unreachable_rank(silent_rank, identity):
     scenario = scenario_of(("prefill", "drain", "failover"), Deployment(identity, "plain"))
     scenario["topology"]["decode"]["tp"] = 2
     scenario["fault"].append({"kind": "partition", "target": silent_rank, "peer": "P0", "at_s": 3})

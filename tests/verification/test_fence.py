@@ -1,6 +1,4 @@
-"""Generations, reads and grants in every interleaving, and the mistakes in them that the explorer
-must find.
-"""
+"""Generations, reads and grants hold in every interleaving, and mistakes in them are found."""
 
 import pytest
 
@@ -53,30 +51,29 @@ def explored(transport, fault, more=""):
 
 
 def test_a_fence_returns_the_pages_of_a_write_that_never_settles():
-    fenced, unfenced = (
-        explored(transport, "write_unsettled") for transport in ("nixl", "unfenced")
-    )
-    assert (
-        not fenced.stopped
-        and not fenced.broken
-        and {"generation_closed", "write_dropped"} <= set(fenced.marks)
-    )
-    assert not unfenced.stopped and unfenced.broken.keys() == {"R1"}, (
-        "they leak, and are never reused unsafely"
-    )
-    assert write(PROTOCOL, unfenced, unfenced.broken["R1"]) is not None, (
-        "the simulator leaks in the same order"
-    )
+    found = explored("nixl", "write_unsettled")
+    assert not found.stopped
+    assert not found.broken
+    assert {"generation_closed", "write_dropped"} <= set(found.marks)
+
+
+def test_without_a_fence_those_pages_leak_but_are_never_reused():
+    found = explored("unfenced", "write_unsettled")
+    assert not found.stopped
+    assert found.broken.keys() == {"R1"}
+    assert write(PROTOCOL, found, found.broken["R1"]) is not None, "the simulator leaks too"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["prefill_abort", "quick_restart"])
 @pytest.mark.parametrize(
-    ("more", "proof"), [("", "reads_ended"), ("ends_reads = false", "generation_closed")]
+    ("more", "mark"), [("", "reads_ended"), ("ends_reads = false", "generation_closed")]
 )
-def test_a_late_read_harms_nobody_and_all_pages_come_back(fault, more, proof):
+def test_a_late_read_harms_no_request_and_all_pages_come_back(fault, more, mark):
     found = explored("nvlink", fault, more)
-    assert not found.stopped and not found.broken and {"late_landing", proof} <= set(found.marks)
+    assert not found.stopped
+    assert not found.broken
+    assert {"late_landing", mark} <= set(found.marks)
 
 
 @pytest.mark.slow
@@ -104,7 +101,8 @@ def unsettled(**topology):
 
 def test_a_room_with_two_kinds_of_path_waits_for_its_reads_and_for_the_fence():
     outcome = unsettled(mapped="P0/tp0", prefill={"tp": 2})
-    assert not outcome.violations and {"reads_ended", "generation_closed"} <= outcome.marks.keys()
+    assert not outcome.violations
+    assert {"reads_ended", "generation_closed"} <= outcome.marks.keys()
 
 
 def test_a_fence_frees_nothing_that_an_old_prefill_has_mapped(monkeypatch):
@@ -117,11 +115,13 @@ def test_a_fence_frees_nothing_that_an_old_prefill_has_mapped(monkeypatch):
         lambda self, *generation: self.after(0.2, generation[-1], True),
     )
     outcome = unsettled()
-    assert outcome.violations.keys() == {"R1"} and outcome.marks["generation_closed"] == 1
+    assert outcome.violations.keys() == {"R1"}
+    assert outcome.marks["generation_closed"] == 1
 
 
 def closes_the_wrong_generation(self, is_done):
-    self.current, self.is_changing = self.current + 1, True
+    self.current = self.current + 1
+    self.is_changing = True
     self.rank.host.close_generation(self.rank.node, self.rank.epoch, self.current + 1, self._closed)
 
 
@@ -145,4 +145,5 @@ def test_a_mistake_lets_bytes_land_in_the_next_request(
     monkeypatch.setattr(mistake, "__name__", method)
     monkeypatch.setattr(owner, method, mistake)
     found = explored(transport, fault)
-    assert "S1" in found.broken and write(PROTOCOL, found, found.broken["S1"]) is not None
+    assert "S1" in found.broken
+    assert write(PROTOCOL, found, found.broken["S1"]) is not None

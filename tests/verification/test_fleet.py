@@ -35,42 +35,44 @@ def overloaded(seed, adapter, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "adapter"), CASES)
 def test_the_index_of_deep_queues_changes_no_event(monkeypatch, seed, adapter):
-    plain, indexed, used = [], [], []
+    plain = []
     with monkeypatch.context() as patch:
         patch.setattr(Scheduler, "may_index", False)
         overloaded(seed, adapter, events=plain)
+
+    indexed = []
+    used = []
     keep = deep_queues.DeepQueues.keep
     monkeypatch.setattr(deep_queues, "DEEP", 3)
     monkeypatch.setattr(deep_queues.DeepQueues, "keep", lambda *given: used.append(keep(*given)))
     overloaded(seed, adapter, events=indexed)
-    assert (
-        used
-        and next((pair for pair in zip(plain, indexed, strict=True) if pair[0] != pair[1]), None)
-        is None
-    )
+    assert used
+    for plain_event, indexed_event in zip(plain, indexed, strict=True):
+        assert indexed_event == plain_event
 
 
 @pytest.mark.parametrize(
     ("seed", "adapter"), quick(CASES, (0, "vllm"), (1, "sglang"), (3, "sglang"))
 )
 def test_other_events_may_come_between_the_slices_of_a_mass_event(monkeypatch, seed, adapter):
-    next_slice, postponed = timers.Timers._next_slice, []
+    next_slice = timers.Timers._next_slice
+    postponed = []
+
+    def recording_next_slice(self):
+        postponed.extend(self._unfinished)
+        return next_slice(self)
+
     monkeypatch.setattr(timers, "SLICE", 1)
     monkeypatch.setattr(timers, "SLICE_PAUSE_S", 0.005)
-    monkeypatch.setattr(
-        timers.Timers,
-        "_next_slice",
-        lambda self: postponed.extend(self._unfinished) or next_slice(self),
-    )
-    assert not overloaded(seed, adapter).violations and postponed
+    monkeypatch.setattr(timers.Timers, "_next_slice", recording_next_slice)
+    assert not overloaded(seed, adapter).violations
+    assert postponed
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["sglang", "vllm"])
 def test_a_fleet_with_thousands_queued_holds_while_engines_are_replaced(adapter):
     result = sim.run("fleet-queued", adapter=adapter)
-    assert (
-        not result.violations
-        and result.outcome.succeeded > 2000
-        and result.outcome.marks["peer_died"] > 32
-    )
+    assert not result.violations
+    assert result.outcome.succeeded > 2000
+    assert result.outcome.marks["peer_died"] > 32

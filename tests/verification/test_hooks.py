@@ -1,6 +1,4 @@
-"""Hooks: the examples of public reports, every step under every kind of change, and a user's
-mistakes.
-"""
+"""Hooks: the examples of public reports, changes to every step, and a user's mistakes."""
 
 import functools
 import inspect
@@ -8,6 +6,7 @@ import json
 import re
 import shlex
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from builders import defect_pages
@@ -25,7 +24,8 @@ from kvpoll.spec.source import BadInput
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "hooks"
-SCENARIO, CODE = str(EXAMPLES / "mooncake-4228.toml"), str(EXAMPLES / "mooncake_4228.py")
+SCENARIO = str(EXAMPLES / "mooncake-4228.toml")
+CODE = str(EXAMPLES / "mooncake_4228.py")
 
 
 @pytest.fixture(autouse=True)
@@ -33,13 +33,19 @@ def in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+class Done(NamedTuple):
+    status: int
+    printed: str
+
+
 @pytest.fixture
 def kvpoll(capsys):
     """Runs a command. Returns its exit status, and what it printed."""
 
     def run(*words):
-        status, printed = main(list(words)), capsys.readouterr()
-        return status, printed.out + printed.err
+        status = main(list(words))
+        printed = capsys.readouterr()
+        return Done(status, printed.out + printed.err)
 
     return run
 
@@ -69,16 +75,24 @@ def write_hooks(body, part="DecodeHooks"):
     ],
 )
 def test_a_report_breaks_with_its_hooks_and_holds_without(name, first, text, kvpoll):
-    scenario, code = str(EXAMPLES / f"{name}.toml"), EXAMPLES / f"{name.replace('-', '_')}.py"
-    assert set(re.findall(r"^(?:from|import) (\S+)", code.read_text(encoding="utf-8"), re.M)) == {
-        "kvpoll.sim.hooks"
-    }
-    for more, wanted in (([], 0), (["--hooks", str(code)], 1)):
-        status, printed = kvpoll("run", scenario, *more)
-        assert status == wanted and f"exactly as {name} expects" in printed
-    assert kvpoll("reproduce", scenario, "--hooks", str(code))[0] == 0
-    found = json.loads(kvpoll("run", scenario, "--hooks", str(code), "--json")[1])["violations"][0]
-    assert found["invariant"] == first and re.search(text, found["text"])
+    scenario = str(EXAMPLES / f"{name}.toml")
+    code = EXAMPLES / f"{name.replace('-', '_')}.py"
+    imported = re.findall(r"^(?:from|import) (\S+)", code.read_text(encoding="utf-8"), re.M)
+    assert set(imported) == {"kvpoll.sim.hooks"}
+
+    without_hooks = kvpoll("run", scenario)
+    assert without_hooks.status == 0
+    assert f"exactly as {name} expects" in without_hooks.printed
+
+    with_hooks = kvpoll("run", scenario, "--hooks", str(code))
+    assert with_hooks.status == 1
+    assert f"exactly as {name} expects" in with_hooks.printed
+    assert kvpoll("reproduce", scenario, "--hooks", str(code)).status == 0
+
+    as_json = kvpoll("run", scenario, "--hooks", str(code), "--json").printed
+    found = json.loads(as_json)["violations"][0]
+    assert found["invariant"] == first
+    assert re.search(text, found["text"])
 
 
 def test_the_example_of_the_manual_leaks(kvpoll):
@@ -86,27 +100,36 @@ def test_the_example_of_the_manual_leaks(kvpoll):
     Path("leak.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1], encoding="utf-8")
     words = shlex.split(re.search(r"^kvpoll (run .*--hooks leak.py)", page, re.M)[1])
     status, printed = kvpoll(*words)
-    assert (
-        status == 1 and re.search(r"^- .* \(R1\)$", printed, re.M) and kvpoll(*words[:-2])[0] == 0
-    )
+    assert status == 1
+    assert re.search(r"^- .* \(R1\)$", printed, re.M)
+    assert kvpoll(*words[:-2]).status == 0, "without the hooks"
 
 
-def test_hooks_survive_recording_shrinking_viewing_and_worker_processes(kvpoll):
-    assert kvpoll("run", SCENARIO, "--hooks", CODE, "--record", "t.jsonl")[0] == 1
-    assert kvpoll("replay", "t.jsonl", "--hooks", CODE)[0] == 0
-    assert re.search(r"^explained by .* S1 ", kvpoll("validate", "t.jsonl")[1], re.M)
-    status, printed = kvpoll(
-        "shrink", "t.jsonl", "--hooks", CODE, "--budget", "0.3", "--out", "small.toml"
-    )
-    assert status == 0 and "every invariant holds under reference" in printed
-    assert kvpoll(*shlex.split(printed.splitlines()[-1])[1:])[0] == 1
-    shown = json.loads(kvpoll("view", SCENARIO, "--hooks", CODE, "--json")[1])["runs"]
-    assert [each["profile"] for each in shown] == ["reference+resubmits-failed-write", "reference"]
-    assert ["S1" in each["summary"] for each in shown] == [True, False]
-    status, printed = kvpoll(
-        "run", SCENARIO, "--hooks", CODE, "--seeds", "2", "--jobs", "2", "--json"
-    )
-    assert status == 1 and json.loads(printed)["broken"] == 2
+def test_hooks_survive_recording_and_shrinking(kvpoll):
+    assert kvpoll("run", SCENARIO, "--hooks", CODE, "--record", "t.jsonl").status == 1
+    assert kvpoll("replay", "t.jsonl", "--hooks", CODE).status == 0
+    assert re.search(r"^explained by .* S1 ", kvpoll("validate", "t.jsonl").printed, re.M)
+
+    shrunk = kvpoll("shrink", "t.jsonl", "--hooks", CODE, "--budget", "0.3", "--out", "small.toml")
+    assert shrunk.status == 0
+    assert "every invariant holds under reference" in shrunk.printed
+    _program, *arguments = shlex.split(shrunk.printed.splitlines()[-1])
+    assert kvpoll(*arguments).status == 1
+
+
+def test_the_viewer_shows_a_run_with_its_hooks_and_one_without(kvpoll):
+    printed = kvpoll("view", SCENARIO, "--hooks", CODE, "--json").printed
+    with_hooks, without_hooks = json.loads(printed)["runs"]
+    assert with_hooks["profile"] == "reference+resubmits-failed-write"
+    assert "S1" in with_hooks["summary"]
+    assert without_hooks["profile"] == "reference"
+    assert "S1" not in without_hooks["summary"]
+
+
+def test_hooks_reach_worker_processes(kvpoll):
+    done = kvpoll("run", SCENARIO, "--hooks", CODE, "--seeds", "2", "--jobs", "2", "--json")
+    assert done.status == 1
+    assert json.loads(done.printed)["broken"] == 2
 
 
 def test_pytest_runs_each_expectation_with_the_hooks_that_it_lists():
@@ -117,9 +140,8 @@ def test_pytest_runs_each_expectation_with_the_hooks_that_it_lists():
         Path(name).write_bytes((EXAMPLES / name).read_bytes())
     command = processes.python("-m", "pytest", "-q", "-p", "kvpoll.testing.plugin")
     printed = processes.run(command, status=1, forked=True).stdout
-    assert "1 failed, 3 passed" in printed and re.search(
-        "needs the Python class TrustsAuxRow.*kvpoll_hooks", printed
-    )
+    assert "1 failed, 3 passed" in printed
+    assert re.search("needs the Python class TrustsAuxRow.*kvpoll_hooks", printed)
 
 
 def test_the_generated_tables_are_current():
@@ -134,17 +156,18 @@ def test_the_generated_tables_are_current():
 
 def test_no_scenario_or_trace_runs_code(kvpoll):
     code = write_hooks("open('ran', 'w').close()\ndef begin_turn(self): pass")
-    assert kvpoll("run", "happy", "--hooks", code, "--record", "t.jsonl")[0] == 0
+    assert kvpoll("run", "happy", "--hooks", code, "--record", "t.jsonl").status == 0
     Path("ran").unlink()
     for words in (["replay", "t.jsonl"], ["shrink", "t.jsonl"]):
         status, printed = kvpoll(*words)
-        assert status == 2 and "pass --hooks mine.py" in printed
-    assert [kvpoll(verb, "t.jsonl")[0] for verb in ("validate", "view")] == [0, 0]
+        assert status == 2
+        assert "pass --hooks mine.py" in printed
+    assert kvpoll("validate", "t.jsonl").status == 0
+    assert kvpoll("view", "t.jsonl").status == 0
     for words in (["run"], ["run", "--seeds", "2"], ["shrink"], ["view"]):
         status, printed = kvpoll(*words, SCENARIO, "--defect", "resubmits-failed-write")
-        assert status == 2 and re.search(
-            r"4228.toml:\d+: .* class ResubmitsFailedWrite; .* pass --hooks", printed
-        )
+        assert status == 2
+        assert re.search(r"4228.toml:\d+: .* class ResubmitsFailedWrite; .* pass --hooks", printed)
     assert not Path("ran").exists()
 
 
@@ -161,7 +184,8 @@ def test_no_scenario_or_trace_runs_code(kvpoll):
 )
 def test_what_cannot_apply_hooks_refuses_them(words, error, kvpoll):
     status, printed = kvpoll(*words, "--hooks", write_hooks("def begin_turn(self): pass"))
-    assert status == 2 and error in printed
+    assert status == 2
+    assert error in printed
 
 
 # --- mistakes -------------------------------------------------------------------------------------
@@ -208,33 +232,35 @@ def test_what_cannot_apply_hooks_refuses_them(words, error, kvpoll):
 )
 def test_a_mistake_is_one_line_with_its_place(body, error, kvpoll):
     status, printed = kvpoll("run", "happy", "--hooks", write_hooks(body))
-    assert status == 2 and re.search(error, printed) and printed.count("\n") == 1
+    assert status == 2
+    assert re.search(error, printed)
+    assert printed.count("\n") == 1
 
 
 def test_an_exception_in_a_worker_process_ends_the_campaign(kvpoll):
     code = write_hooks("def send(self, message):\n    message['page']", "TransportHooks")
     status, printed = kvpoll("run", "happy", "--hooks", code, "--seeds", "4", "--jobs", "2")
-    assert status == 2 and printed.count("mine.py:4: in send: LookupError") == 1
+    assert status == 2
+    assert printed.count("mine.py:4: in send: LookupError") == 1
 
 
 @pytest.mark.parametrize(
     "command", ["run", "run --json", "run --seeds 2 --jobs 1", "view --out page.html"]
 )
 def test_hooks_that_never_ran_are_pointed_out(kvpoll, command):
-    words, idle = (*command.split(), "happy", "--hooks"), "def preempt(self, job): pass"
-    assert kvpoll(*words, write_hooks(idle))[1].count("no step of Mine was called") == 1
-    assert (
-        "Mine.preempt was never called"
-        in kvpoll(*words, write_hooks(f"{idle}\ndef end_turn(self): pass"))[1]
-    )
-    assert "kvpoll: warning" not in kvpoll(*words, write_hooks("def end_turn(self): pass"))[1]
+    def printed_with(body):
+        return kvpoll(*command.split(), "happy", "--hooks", write_hooks(body)).printed
+
+    idle = "def preempt(self, job): pass"
+    called = "def end_turn(self): pass"
+    assert printed_with(idle).count("no step of Mine was called") == 1
+    assert "Mine.preempt was never called" in printed_with(f"{idle}\n{called}")
+    assert "kvpoll: warning" not in printed_with(called)
 
 
 def test_reproduce_names_the_classes_that_it_leaves_out(kvpoll):
-    assert (
-        "Mine does not run"
-        in kvpoll("reproduce", "happy", "--hooks", write_hooks("def end_turn(self): pass"))[1]
-    )
+    code = write_hooks("def end_turn(self): pass")
+    assert "Mine does not run" in kvpoll("reproduce", "happy", "--hooks", code).printed
 
 
 def failing_when(condition, module="kvpoll.runtime"):
@@ -302,18 +328,18 @@ EVERY_STEP = requests(4000, 4000, 9000, 4000, 4000, 4000, 4000) | {
 
 
 def changed(part, name, how):
-    """Hooks that skip, repeat or delay one step. A step that returns something is carried out once
-    at least.
-    """
+    """Make hooks that keep, skip, repeat or delay one step."""
 
     def step(self, *arguments):
         usual = getattr(super(made, self), name)
+        if how == "skip":
+            return None
         if how == "delay":
             self.after(0.2, usual, *arguments)
-        results = [
-            usual(*arguments) for _ in range({"skip": 0, "delay": 0, "repeat": 2, "keep": 1}[how])
-        ]
-        return results[-1] if results else None
+            return None
+        if how == "repeat":
+            usual(*arguments)
+        return usual(*arguments)
 
     made = type("Changed", (part,), {name: step})
     return made
@@ -352,49 +378,61 @@ def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
         or (part, name) == DECODE_PREEMPTS
     )
     assert sim.run(scenario, hooks=[changed(part, name, "repeat")]).outcome.requests
-    for how in [] if returns else ["skip", "delay"]:
-        assert (trace_of(scenario, changed(part, name, how)) == kept) == leaves_no_trace, how
+    if returns:
+        return  # Its caller needs the result, so the step cannot be skipped or delayed.
+    for how in ("skip", "delay"):
+        is_unchanged = trace_of(scenario, changed(part, name, how)) == kept
+        assert is_unchanged == leaves_no_trace, how
 
 
-def test_hooks_allocate_memory_and_choose_what_to_retry():
+def test_hooks_can_allocate_memory():
     class KeepsScratchPages(hooks.DecodeHooks):
         def admit(self, job):
             super().admit(job)
             self.allocate((job.pair[0] + 1, 0), 3)
 
-    class RetriesWrites(hooks.RouterHooks):
-        def answered(self, request, side, cause):
-            super().answered(request, side, cause)
-            if side == "prefill" and cause:
-                self.retry(request)
-
     scenario = requests(4000) | {"timing": {"probes": 0}}
     [leak] = sim.run(scenario, hooks=[KeepsScratchPages]).violations
-    assert leak.invariant == "R1" and "3 in kv_pages" in leak.text
-    failing = scenario | {"fault": [{"kind": "write_error", "target": "P0"}]}
-    assert [sim.run(failing, hooks=own).outcome.succeeded for own in ([], [RetriesWrites])] == [
-        0,
-        1,
-    ]
+    assert leak.invariant == "R1"
+    assert "3 in kv_pages" in leak.text
+
+
+class RetriesWrites(hooks.RouterHooks):
+    def answered(self, request, side, cause):
+        super().answered(request, side, cause)
+        if side == "prefill" and cause:
+            self.retry(request)
+
+
+def test_hooks_can_retry_a_request():
+    write_error = {"kind": "write_error", "target": "P0"}
+    scenario = requests(4000) | {"timing": {"probes": 0}, "fault": [write_error]}
+    assert sim.run(scenario, hooks=[]).outcome.succeeded == 0
+    assert sim.run(scenario, hooks=[RetriesWrites]).outcome.succeeded == 1
+
+
+def test_the_explorer_refuses_classes_of_hooks():
     with pytest.raises(BadInput, match="the explorer does not support hooks"):
         sim.explore(hooks=[RetriesWrites])
 
 
-def test_every_engine_decision_outside_pull_is_written_as_hooks_that_a_user_could_write():
+BUILT_IN_HOOKS = [each for classes in HOOKS_OF.values() for each in classes]
+
+
+def test_every_engine_decision_outside_pull_is_written_as_hooks():
     protocol = load()
-    names = [name for name in protocol.profile("reference").engine if name not in PULL_SETTINGS]
-    assert set(HOOKS_OF) == {
-        f"{name}={each}" for name in names for each in list(protocol.decisions[name].answers)[1:]
-    }
-    assert all(checked(each) for classes in HOOKS_OF.values() for each in classes)
-    methods = [
-        method
-        for classes in HOOKS_OF.values()
-        for each in classes
-        for method in vars(each).values()
-    ]
-    used = {
-        name for method in filter(inspect.isfunction, methods) for name in method.__code__.co_names
-    }
+    settings = set()
+    for name in protocol.profile("reference").engine:
+        if name not in PULL_SETTINGS:
+            _default, *others = protocol.decisions[name].answers
+            settings |= {f"{name}={answer}" for answer in others}
+    assert set(HOOKS_OF) == settings
+
+
+def test_the_built_in_hooks_use_only_what_a_user_could():
     private = {name for name in inspect.get_annotations(hooks.Hooks) if name.startswith("_")}
-    assert private and not used & private
+    assert private
+    for each in BUILT_IN_HOOKS:
+        assert checked(each)
+        for method in filter(inspect.isfunction, vars(each).values()):
+            assert private.isdisjoint(method.__code__.co_names), method

@@ -35,7 +35,10 @@ def test_a_cell_has_its_committed_counts_and_verdicts(task):
     result = matrix.perform(task)
     remedy = "the behaviour has changed; if that is intended, run make matrix-sample"
     assert counts_and_verdicts(result) == recorded(task), remedy
-    assert bool(result["broken"]) == (task.profile != "reference")
+    if task.profile == "reference":
+        assert not result["broken"]
+    else:
+        assert result["broken"]
     assert not result.get("not_played")
     if task.how == "explored" and task.profile == "reference" and not task.adapter:
         assert set(result["unfired"]) <= {"clock_offset"}, "a fault that never strikes"
@@ -61,54 +64,48 @@ def test_the_matrix_is_complete_and_the_reference_breaks_in_no_cell() -> None:
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], (
         "every counterexample replays"
     )
-    assert matrix_page.page(COMMITTED) == (REPORTS / "results" / "matrix.md").read_text(
-        encoding="utf-8"
-    )
 
 
-def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies():
-    may_not_apply = {
-        "L2",
-        "S2",
-        "S7",
-        "L3",
-        "L4",
-        "L5",
-        "L6",
-        "L7",
-        "L10",
-        "L11",
-        "L12",
-        "R2",
-        "R3",
-    }
-    names = [
-        "one-room-small",
-        "notices",
-        "shared-room-small",
-        "two-rooms-small",
-        "peer-restart-small",
-        "drain",
-    ]
-    names += [
-        "dp-plain-replicas",
-        "prefill-first",
-        "false-suspicion",
-        "write-unsettled",
-        "any-call",
-        "stale-resume",
-    ]
-    for name in names:
-        result = RESULTS[Task("explored", name, "reference")]
-        has_no_failure = name == "dp-plain-replicas"
-        assert result["whole"] and result["unjudged"].keys() <= may_not_apply, name
-        assert ("L2" in result["unjudged"]) == has_no_failure, name
+def test_the_page_of_the_matrix_is_current() -> None:
+    page = (REPORTS / "results" / "matrix.md").read_text(encoding="utf-8")
+    assert page == matrix_page.page(COMMITTED)
 
 
-def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> None:
+MAY_NOT_APPLY = {"S2", "S7", "L2", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "L12", "R2", "R3"}
+
+
+@pytest.mark.parametrize(
+    ("name", "has_failure"),
+    [
+        ("one-room-small", True),
+        ("notices", True),
+        ("shared-room-small", True),
+        ("two-rooms-small", True),
+        ("peer-restart-small", True),
+        ("drain", True),
+        ("dp-plain-replicas", False),
+        ("prefill-first", True),
+        ("false-suspicion", True),
+        ("write-unsettled", True),
+        ("any-call", True),
+        ("stale-resume", True),
+    ],
+)
+def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies(
+    name, has_failure
+):
+    result = RESULTS[Task("explored", name, "reference")]
+    assert result["whole"]
+    assert result["unjudged"].keys() <= MAY_NOT_APPLY
+    is_propagation_checked = "L2" not in result["unjudged"]
+    assert is_propagation_checked == has_failure
+
+
+def test_no_transport_costs_safety_and_only_an_unfenced_one_leaks_pages() -> None:
     broken = {each["transport"]: set() for each in COMMITTED["found"] if each["transport"]}
     for each in COMMITTED["found"]:
-        broken.get(each["transport"], set()).update(each["broken"])
+        if each["transport"]:
+            broken[each["transport"]].update(each["broken"])
     assert broken == {
         "shm": set(),
         "tcp": set(),
@@ -118,7 +115,7 @@ def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> 
     }
 
 
-def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:
+def test_every_invariant_that_a_defect_lists_breaks_under_a_profile_with_that_defect() -> None:
     protocol = load()
     digests = matrix.profile_digests(protocol)
     for defect in protocol.defects.values():
@@ -133,7 +130,8 @@ def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() 
             if each["profile"] in having
             for name in each["broken"]
         }
-        assert not having or set(defect.breaks) <= broken, defect.name
+        if having:
+            assert set(defect.breaks) <= broken, defect.name
 
 
 def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explored_once() -> None:
@@ -143,9 +141,8 @@ def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explo
         assert matrix.Task("run", "sglang-21299", "reference", adapter=adapter) in todo
     batches = matrix.batches(todo, {("notices", "reference"): 100.0})
     assert sorted(task for batch in batches for task in batch) == sorted(todo)
-    assert [
-        matrix.Task("explored", "late-write", "reference", name) for name in ("", "shm")
-    ] in batches
+    equal_settings = [Task("explored", "late-write", "reference", name) for name in ("", "shm")]
+    assert equal_settings in batches
     assert [batch[0].scenario for batch in batches[:3]] == ["notices"] * 3, "the longest come first"
 
 
@@ -163,12 +160,8 @@ def test_the_page_shows_each_adapter() -> None:
     )
     assert len({each["states"] for each in found[:3]}) == 3
     assert "| | reference | as vLLM | as SGLang |" in page
-    assert (
-        "| one-room-small | "
-        + " | ".join(f"holds ({each['states']:,})" for each in found[:3])
-        + " |"
-        in page
-    )
+    cells = " | ".join(f"holds ({each['states']:,})" for each in found[:3])
+    assert f"| one-room-small | {cells} |" in page
     assert "| sglang-24772 (simulated) | - | holds | - |" in page
 
 

@@ -63,10 +63,11 @@ def test_the_reference_holds_with_a_feature_under_random_faults(model, mark):
 
 def test_sglangs_decode_must_not_publish_pages_under_a_step():
     safe = sim.run("vllm-45357", adapter="sglang")
-    assert safe.holds and safe.outcome.marks["publish_waited"] and not safe.outcome.causes
-    assert broken("vllm-45357", adapter="sglang", profile="reference+step_publish=at_once") == {
-        "S1"
-    }
+    assert safe.holds
+    assert safe.outcome.marks["publish_waited"]
+    assert not safe.outcome.causes
+    at_once = "reference+step_publish=at_once"
+    assert broken("vllm-45357", adapter="sglang", profile=at_once) == {"S1"}
 
 
 @pytest.mark.parametrize(
@@ -78,20 +79,21 @@ def test_sglangs_decode_must_not_publish_pages_under_a_step():
     ],
 )
 def test_a_paused_activity_waits_while_the_rest_of_its_process_runs(activity, before, after):
-    events, pause = (
-        [],
-        {
-            "kind": "activity_pause",
-            "target": "P0",
-            "activity": activity,
-            "at_s": 0.5,
-            "for_s": 19.5,
-        },
-    )
+    events = []
+    pause = {
+        "kind": "activity_pause",
+        "target": "P0",
+        "activity": activity,
+        "at_s": 0.5,
+        "for_s": 19.5,
+    }
     result = sim.run(one_request(pause), events=events)
     first_t = {type(each).__name__: each.t for each in reversed(events) if each.node == "P0"}
-    assert first_t[before] < 2 and 20 <= first_t[after] < 21
-    assert result.holds and result.outcome.succeeded == 1 and not result.outcome.unfired
+    assert first_t[before] < 2
+    assert 20 <= first_t[after] < 21
+    assert result.holds
+    assert result.outcome.succeeded == 1
+    assert not result.outcome.unfired
 
 
 @pytest.mark.parametrize(
@@ -107,41 +109,43 @@ def test_a_paused_activity_waits_while_the_rest_of_its_process_runs(activity, be
 )
 def test_an_altered_field_reaches_its_receiver(fault, violated, causes):
     outcome = sim.run(one_request(fault)).outcome
-    assert (set(outcome.violations), list(outcome.causes), outcome.unfired) == (
-        violated,
-        causes,
-        [],
-    )
+    assert set(outcome.violations) == violated
+    assert list(outcome.causes) == causes
+    assert outcome.unfired == []
 
 
 def test_the_defects_of_a_label_are_separated_by_plus_or_comma():
     names = ["pages-reused-at-once", "deadlines-are-fixed", "waiting_timeout_s=1e+2"]
-    plus, comma = (load().profile("reference+" + each.join(names)) for each in "+,")
-    assert plus == comma and len(plus.defects) == 2 and plus.number("waiting_timeout_s") == 100
+    plus = load().profile("reference+" + "+".join(names))
+    comma = load().profile("reference+" + ",".join(names))
+    assert plus == comma
+    assert len(plus.defects) == 2
+    assert plus.number("waiting_timeout_s") == 100
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sim.names_available("production"))
 def test_the_reference_holds_on_a_production_topology_under_random_faults(name):
     result = sim.run(name, faults="swarm")
-    assert result.violations == () and result.outcome.faults and result.outcome.succeeded > 4
+    assert result.violations == ()
+    assert result.outcome.faults
+    assert result.outcome.succeeded > 4
 
 
 @pytest.mark.parametrize(
     ("seed", "mark"), [(20, "successor_listed"), (23, "successor_told"), (231, "successor_told")]
 )
-def test_a_restarted_prefill_hears_of_a_request_that_failed_on_its_old_route(seed, mark):
+def test_a_restarted_prefill_learns_of_a_request_that_failed_on_its_old_route(seed, mark):
     result = sim.run("fleet-prefill-first", faults="swarm", seed=seed)
-    assert result.violations == () and result.outcome.marks[mark]
+    assert result.violations == ()
+    assert result.outcome.marks[mark]
 
 
 @pytest.mark.parametrize(
     ("reaper", "is_overdue"), [("scans_all", False), ("stops_at_live", True), ("on_traffic", True)]
 )
 def test_only_a_reaper_that_scans_all_leases_frees_one_behind_a_live_one(reaper, is_overdue):
-    """r1 waits for decode's memory to the end and is renewed; r2 is rejected in silence, so its
-    lease expires.
-    """
+    """r1 waits for decode's memory and is renewed. r2 is silently rejected, and expires."""
     scenario = {
         "title": "an expired lease behind a live one",
         "workload": {
@@ -226,33 +230,34 @@ def test_a_mistake_in_a_scenario_is_named(more, error):
 
 
 def test_a_deadlock_survives_recording_validation_and_shrinking(tmp_path, capsys):
-    name, label, trace = (
-        "sglang-31473",
-        "reference+optimistic_holder=holds",
-        str(tmp_path / "t.jsonl"),
-    )
+    name = "sglang-31473"
+    label = "reference+optimistic_holder=holds"
+    trace = str(tmp_path / "t.jsonl")
     assert main(["run", name, "--profile", label, "--record", trace]) == 1
     assert main(["replay", trace]) == 0
     capsys.readouterr()
     assert main(["validate", trace]) == 1
     assert re.search(r"^explained by .* L3 ", capsys.readouterr().out, re.MULTILINE)
     shrunk = sim.shrink(name, profile=label, invariant="L3", budget_s=0.5).scenario
-    assert shrunk["model"] == {"optimistic_prefill": True} and "L3" in broken(shrunk)
+    assert shrunk["model"] == {"optimistic_prefill": True}
+    assert "L3" in broken(shrunk)
 
 
-def test_every_switch_is_documented_and_leaves_the_reference_digest_alone():
+def test_every_switch_is_documented():
     page = (Path(__file__).parents[2] / "docs" / "mechanisms.md").read_text(encoding="utf-8")
     reference = load().profile("reference")
     names = [*reference.engine, *engine_kinds(), *(each.name for each in fields(Model))]
     assert [name for name in names if not re.search(rf"`(--set )?{name}\b", page)] == []
+
+
+def test_only_a_switch_that_is_set_changes_the_digest_of_a_profile():
+    reference = load().profile("reference")
     values = {
         name: value for name, value in reference.values.items() if name not in reference.engine
     }
-    assert (
-        replace(reference, values=values, engine={}).digest
-        == reference.digest
-        != load().profile("vllm-0.32").digest
-    )
+    without_switches = replace(reference, values=values, engine={})
+    assert without_switches.digest == reference.digest
+    assert load().profile("vllm-0.32").digest != reference.digest
 
 
 def test_bytes_that_land_after_their_read_was_given_up_do_not_crash_the_run():

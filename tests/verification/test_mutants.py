@@ -1,5 +1,6 @@
-"""Every invariant catches its mutants (``sim/campaigns/mutants.py``), in runs in which the
-unchanged code breaks nothing.
+"""Every invariant catches its mutants, in runs in which the unchanged code breaks nothing.
+
+The mutants are in ``sim/campaigns/mutants.py``.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ def as_case(mutant: Mutant):
 @pytest.mark.parametrize("mutant", [as_case(mutant) for mutant in MUTANTS])
 def test_a_mutant_is_caught(mutant: Mutant, table: list[str]) -> None:
     sound = run(mutant.scenario)
-    assert (sound.violations, sound.unfired) == ({}, [])
+    assert sound.violations == {}
+    assert sound.unfired == []
     found = caught_by(mutant)
     assert found is not None
     table.append(
@@ -41,6 +43,7 @@ def test_a_mutant_is_caught(mutant: Mutant, table: list[str]) -> None:
     )
 
 
-def test_every_invariant_that_is_judged_has_a_mutant() -> None:
-    judged = {invariant.id for invariant in INVARIANTS.values() if invariant.monitor is not None}
-    assert {mutant.invariant for mutant in MUTANTS} == judged == INVARIANTS.keys()
+def test_every_invariant_has_a_monitor_and_a_mutant() -> None:
+    monitored = {each.id for each in INVARIANTS.values() if each.monitor is not None}
+    assert monitored == INVARIANTS.keys()
+    assert {mutant.invariant for mutant in MUTANTS} == INVARIANTS.keys()

@@ -89,7 +89,7 @@ def test_a_successor_does_not_end_the_write_of_a_paused_prefill():
     assert_only_the_mutant_breaks(scenario, Receiver._lose_prefill, "not is_quiet", "False")
 
 
-def test_a_rank_that_closes_during_a_write_does_not_say_goodbye(monkeypatch):
+def test_a_rank_that_closes_during_a_write_sends_no_goodbye(monkeypatch):
     """An endpoint waits only briefly for its writes when it is closed."""
     start = Cluster.start
 

@@ -1,6 +1,4 @@
-"""Whole clusters with a reused room or a second decode replica: what needs a digest, and what does
-not.
-"""
+"""What needs a digest, in whole clusters with a reused room or a second decode replica."""
 
 import tomllib
 
@@ -31,11 +29,15 @@ def broken(result):
     return {each.invariant for each in result.violations}
 
 
-@pytest.mark.parametrize("remedy", [{}, {"has_digest": True}, {"counts_attempts": True}], ids=str)
-def test_a_reused_room_gives_wrong_kv_only_with_neither_numbers_nor_a_digest(remedy):
+@pytest.mark.parametrize(
+    ("remedy", "has_wrong_kv"),
+    [({}, True), ({"has_digest": True}, False), ({"counts_attempts": True}, False)],
+    ids=str,
+)
+def test_a_reused_room_gives_wrong_kv_only_with_neither_numbers_nor_a_digest(remedy, has_wrong_kv):
     scenario = read("room-without-digest")
     scenario["topology"] |= remedy
-    assert ("S5" in broken(sim.run(scenario))) == (not remedy)
+    assert ("S5" in broken(sim.run(scenario))) == has_wrong_kv
 
 
 def test_a_prefill_that_does_not_wait_for_another_replica_fails_a_healthy_request():
@@ -46,9 +48,7 @@ def test_a_prefill_that_does_not_wait_for_another_replica_fails_a_healthy_reques
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["drain", "engine_call"])
 def test_the_explorer_finds_wrong_kv_only_if_a_second_replica_is_renumbered(fault):
-    """Two attempts have too many states for a whole search, so this one ends just below the
-    counterexample.
-    """
+    """Two attempts have too many states, so the search ends just past the counterexample."""
     scenario = read("failover") | {"faults": {fault: 1}, "defect": {"renumbers": RENUMBERS}}
     scenario["workload"]["requests"] *= 2
     limits = {"only": ["S5"], "first": True, "liveness": False, "states": 30_000_000}

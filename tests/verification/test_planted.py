@@ -1,6 +1,4 @@
-"""A planted violation is reported wherever it occurs: no seed, adapter, load or unrelated fault
-excuses it.
-"""
+"""A planted violation is reported under every seed, adapter, load and unrelated fault."""
 
 import math
 
@@ -20,6 +18,7 @@ ROOM = 77
 
 
 def plant(hooks, is_due):
+    """Return ``is_due``, and mark the run if so, to show that the bug has happened."""
     if is_due:
         hooks.mark("planted")
     return is_due
@@ -27,21 +26,26 @@ def plant(hooks, is_due):
 
 class WriteFails(TransportHooks):
     def post(self, write):
-        self.fail(write) if plant(self, write.pair[0] == ROOM) else super().post(write)
+        if plant(self, write.pair[0] == ROOM):
+            self.fail(write)
+        else:
+            super().post(write)
 
 
 class DecodeGivesUp(DecodeHooks):
     def admit(self, job):
-        self.fail(job, "allocation_failed") if plant(self, job.pair[0] == ROOM) else super().admit(
-            job
-        )
+        if plant(self, job.pair[0] == ROOM):
+            self.fail(job, "allocation_failed")
+        else:
+            super().admit(job)
 
 
 class WriteWaits(TransportHooks):
     def post(self, write):
-        self.after(40, super().post, write) if plant(self, write.pair[0] == ROOM) else super().post(
-            write
-        )
+        if plant(self, write.pair[0] == ROOM):
+            self.after(40, super().post, write)
+        else:
+            super().post(write)
 
 
 class StatusIsNotSent(TransportHooks):
@@ -62,9 +66,10 @@ class LegIsNotCancelled(RouterHooks):
 
 class PagesComeBackLate(PrefillHooks):
     def free(self, pair, pages):
-        self.after(15, super().free, pair, pages) if plant(self, pair[0] == ROOM) else super().free(
-            pair, pages
-        )
+        if plant(self, pair[0] == ROOM):
+            self.after(15, super().free, pair, pages)
+        else:
+            super().free(pair, pages)
 
 
 class AnswerIsLost(RouterHooks):
@@ -75,11 +80,9 @@ class AnswerIsLost(RouterHooks):
 
 class CauseIsReplaced(RouterHooks):
     def answered(self, request, side, cause):
-        super().answered(
-            request,
-            side,
-            "waiting_timeout" if plant(self, request.pair[0] == ROOM and cause) else cause,
-        )
+        if plant(self, request.pair[0] == ROOM and cause):
+            cause = "waiting_timeout"
+        super().answered(request, side, cause)
 
 
 PLANTS = {
@@ -97,10 +100,8 @@ def cluster(faults=(), others=2, **decode):
     """The router takes turns, so an even number of other requests sends the last one to D0."""
     before = [{"at_s": 14.9, "input_tokens": 4000, "output_tokens": 30}] * others
     requests = [*before, {"at_s": 15.0, "input_tokens": 4000, "output_tokens": 16, "room": ROOM}]
-    topology, timing = (
-        {"decode": {"count": 2, **decode}},
-        {"hostile_s": 60, "probes": 0, "quiet_s": 600},
-    )
+    topology = {"decode": {"count": 2, **decode}}
+    timing = {"hostile_s": 60, "probes": 0, "quiet_s": 600}
     return {
         "topology": topology,
         "workload": {"kind": "requests", "requests": requests},
@@ -123,15 +124,20 @@ SETTINGS = {
         [{"kind": "pause", "target": "D1", "at_s": at_s, "for_s": 4} for at_s in range(14, 60, 5)]
     ),
 }
-DISTURBED = list(SETTINGS)[2:]
+WITHOUT_FAULTS = ("quiet", "full pool")
+
+ISOLATION_PLANTS = {"isolation": ("L10", [WriteFails]), "a write waits": ("L10", [WriteWaits])}
+"""L10 applies only where a fault has happened to something else."""
 
 
-def missed(invariant, hooks, setting, adapter, seeds):
+def seeds_that_miss(invariant, hooks, setting, adapter, seeds):
     runs = [
         sim.run(SETTINGS[setting], adapter=adapter, hooks=hooks, seed=seed).outcome
         for seed in seeds
     ]
-    assert all(run.marks.get("planted") and not run.unfired for run in runs), hooks
+    for run in runs:
+        assert run.marks.get("planted"), hooks
+        assert not run.unfired, hooks
     return [
         run.seed
         for run in runs
@@ -151,19 +157,16 @@ SEEDS = [
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_each_planted_bug_is_reported_on_every_seed(setting, adapter, seeds):
     assert all(sim.run(SETTINGS[setting], adapter=adapter, seed=seed).holds for seed in seeds)
-    plants = PLANTS | (
-        {"isolation": ("L10", [WriteFails]), "a write waits": ("L10", [WriteWaits])}
-        if setting in DISTURBED
-        else {}
-    )
-    found = {name: missed(*each, setting, adapter, seeds) for name, each in plants.items()}
-    assert {name: each for name, each in found.items() if each} == {}
+    plants = PLANTS if setting in WITHOUT_FAULTS else PLANTS | ISOLATION_PLANTS
+    for name, (invariant, hooks) in plants.items():
+        assert seeds_that_miss(invariant, hooks, setting, adapter, seeds) == [], name
 
 
 def elsewhere(until_s):
     """Faults that come and go on engines, and on a link of P0, that no request uses."""
     for number in range(math.ceil(until_s / 1.5)):
-        t, name = number * 1.5, f"elsewhere-{number}"
+        t = number * 1.5
+        name = f"elsewhere-{number}"
         kinds = [
             ("D9", "pause", ("D9",), "*"),
             ("P0", "partition", ("P0",), "D9"),
@@ -183,7 +186,8 @@ def elsewhere(until_s):
     "mutant", MUTANTS, ids=[f"{mutant.invariant}: {mutant.description}" for mutant in MUTANTS]
 )
 def test_faults_elsewhere_neither_hide_nor_delay_a_mutant(mutant):
-    events, protocol = [], load()
+    events = []
+    protocol = load()
     with made(mutant):
         run = Run(
             protocol, scenario(mutant.scenario), protocol.profile("reference"), collect=events

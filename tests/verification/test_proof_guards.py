@@ -1,21 +1,41 @@
-"""The proof of a read path holds in every interleaving of two requests, and a mutant of each of its
-guards does not.
-"""
+"""The test read of a path holds in every interleaving of two requests, and needs each guard."""
 
 import pytest
 from support.emulated_cuda.mutants import mutated
-from support.proof_model import SAFE, SETUPS, marks_of
+from support.proof_model import FAULTS, SETUPS, marks_of
 
 from kvpoll.statemachine.decode.path_proofs import Proof, next_step
+
+READ = {"read"}
+SENT = {"sent"}
+BOTH = READ | SENT
+NEITHER = set()
+
+EXPECTED_PATHS = {
+    "healthy": {1: READ, 2: BOTH},
+    "old prefill": {1: READ, 2: READ},
+    "successor": {1: READ, 2: BOTH},
+    "replicas": {1: BOTH, 2: BOTH},
+    "cached successor": {1: BOTH, 2: BOTH},
+    "unreported key": {1: BOTH, 2: BOTH},
+    "one stale region": {1: BOTH, 2: BOTH},
+    "no link": {1: SENT, 2: SENT},
+    "short ranges": {1: BOTH, 2: BOTH},
+    "no answer": {1: SENT, 2: SENT},
+    "no fallback": {1: NEITHER, 2: NEITHER},
+    "detour": {1: READ, 2: BOTH},
+    "never unmapped": {1: SENT, 2: SENT},
+}
+"""Setup -> number of faults -> whether decode reads the KV or prefill sends it, in any interleaving.
+
+Two faults can delay the library twice in a row, and then even a healthy path is given up.
+"""
 
 
 @pytest.mark.parametrize("faults", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.long])])
 @pytest.mark.parametrize("name", SETUPS)
 def test_the_unchanged_code_holds_and_takes_the_expected_paths(name, faults):
-    unread = name in ("no link", "never unmapped", "no answer", "no fallback")
-    is_silent_twice = faults == 2 and SETUPS[name].facts.repeats
-    unsent = name == "no fallback" or (SETUPS[name].is_healthy and not is_silent_twice)
-    assert marks_of(name, faults) == SAFE - {"read" * unread, "sent" * unsent}
+    assert marks_of(name, faults) == {*FAULTS, *EXPECTED_PATHS[name][faults]}
 
 
 def test_the_differences_of_two_withdrawn_offers_do_not_add_up():

@@ -16,7 +16,11 @@ from kvpoll.spec.protocol import load
 
 DESCRIPTIONS = tomllib.loads(Path(__file__).with_name("race_descriptions.toml").read_text())
 TITLES = tomllib.loads(Path(__file__).with_name("issue_titles.toml").read_text(encoding="utf-8"))
-races = functools.cache(lambda: known_races(load()))
+
+
+@functools.cache
+def races():
+    return known_races(load())
 
 
 @pytest.fixture
@@ -42,7 +46,8 @@ def test_a_fitting_race_is_among_the_first_five(searched, half, found):
     for description, fitting in DESCRIPTIONS[half].items():
         matches, nearest = searched(description)
         shown = (matches + nearest)[:5]
-        first += not set(fitting).isdisjoint(shown[:1])
+        if shown and shown[0] in fitting:
+            first += 1
         if set(fitting).isdisjoint(shown):
             missed[description] = shown
     total = len(DESCRIPTIONS[half])
@@ -62,7 +67,8 @@ def test_quoting_punctuation_and_operators_change_nothing(searched, text):
 @pytest.mark.parametrize("words", [["ootstra"], ["the"], ["S1", "abort"], ["n > 1"], ["ERROR"]])
 def test_a_literal_match_is_always_found(searched, words):
     literal = {race.name for race in races() if race.matches(words)}
-    assert literal and literal <= set(searched(*words)[0])
+    assert literal
+    assert literal <= set(searched(*words)[0])
 
 
 def test_every_keyword_belongs_to_a_race_or_an_invariant():
@@ -74,11 +80,13 @@ def test_every_keyword_belongs_to_a_race_or_an_invariant():
 def test_weak_matches_are_called_the_nearest(searched, capsys):
     assert searched("sglang-25125") == [["sglang-25125"], []]
     matches, nearest = searched("pipeline abort on Tuesdays")
-    assert not matches and "sglang-26912" in nearest
+    assert not matches
+    assert "sglang-26912" in nearest
     main(["list", "races", "pipeline abort on Tuesdays"])
     assert "Nearest races" in capsys.readouterr().out
     matches, nearest = searched("decode is stuck in KVPoll.WaitingForInput")
-    assert nearest and not matches
+    assert nearest
+    assert not matches
 
 
 @pytest.mark.parametrize(
@@ -108,7 +116,8 @@ def test_likely_races_for_real_titles(capsys, half, right, wrong):
         shown = {race["name"] for race in (answer["races"] + answer["nearest"])[:5]}
         likely = {race["name"] for race in answer["likely"]}
         counts["with a race" if fitting else "without"] += 1
-        counts["among five"] += not shown.isdisjoint(fitting)
+        if not shown.isdisjoint(fitting):
+            counts["among five"] += 1
         if not likely.isdisjoint(fitting):
             counts["likely, and right"] += 1
         elif likely:
@@ -122,7 +131,8 @@ def test_likely_races_for_real_titles(capsys, half, right, wrong):
 def test_a_likely_race_is_set_apart_from_the_near_ones(capsys):
     main(["list", "races", "Avoid scheduler crash on stale KV transfer completion, on Tuesdays"])
     likely, _, _ = capsys.readouterr().out.partition("Nearest races")
-    assert likely.startswith("Likely races") and "vllm-43226" in likely
+    assert likely.startswith("Likely races")
+    assert "vllm-43226" in likely
     main(["list", "races", "Qwen3.5 crashes during CUDA graph capture"])
     assert "Likely races" not in capsys.readouterr().out
 

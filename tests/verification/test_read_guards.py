@@ -38,8 +38,10 @@ requests = [
   {{ at_s = 1.01, input_tokens = {tokens}, output_tokens = 2, room = 1002 }},
 ]
 """
-ABORT, FAILURE = (1, "prefill_abort"), (1, "write_partial")
-TWO_READS, EXIT = (2, "prefill_abort"), (1, "prefill_abort", "drain")
+ABORT = (1, "prefill_abort")
+FAILURE = (1, "write_partial")
+TWO_READS = (2, "prefill_abort")
+EXIT = (1, "prefill_abort", "drain")
 """(chunks of a prompt, faults that may each happen once)."""
 
 EXPLORED = {
@@ -112,10 +114,10 @@ def explored(model, **limits):
 @pytest.mark.parametrize("model", [FAILURE, TWO_READS, EXIT], ids=str)
 def test_the_unchanged_code_holds_with_late_offers_and_late_reads(model):
     found = explored(model)
-    assert (
-        not (found.stopped or found.broken or found.unfired)
-        and {"late_landing", "offer_refused"} <= found.marks
-    )
+    assert not found.stopped
+    assert not found.broken
+    assert not found.unfired
+    assert {"late_landing", "offer_refused"} <= found.marks
 
 
 @pytest.mark.slow
@@ -129,54 +131,59 @@ def test_the_explorer_finds_it_and_the_simulator_repeats_it(mistake):
 
 def test_the_counterexample_for_prefills_exit_needs_the_mutant():
     def violations(order):
-        return Run(
-            PROTOCOL, replace(scenario_of(EXIT), order=order), PROTOCOL.profile("reference")
-        )().violations
+        scenario = replace(scenario_of(EXIT), order=order)
+        return Run(PROTOCOL, scenario, PROTOCOL.profile("reference"))().violations
 
     order = tuple(EXIT_ORDER.splitlines())
     assert not violations(order)
-    with mutated(*EXPLORED["prefill's exit frees pages under a read"][:3]):
+    *change, _model, _invariant = EXPLORED["prefill's exit frees pages under a read"]
+    with mutated(*change):
         assert "S1" in violations(order)
 
 
 def story():
     """Two rooms on two generations, with every call of the table."""
-    old, new, log = Incarnation(1, 0, 0), Incarnation(2, 0, 0), []
+    old = Incarnation(1, 0, 0)
+    new = Incarnation(2, 0, 0)
+    log = []
     reads = Reads(
         lambda *answer: log.append(answer), lambda read, reason: log.append(f"cancel {read}")
     )
 
-    def gives(*expected):
+    def assert_logged(*expected):
         assert log == list(expected)
         log.clear()
 
-    reads.invite(old, 0), reads.invite(new, 1)
-    assert reads.take(old, "a") and reads.take(old, "b") and reads.take(new, "c")
+    reads.invite(old, 0)
+    reads.invite(new, 1)
+    assert reads.take(old, "a")
+    assert reads.take(old, "b")
+    assert reads.take(new, "c")
     reads.invite(old, 0)
     assert len(reads.rooms[old].reads) == 2
     reads.ended(new, "c", None, True)
-    gives(("c", None))
+    assert_logged(("c", None))
     reads.close(0)
-    assert not reads.take(old, "d") and reads.refusal(new) is None
-    gives(("d", FENCED))
+    assert not reads.take(old, "d")
+    assert reads.refusal(new) is None
+    assert_logged(("d", FENCED))
     reads.stop(old, lambda: log.append("drained"))
     reads.stop(old)
-    gives("cancel a", "cancel b")
+    assert_logged("cancel a", "cancel b")
     assert not reads.take(old, "e")
     reads.ended(old, "a", "broken", False)
     reads.ended(old, "b", REVOKED, True)
-    gives(("e", REVOKED), ("a", "broken"), ("b", REVOKED))
+    assert_logged(("e", REVOKED), ("a", "broken"), ("b", REVOKED))
     reads.ended(old, "a", "broken", True)
-    gives("drained")
+    assert_logged("drained")
     reads.stop(new)
     reads.stop(new, lambda: log.append("drained"))
-    gives("drained")
-    assert not reads.rooms and reads.refusal(new) == REVOKED
-    assert [frees_source(*each) for each in ((True, True), (False, True), (False, False))] == [
-        True,
-        False,
-        True,
-    ]
+    assert_logged("drained")
+    assert not reads.rooms
+    assert reads.refusal(new) == REVOKED
+    assert frees_source(is_offer=True, may_move=True) is True
+    assert frees_source(is_offer=False, may_move=True) is False
+    assert frees_source(is_offer=False, may_move=False) is True
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The scripted simulations (``support/scripted``) end as their scripts say."""
+"""The scripted simulations (``support/scripted``) end as their scripts expect."""
 
 import os
 from dataclasses import replace
@@ -19,13 +19,14 @@ CASES = {case.name: case for family in FAMILIES for case in family()}
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_each_side_ends_as_the_script_says(family):
+def test_each_side_ends_as_the_script_expects(family):
     cases = list(family())[::STRIDE]
-    assert {each.name: found for each in cases if (found := problems(each))} == {}
+    found = {case.name: problems(case) for case in cases}
+    assert {name: each for name, each in found.items() if each} == {}
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_each_part_keeps_its_promises_in_every_order(model):
+def test_each_part_keeps_its_promises_in_every_interleaving(model):
     assert set(model()) == set()
 
 
@@ -40,22 +41,15 @@ def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
         assert len(problems(replace(case, **change))) == 1
 
 
+def notify_prefill_needlessly(rank):
+    rank.notify_prefill(rank.rooms[FIRST_ROOM].incarnation, False)
+
+
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
         ({"sends": [Sends("D0", "Metadata", from_s=0, until_s=1, count=2)]}, "expected 2 from"),
-        (
-            {
-                "calls": [
-                    on_rank(
-                        "D0",
-                        1,
-                        lambda rank: rank.notify_prefill(*rank.rooms[FIRST_ROOM][:1], False),
-                    )
-                ]
-            },
-            "needless",
-        ),
+        ({"calls": [on_rank("D0", 1, notify_prefill_needlessly)]}, "needless"),
         (
             {"calls": [on_rank("P0", 1, lambda rank: rank.inbox.working.add(7))]},
             "rooms that the engine works on",
@@ -67,7 +61,8 @@ def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
     ],
 )
 def test_a_missing_or_needless_message_and_a_wrong_table_are_reported(change, problem):
-    assert problem in problems(Case("a request", [prefill_leg(), decode_leg()], **change))[0]
+    case = Case("a request", [prefill_leg(), decode_leg()], **change)
+    assert problem in problems(case)[0]
 
 
 def test_a_rank_group_that_frees_pages_with_its_first_rank_is_caught(monkeypatch):

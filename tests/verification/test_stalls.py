@@ -39,7 +39,8 @@ LOST = [("D0", "Metadata"), ("P0", "WriteRequest"), ("D0", "WriteGrant"), ("P0",
 def test_the_original_races_break_nothing_with_an_adapters_settings(race, adapter):
     result = sim.run(race, profile="reference", adapter=adapter)
     assert_holds(result)
-    assert result.outcome.succeeded >= 4 and f"--adapter {adapter}" in result.repeat
+    assert result.outcome.succeeded >= 4
+    assert f"--adapter {adapter}" in result.repeat
     if race == "sglang-21299":
         assert result.outcome.succeeded == result.outcome.requests
 
@@ -63,20 +64,17 @@ def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
 
 def test_a_number_that_is_set_wins_over_the_adapters_even_if_it_is_the_default():
     profile = sim.run("happy", adapter="vllm", values={"bootstrap_timeout_s": 120}).prepared.profile
-    assert (profile.number("bootstrap_timeout_s"), profile.number("admission_timeout_s")) == (
-        120,
-        45,
-    )
+    assert profile.number("bootstrap_timeout_s") == 120
+    assert profile.number("admission_timeout_s") == 45
 
 
 @pytest.mark.parametrize(("target", "message"), LOST)
 def test_a_lost_message_is_repaired_within_a_heartbeat(target, message):
     outcome = sim.run(losing(target, message, transport="unfenced")).outcome
-    assert (outcome.violations, outcome.unfired, outcome.succeeded) == (
-        {},
-        [],
-        1,
-    ) and outcome.ttft_s[0] < 2.5
+    assert outcome.violations == {}
+    assert outcome.unfired == []
+    assert outcome.succeeded == 1
+    assert outcome.ttft_s[0] < 2.5
 
 
 @pytest.mark.parametrize(("target", "message"), LOST)
@@ -88,7 +86,9 @@ def test_without_the_repair_it_is_a_stall_and_no_keep_alive_prolongs_it(target, 
         events=events,
     )
     (answer,) = [each for each in events if type(each) is trace.Resulted]
-    assert result.outcome.violations["L9"].t <= 12 and not answer.ok and answer.t < 125
+    assert result.outcome.violations["L9"].t <= 12
+    assert not answer.ok
+    assert answer.t < 125
 
 
 def test_a_leak_that_a_lease_ends_later_is_caught():
@@ -102,12 +102,8 @@ def test_a_leak_that_a_lease_ends_later_is_caught():
         "defect": {"skipped": skipped},
     }
     assert_holds(sim.run(scenario, values={"transfer": "pull"}))
-    assert (
-        sim.run(scenario, profile="reference+skipped", values={"transfer": "pull"})
-        .outcome.violations["R1"]
-        .t
-        < 15
-    )
+    leaking = sim.run(scenario, profile="reference+skipped", values={"transfer": "pull"})
+    assert leaking.outcome.violations["R1"].t < 15
 
 
 @pytest.mark.parametrize(("count", "output_tokens"), [(32, 400), (8, 12_000)])
@@ -117,13 +113,15 @@ def test_load_alone_raises_no_alarm(count, output_tokens):
         {"topology": {"decode": decode}, "workload": requests(count, output_tokens=output_tokens)}
     )
     assert_holds(result)
-    assert result.outcome.succeeded == count + 4 and max(result.outcome.ttft_s[-4:]) > 60
+    assert result.outcome.succeeded == count + 4
+    assert max(result.outcome.ttft_s[-4:]) > 60
 
 
 def test_a_slow_scheduler_step_is_no_stall():
     topology = {"adapter": "vllm", "prefill": {"tokens_per_s": 400}}
     outcome = sim.run({"topology": topology, "workload": requests(3, input_tokens=8000)}).outcome
-    assert outcome.holds and outcome.succeeded == outcome.requests
+    assert outcome.holds
+    assert outcome.succeeded == outcome.requests
 
 
 def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
@@ -133,9 +131,11 @@ def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
         assert table.unused(number, None) == 0
         table.begin(number, 0)
         table.forget(number, 0.0)
-    assert table.size == 100 and table.unused(999, None) == 1
+    assert table.size == 100
+    assert table.unused(999, None) == 1
     table.begin(999, 1)
-    assert not table.expire(10.0) and table.size == 1
+    assert not table.expire(10.0)
+    assert table.size == 1
 
 
 def test_two_requests_with_one_room_on_two_dp_ranks_both_end_at_once():
@@ -157,10 +157,12 @@ def test_the_dp_table_keeps_a_tp_group_together_and_a_stale_entry_from_a_later_r
     table.register((7, None), 0, 0.0)
     assert table.rank((7, 0), "D0", 0.1) == 0
     table.register((7, None), 1, 0.2)
-    assert [table.rank((7, 0), "D0", 0.3), table.rank((7, 1), "D0", 0.4)] == [0, 1]
-    table.register((8, None), 0, 1.0)  # nobody ever asks for this one
+    assert table.rank((7, 0), "D0", 0.3) == 0
+    assert table.rank((7, 1), "D0", 0.4) == 1
+    table.register((8, None), 0, 1.0)  # no decode ever asks for this one
     table.register((8, None), 1, 2.0)
-    assert [table.rank((8, 0), "D0", 2.1), table.rank((8, 1), "D0", 30.0)] == [1, None]
+    assert table.rank((8, 0), "D0", 2.1) == 1
+    assert table.rank((8, 1), "D0", 30.0) is None
 
 
 @pytest.mark.parametrize(
@@ -168,7 +170,9 @@ def test_the_dp_table_keeps_a_tp_group_together_and_a_stale_entry_from_a_later_r
 )
 def test_the_requests_of_a_paused_scheduler_time_out_after_engine_stall_s(stall_s, causes):
     outcome = sim.run("scheduler-hangs", values={"engine_stall_s": stall_s}).outcome
-    assert (outcome.violations, outcome.unfired, outcome.causes) == ({}, [], causes)
+    assert outcome.violations == {}
+    assert outcome.unfired == []
+    assert outcome.causes == causes
 
 
 def test_a_scheduler_that_goes_on_renews_its_requests_again():
@@ -179,7 +183,9 @@ def test_a_scheduler_that_goes_on_renews_its_requests_again():
     outcome = sim.run(
         {"topology": topology, "workload": workload, "fault": [pause], "timing": {"hostile_s": 140}}
     ).outcome
-    assert (outcome.violations, outcome.unfired, outcome.causes) == ({}, [], {})
+    assert outcome.violations == {}
+    assert outcome.unfired == []
+    assert outcome.causes == {}
 
 
 def test_decode_finds_a_successor_at_another_address_after_one_missed_heartbeat():
@@ -196,12 +202,15 @@ def test_decode_finds_a_successor_at_another_address_after_one_missed_heartbeat(
         for each in reversed(events)
         if type(each) is trace.Marked and each.node == "D0"
     }
-    assert outcome.holds and marked["successor_listed"] == marked["peer_died"] < 3.6
+    assert outcome.holds
+    assert marked["successor_listed"] == marked["peer_died"]
+    assert marked["peer_died"] < 3.6
 
 
 @pytest.mark.slow
 def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat(monkeypatch):
-    answers, real = set(), Successors._checked
+    answers = set()
+    real = Successors._checked
 
     def _checked(self, node, epoch, status, body):
         answers.add(status)
@@ -212,7 +221,8 @@ def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat(monkeypatch):
         "workload": requests(input_tokens=512),
         "faults": {"total": 1, "rank_crash": 1, "false_suspicion": 1},
     }
-    assert sim.explore(scenario | {"timing": {"probes": 0}}).holds and answers == {200, "refused"}
+    assert sim.explore(scenario | {"timing": {"probes": 0}}).holds
+    assert answers == {200, "refused"}
 
 
 @pytest.mark.parametrize("fault", [{"kind": "write_late", "late_s": 1}, {"kind": "write_fail"}])
@@ -220,10 +230,9 @@ def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fa
     slow = {"kind": "slow_link", "target": "P0", "for_s": 5, "factor": 1e6}
     faults = [slow, fault | {"target": "P0", "for_s": 5, "share": 1.0}]
     outcome = sim.run({"workload": requests(), "fault": faults}).outcome
-    assert (outcome.violations, outcome.unfired) == (
-        {},
-        [],
-    ) and "transfer_timeout" not in outcome.causes
+    assert outcome.violations == {}
+    assert outcome.unfired == []
+    assert "transfer_timeout" not in outcome.causes
 
 
 def test_a_request_may_succeed_although_a_dummy_rank_fails():
@@ -292,7 +301,8 @@ def test_a_stale_listing_raises_no_alarm(seed):
 
 def test_the_summary_counts_the_runs_that_are_waived(tmp_path):
     histories = history_runs(12, 0)
-    broken = sum(not sim.run(scenario_of(*case)).holds for _, case, _ in histories)
+    results = [sim.run(scenario_of(*case)) for _, case, _ in histories]
+    broken = len([result for result in results if not result.holds])
     printed = summary([check(tmp_path, run) for run in histories])
     assert broken > 0
     assert f"{broken} of 12 runs broke an invariant: 0 failed, and {broken} are waived" in printed

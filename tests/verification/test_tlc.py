@@ -1,4 +1,4 @@
-"""TLC and the explorer come to the same verdicts from the same tables, by different words."""
+"""TLC and the explorer reach the same verdicts from the same tables."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ BROKEN = {
 @pytest.mark.skipif(bool(missing()), reason=missing())
 @pytest.mark.parametrize("label", BROKEN)
 @pytest.mark.slow
-def test_both_find_the_same(label: str, tmp_path: Path) -> None:
+def test_tlc_and_the_explorer_find_the_same_violations(label: str, tmp_path: Path) -> None:
     protocol = load()
     profile = protocol.profile(label)
     found = by_tlc(profile, FAULTS, tmp_path)
-    assert (
-        found.broken.keys() == by_explorer(protocol, profile, FAULTS).broken.keys() == BROKEN[label]
-    )
-    assert found.states > 100  # not a model that stands still
+    assert found.broken.keys() == BROKEN[label]
+    assert by_explorer(protocol, profile, FAULTS).broken.keys() == BROKEN[label]
+    assert found.states > 100, "the model must not be blocked from the start"

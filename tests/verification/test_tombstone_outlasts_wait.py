@@ -41,7 +41,7 @@ def test_with_sglangs_timeouts_a_late_abort_re_creates_no_room():
 
 @pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.parametrize("tombstone_s", [150, 310])
-def test_a_shorter_tombstone_does_and_gets_a_warning(tombstone_s):
+def test_a_shorter_tombstone_lets_a_room_be_re_created_and_gets_a_warning(tombstone_s):
     with pytest.warns(UserWarning, match=ADVICE):
         broken = invariants_broken_without_status(values={"tombstone_timeout_s": tombstone_s})
     assert "S4" in broken

@@ -1,6 +1,4 @@
-"""The commands of docs/reproduce.md and the example of docs/mechanisms.md do what those
-pages say.
-"""
+"""The commands of docs/reproduce.md and the example of docs/mechanisms.md work as described."""
 
 import re
 import shlex
@@ -32,10 +30,8 @@ def test_the_tutorial_goes_from_a_report_to_a_small_counterexample_and_a_picture
     for line in "".join(blocks("reproduce.md", "sh")).splitlines():
         assert main(shlex.split(line)[1:]) == 0, line
     assert len(tomllib.loads(Path("small.toml").read_text())["workload"]["requests"]) <= 3
-    assert (
-        "(S1)" in Path("race.html").read_text(encoding="utf-8")
-        and Path("race.png").stat().st_size > 10_000
-    )
+    assert "(S1)" in Path("race.html").read_text(encoding="utf-8")
+    assert Path("race.png").stat().st_size > 10_000
 
 
 def test_the_example_of_a_mechanism_leaks():
