@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
@@ -31,6 +31,9 @@ READ_TWICE: Final = Unloaded(recording.SPENT_LEASE, "prefill frees its blocks af
 OTHER_PROMPT: Final = Unloaded(
     recording.SHARED_LEASE, "a request with another prompt reads the same blocks"
 )
+
+RACING_REPORTS: Final = 1
+"""A read that ends within so many of the workers' reports after another may still precede the free."""
 
 Lease = tuple[str, str, str]
 """The engine that holds a lease, its request there, and its first deadline."""
@@ -95,6 +98,19 @@ class Load:
     is_loaded: bool = False
     misuse: Unloaded | None = None
 
+    def comes_after(self, request_id: str) -> None:
+        """Note that this read overlaps one of that request, which has ended the lease first."""
+        # The samples of one request share a lease by design, and read it at about one time.
+        if _parent_of(request_id) != _parent_of(self.request.request_id):
+            self.misuse = self.misuse or READ_TWICE
+
+
+class Spent(NamedTuple):
+    """The first read of a lease that has ended: its request, and the number of that report."""
+
+    request_id: str
+    report: int
+
 
 class Watcher:
     """Observes one scheduler. The notes get the arguments of the method that they observe."""
@@ -107,7 +123,8 @@ class Watcher:
         self._leased_s: Recent[str, float] = Recent()
         # By lease: the first request that waits to use it.
         self._first_loads: Recent[Lease, Load] = Recent()
-        self._spent_leases: Recent[Lease, None] = Recent()
+        self._spent_leases: Recent[Lease, Spent] = Recent()
+        self._reports = 0
         # The reads that were planned since the workers' last report.
         self._just_planned: list[Load] = []
         header = self._header(scheduler.vllm_config)
@@ -195,6 +212,7 @@ class Watcher:
         logger.error(text, request_id, wrong.what, wrong.found)
 
     def reported(self, output: Any) -> None:
+        self._reports += 1
         if output.finished_recving:
             self._end_reads(output)
         if output.finished_sending:
@@ -212,14 +230,16 @@ class Watcher:
             self.recorder.add(VllmEvents.read, request_id, load.is_loaded)
 
     def _spend_lease(self, load: Load) -> None:
-        """Note that a read has ended a lease, also for the reads that this step has only begun."""
-        self._spent_leases.remember(load.lease, None)
+        """Note that a read has ended its lease, and which of the reads beside it come too late."""
+        request_id = load.request.request_id
+        spent = self._spent_leases.get(load.lease)
+        if spent is None:
+            self._spent_leases.remember(load.lease, Spent(request_id, self._reports))
+        elif self._reports > spent.report + RACING_REPORTS:
+            load.comes_after(spent.request_id)
         for other in self._just_planned:
-            if other.lease != load.lease or load in self._just_planned:
-                continue
-            # The samples of one request share a lease by design, and read it at about one time.
-            if _parent_of(other.request.request_id) != _parent_of(load.request.request_id):
-                other.misuse = other.misuse or READ_TWICE
+            if other.lease == load.lease and load not in self._just_planned:
+                other.comes_after(request_id)
 
     def _end_leases(self, output: Any) -> None:
         for request_id in output.finished_sending:

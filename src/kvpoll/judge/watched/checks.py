@@ -7,16 +7,13 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
-from kvpoll.judge.watched.offers import Activity, Commit, Offer, Receipt
+from kvpoll.judge.watched.offers import Activity, Commit, Offer, Party, Receipt
 from kvpoll.spec import recording, trace
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.invariants.monitor import REMEMBERED
 from kvpoll.spec.protocol import load
-
-if TYPE_CHECKING:
-    from kvpoll.judge.watched.ranks import Rank
 
 PUSH_INVARIANTS: Final = ("S1", "S4", "S10", "S12")
 PULL_INVARIANTS: Final = ("S1", "S5")
@@ -27,9 +24,6 @@ KEPT_PAGE_LISTS: Final = 256
 
 SAME_TIME_S: Final = 1e-7
 """Keeps a transfer behind its offer, where the clocks are too coarse to show that."""
-
-Report = Callable[["Rank", trace.Violated], None]
-"""Gets each violation, and the rank in whose events it was found."""
 
 
 class _Watch(Watch):
@@ -49,7 +43,7 @@ class Checks:
     late: for how many offers a transfer was read too late to be checked.
     """
 
-    def __init__(self, rank: Rank, report: Report) -> None:
+    def __init__(self, rank: Party, report: Callable[[trace.Violated], None]) -> None:
         self._rank = rank
         self._report = report
         self._pulls = rank.header.pulls
@@ -66,7 +60,7 @@ class Checks:
         self._stream = trace.Stream()
         bounds = load().bounds._replace(pulls=self._pulls, is_real=True)
         watch = _Watch(self._stream, bounds, PULL_INVARIANTS if self._pulls else PUSH_INVARIANTS)
-        watch.report = lambda violated: self._report(self._rank, violated)
+        watch.report = self._report
         self._unknown_t = after_t
         self._held: dict[trace.Pair, tuple[trace.Reserved, Offer]] = {}
         self._running: dict[int, Offer] = {}

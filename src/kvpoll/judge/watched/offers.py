@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
+from kvpoll.spec import recording, trace
 from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.vocabulary import Incarnation
-
-if TYPE_CHECKING:
-    from kvpoll.judge.watched.ranks import Rank, Transfer
 
 DRIFT: Final = 1e-3
 """Two monotonic clocks differ in speed by less than this. NTP changes one by half of it at most."""
@@ -59,6 +57,54 @@ class Commit(NamedTuple):
     t: float
 
 
+class Party(Protocol):
+    """A rank, as the pairing of its offers sees it. ``ranks.Rank`` describes the attributes."""
+
+    header: recording.Header
+    name: str
+    complete_t: float
+    is_at_end: bool
+    loaded: int
+    paired: int
+
+    def add_of_peer(self, receipt: Receipt, offer: Offer, done: Activity | Commit) -> None:
+        """Have checked what a peer has done with pages of this rank."""
+
+
+@dataclass(slots=True, eq=False)
+class Transfer:
+    """One request on one rank.
+
+    since_t: when it last made progress.
+    peers: the addresses of its prefill, or of the ranks to which it has offered its pages.
+    receipts: the offers that it has received, by the address of their owner.
+    """
+
+    rank: Party
+    admitted: trace.Admitted | None
+    since_t: float
+    role: str = ""
+    poll: str = ""
+    peers: tuple[str, ...] = ()
+    offer: Offer | None = None
+    receipts: dict[str, Receipt] = field(default_factory=dict)
+    has_loaded: bool = False
+    is_paired: bool = False
+
+    def paired(self) -> None:
+        """Note that the other side's recording has this request too."""
+        if self.has_loaded and not self.is_paired:
+            self.rank.paired += 1
+        self.is_paired = True
+
+    def loaded(self) -> None:
+        """Note that decode has got this request's KV."""
+        self.has_loaded = True
+        self.rank.loaded += 1
+        if self.is_paired:
+            self.rank.paired += 1
+
+
 @dataclass(slots=True, eq=False)
 class Offer:
     """The owner's end.
@@ -94,7 +140,7 @@ class Receipt:
         if self.offer is None:
             self.backlog.append(done)
         elif not self.offer.is_ambiguous:
-            self.offer.transfer.rank.checks.add_of_peer(self, self.offer, done)
+            self.offer.transfer.rank.add_of_peer(self, self.offer, done)
 
 
 class Key(NamedTuple):
@@ -112,7 +158,7 @@ class Offers:
     """
 
     def __init__(self) -> None:
-        self.leads: dict[Rank, dict[Rank, Lead]] = {}
+        self.leads: dict[Party, dict[Party, Lead]] = {}
         # Each owner has its own tables, so that a busy one does not displace the others.
         self._sent: defaultdict[str, Recent[Key, Offer]] = defaultdict(Recent)
         self._received: defaultdict[str, Recent[Key, list[Receipt]]] = defaultdict(Recent)

@@ -3,49 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
-from kvpoll.judge.watched.checks import Checks, Report
+from kvpoll.judge.watched.checks import Checks
 from kvpoll.judge.watched.files import Source
-from kvpoll.judge.watched.offers import Activity, Commit, Key, Offer, Offers, Receipt
+from kvpoll.judge.watched.offers import Activity, Commit, Key, Offer, Offers, Receipt, Transfer
 from kvpoll.spec import recording, trace
 from kvpoll.spec.invariants.monitor import GONE, Recent
 from kvpoll.spec.trace import Pair
-
-
-@dataclass(slots=True, eq=False)
-class Transfer:
-    """One request on one rank.
-
-    since_t: when it last made progress.
-    peers: the addresses of its prefill, or of the ranks to which it has offered its pages.
-    receipts: the offers that it has received, by the address of their owner.
-    """
-
-    rank: Rank
-    admitted: trace.Admitted | None
-    since_t: float
-    role: str = ""
-    poll: str = ""
-    peers: tuple[str, ...] = ()
-    offer: Offer | None = None
-    receipts: dict[str, Receipt] = field(default_factory=dict)
-    has_loaded: bool = False
-    is_paired: bool = False
-
-    def paired(self) -> None:
-        """Note that the other side's recording has this request too."""
-        if self.has_loaded and not self.is_paired:
-            self.rank.paired += 1
-        self.is_paired = True
-
-    def loaded(self) -> None:
-        """Note that decode has got this request's KV."""
-        self.has_loaded = True
-        self.rank.loaded += 1
-        if self.is_paired:
-            self.rank.paired += 1
 
 
 @dataclass(slots=True)
@@ -74,16 +40,16 @@ class Rank:
         source: Source,
         name: Callable[[Rank, str], str],
         offers: Offers,
-        report: Report,
+        report: Callable[[Rank, trace.Violated], None],
     ) -> None:
-        """name: returns the name of a rank with this role."""
+        """name: returns the name of a rank with this role. report: gets each violation."""
         self.source = source
         self.header = source.header
         self._name = name
         self._offers = offers
         self.role: str = self.header.role
         self.name = name(self, self.role)
-        self.checks = Checks(self, report)
+        self.checks = Checks(self, lambda violated: report(self, violated))
         self.t = 0.0
         self.complete_t = 0.0
         self.is_at_end = False
@@ -131,6 +97,10 @@ class Rank:
                 return
         self._events = None
         self.is_at_end = True
+
+    def add_of_peer(self, receipt: Receipt, offer: Offer, done: Activity | Commit) -> None:
+        """Have checked what a peer has done with pages of this rank."""
+        self.checks.add_of_peer(receipt, offer, done)
 
     def _admit(self, event: trace.Admitted) -> None:
         if self.role == "both":

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvpoll.judge.watched import report
 from kvpoll.judge.watched.files import Source, read_header, trace_paths
 from kvpoll.judge.watched.findings import Findings, New
-from kvpoll.judge.watched.offers import Offers
+from kvpoll.judge.watched.offers import Offers, Party
 from kvpoll.judge.watched.ranks import Rank
 from kvpoll.judge.watched.waits import LISTED_AFTER_S, Silence, waits_of
 from kvpoll.spec.trace import Violated
@@ -137,18 +137,18 @@ class Recordings:
         if self._collect:
             self._collect(found_on, violated)
 
-    def origins(self) -> dict[Rank, float]:
+    def origins(self) -> dict[Party, float]:
         """Return the time 0 of each rank on one clock, by the messages where there are any."""
-        links: dict[Rank, list[tuple[Rank, float]]] = {rank: [] for rank in self.ranks}
+        links: dict[Party, list[tuple[Party, float]]] = {rank: [] for rank in self.ranks}
         for owner, leads in self._offers.leads.items():
             for peer, lead in leads.items():
                 seconds = lead.seconds - TRANSIT_S
                 links[owner].append((peer, -seconds))
                 links[peer].append((owner, seconds))
-        origins: dict[Rank, float] = {}
+        origins: dict[Party, float] = {}
         for first in self.ranks:
             origins.setdefault(first, first.header.started)
-            reached = [first]
+            reached: list[Party] = [first]
             for rank in reached:
                 for other, seconds in links[rank]:
                     if other not in origins:
