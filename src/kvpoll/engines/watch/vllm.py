@@ -33,7 +33,7 @@ OTHER_PROMPT: Final = Unloaded(
 )
 
 RACING_REPORTS: Final = 1
-"""A read that ends within so many of the workers' reports after another may still precede the free."""
+"""A read that ends at most so many reports after another may have ended before the lease did."""
 
 Lease = tuple[str, str, str]
 """The engine that holds a lease, its request there, and its first deadline."""
