@@ -334,6 +334,8 @@ class Incident:
         self._limit_prompts(arrivals)
         await self._fetch_references(arrivals)
         await self._warm_up()
+        if self._awaits_allocation:
+            await self._wait_until_decode_is_free()
 
         self._began_s = asyncio.get_running_loop().time()
         if self.channel is not None:
@@ -482,6 +484,13 @@ class Incident:
         """
         model = import_module("kvpoll.harness.servers.model")
         return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
+
+    async def _wait_until_decode_is_free(self) -> None:
+        """Wait for the metric, which behind vLLM's Rust frontend still shows the warm-up."""
+        for _ in range(100):
+            if not await self._held(self.decode[0].server):
+                return
+            await asyncio.sleep(0.1)
 
     async def _trigger_at_allocation(self) -> None:
         """Emit ``MOMENT`` when decode holds memory, and pause prefill until the fault begins."""
