@@ -16,7 +16,8 @@ HAS_SGLANG = find_spec("sglang") is not None
 
 collect_ignore = []
 if not HAS_VLLM:
-    collect_ignore += ["vllm", "frontends/test_vllm.py", "watch/test_on_vllm.py"]
+    collect_ignore += ["vllm", "watch/test_on_vllm.py"]
+    collect_ignore += ["frontends/test_vllm.py", "frontends/test_vllm_sidecar.py"]
 if not HAS_SGLANG:
     collect_ignore += ["sglang/test_serving.py", "sglang/deployments"]
     collect_ignore += ["frontends/test_sglang.py", "watch/test_on_sglang.py"]

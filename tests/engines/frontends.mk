@@ -6,10 +6,10 @@ help-all::
 
 test-frontends: test-frontends-vllm test-frontends-sglang rust-incidents-vllm rust-incidents-sglang
 
-IN_NEWEST_VLLM = $(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P
+IN_NEWEST_VLLM = $(call ON_VLLM,$(VLLM_NEWEST)):'$(abspath $(VLLM))/dynamo' $(ALONE) $(VLLM)/bin/python -P
 IN_NEWEST_SGLANG = $(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P
 
-test-frontends-vllm: $(NEWEST_VLLM_UNPACKED) $(SGLANG)/.deployments
+test-frontends-vllm: $(NEWEST_VLLM_UNPACKED) $(VLLM)/dynamo/.unpacked $(SGLANG)/.deployments
 	@$(IN_NEWEST_VLLM) -m pytest tests/engines/vllm/test_rust_frontend.py tests/engines/frontends $(ARGS)
 
 test-frontends-sglang: $(NEWEST_SGLANG_UNPACKED) $(SGLANG)/.deployments
