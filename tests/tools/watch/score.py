@@ -1,7 +1,7 @@
 """Compares the watcher's alarms with the fuzzer's violations, in the folders that `fuzzed` wrote.
 
-The exit status is 1 if a case without a violation has an alarm, if the watcher has turned itself
-off, or if skewed clocks change a verdict.
+The exit status is 1 if a case without a violation has an alarm, if the watcher was off,
+or if skewed clocks change a verdict.
 """
 
 import argparse
@@ -57,8 +57,8 @@ def score(folder):
         if alarms and not kinds:
             counts["false alarms"] += 1
             problems.append(f"{case}: an alarm without a violation: {alarms}")
-        if (case / "turned-off").exists():
-            problems.append(f"{case}: the watcher has turned itself off")
+        if (case / "turned-off").exists() or not any(case.glob("*.jsonl")):
+            problems.append(f"{case}: the watcher was off")
         if changes_with_skew(case, alarms):
             problems.append(f"{case}: skew changes the verdict")
     return counts, by_violation, problems

@@ -209,13 +209,6 @@ PATCHES: Final = Patches(
         upstream="A default protocol in Dynamo",
         process=Process.LAUNCHER,
     ),
-    other_gaps=(
-        Gap(
-            effect="/metrics has none of kvpoll's metrics",
-            remedy="set the option metrics_port, and scrape that",
-            applies=lambda deployment: "metrics_port" not in deployment.options,
-        ),
-    ),
     Patch(
         (
             "Scheduler.__init__",
@@ -236,6 +229,13 @@ PATCHES: Final = Patches(
         upstream="Statistics to which a plugin can add a key",
         process=Process.FRONTEND,
         behind_rust=Covered("the .prom files that the watcher writes for Prometheus"),
+    ),
+    other_gaps=(
+        Gap(
+            effect="/metrics has none of kvpoll's metrics",
+            remedy="set the option metrics_port, and scrape that",
+            applies=lambda deployment: "metrics_port" not in deployment.options,
+        ),
     ),
 )
 
