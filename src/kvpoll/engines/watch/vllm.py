@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -39,8 +40,9 @@ Lease = tuple[str, str, str]
 """The engine that holds a lease, its request there, and its first deadline."""
 
 
+@functools.cache
 def install() -> None:
-    """Hook the creation of a scheduler and of the metrics. Any problem is logged."""
+    """Hook the creation of a scheduler and of the metrics, once. Any problem is logged."""
     with setting_up(logger):
         scheduler_class = import_module("vllm.v1.core.sched.scheduler").Scheduler
         metrics = import_module("vllm.distributed.kv_transfer.kv_connector.v1.metrics")

@@ -51,7 +51,9 @@ def measure(engine: str, round_count: int) -> Iterator[list[Comparison]]:
             if is_watched:
                 report = Recordings([str(recordings)]).finish()
                 assert report.verdict == "holds", (report.findings[:1], report.missing)
-                assert not report.silences, "the watcher has not run all the time"
+                assert not report.silences, (
+                    f"the watcher has not run all the time: {report.silences}"
+                )
 
 
 if __name__ == "__main__":
