@@ -149,6 +149,11 @@ class _MooncakeEngine:
         _release_gil()
         return 1
 
+    def batch_transfer_async_read(self, *batch) -> int:
+        """Only kvpoll's test of a connection reads, and it ignores the bytes."""
+        self._done_s = self._nic.queue(0)
+        return 1
+
     def get_batch_transfer_status(self, batch_ids: list[int]) -> int:
         """Wait until all that was posted has arrived."""
         left_us = round(1e6 * (self._done_s - time.monotonic()))
