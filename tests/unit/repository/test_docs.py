@@ -154,22 +154,20 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     assert {name.partition("{")[0] for name in documented} == metrics | keys | alerts
 
 
-HEADLINES = (
-    "vLLM 0.36.0, steps of 30 ms: first token, beside NixlConnector",
-    "vLLM, NIXL, 512 tokens, 20 a second: GIL time",
-    "SGLang, NIXL, 512 tokens, 10 a second, steps of 30 ms, device events of 25 ms: GIL time",
-)
-"""The benchmark rows behind the README's ratios, in their order."""
+FIRST_TOKEN = "vLLM 0.36.0, steps of 30 ms: first token, beside NixlConnector"
+GIL_SHARE = "{engine}, NIXL, 512 tokens, 20 a second: GIL share of the busier side"
 
 
-def test_each_headline_ratio_is_that_of_its_benchmark() -> None:
+def test_each_headline_figure_is_that_of_its_benchmark() -> None:
     measured = {
         row[0]: row[1]
         for part in json.loads(read("reports/results/bench.json")).values()
         for row in part["rows"]
     }
-    ratios = re.findall(r"\d[\d.,]*x\b", read("README.md").partition("## Headline")[2])
-    assert ratios == [f"{measured[name]:#.2g}x" for name in HEADLINES]
+    headlines = read("README.md").partition("## Headline")[2]
+    assert re.findall(r"\d[\d.,]*x\b", headlines) == [f"{measured[FIRST_TOKEN]:#.2g}x"]
+    for engine in ("vLLM", "SGLang"):
+        assert f"{measured[GIL_SHARE.format(engine=engine)]:.2g}% in {engine}" in headlines
 
 
 # --- failure causes -------------------------------------------------------------------------------
