@@ -29,7 +29,7 @@ UNCHECKED: Final = (
 )
 
 READ_TWICE: Final = Unloaded(recording.SPENT_LEASE, "prefill frees its blocks after the first read")
-OTHER_PROMPT: Final = Unloaded(
+TWO_PROMPTS: Final = Unloaded(
     recording.SHARED_LEASE, "a request with another prompt reads the same blocks"
 )
 
@@ -174,7 +174,7 @@ class Watcher:
             self._first_loads.remember(lease, load)
         elif first.request.prompt_token_ids != request.prompt_token_ids:
             # The lease holds one of the two prompts, and decode cannot know which.
-            first.misuse = load.misuse = OTHER_PROMPT
+            first.misuse = load.misuse = TWO_PROMPTS
         self.recorder.add(VllmEvents.arrived, request.request_id, engine, remote_id)
 
     def allocated(self, _: None, request: Any, blocks: Any, num_external_tokens: int) -> None:
