@@ -1,6 +1,7 @@
 """Checking the watcher's recordings: the verdicts, and what must not change them."""
 
 import gzip
+import re
 import shutil
 
 import pytest
@@ -168,6 +169,14 @@ def test_each_file_is_an_ordinary_trace(tmp_path):
 def test_a_later_format_is_refused_by_its_number(tmp_path):
     (tmp_path / "new.jsonl").write_text('{"kvpoll_trace": 4, "kvpoll_watch": 2}\n')
     with pytest.raises(BadInput, match="format 2, and this kvpoll reads format 1"):
+        checked(tmp_path)
+
+
+@pytest.mark.parametrize("started", ["NaN", "Infinity", "1e300"])
+def test_a_header_without_a_real_start_time_is_refused(started, tmp_path):
+    path = file_of(late_write(tmp_path).until(45), "decode")
+    path.write_text(re.sub(r'"started":[^,]+', f'"started":{started}', path.read_text()))
+    with pytest.raises(BadInput, match="is no time"):
         checked(tmp_path)
 
 

@@ -18,6 +18,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import DECODER, Marked
 
 HEADER_BYTES_MAX: Final = 1 << 16
+STARTED_MAX: Final = 1e10
 READ_ERRORS: Final = (OSError, EOFError, zlib.error)
 
 
@@ -67,9 +68,16 @@ def read_header(path: Path) -> Header | None:
             f"format {recording.VERSION}; use the release that has recorded it"
         )
     try:
-        return msgspec.convert(fields, Header)
+        header = msgspec.convert(fields, Header)
     except msgspec.ValidationError as error:
-        raise BadInput(f"{path}:1: the header is damaged: {error}; move the file away") from None
+        raise _damaged_header(path, str(error)) from None
+    if not abs(header.started) < STARTED_MAX:
+        raise _damaged_header(path, f"{header.started} is no time")
+    return header
+
+
+def _damaged_header(path: Path, cause: str) -> BadInput:
+    return BadInput(f"{path}:1: the header is damaged: {cause}; move the file away")
 
 
 def _content(line: bytes) -> bytes:
