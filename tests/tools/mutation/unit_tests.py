@@ -28,6 +28,7 @@ IN_VIRTUAL_TIME = (
     "verification/test_fence.py",
     "verification/test_fleet.py",
     "verification/test_stalls.py",
+    "verification/test_waiting_decode.py",
 )
 IN_REAL_TIME = (
     "unit/engines/test_engine_options.py",

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from kvpoll.engines import uses
+from kvpoll.engines import uses, watch
 from kvpoll.engines.sglang import hooks as sglang_hooks
 from kvpoll.engines.sglang import releases as sglang_releases
 from kvpoll.engines.vllm import patches as vllm_patches
@@ -184,11 +184,12 @@ def values_of(constant, sources):
 @pytest.mark.parametrize(("engine", "patches"), [("vllm", vllm_patches), ("sglang", sglang_hooks)])
 def test_every_internal_that_an_adapter_touches_is_declared(engine, patches, monkeypatch):
     sources = {path.stem: path.read_text() for path in (ADAPTERS / engine).glob("*.py")}
+    # Without one of its internals, the watcher turns itself off. That must not refuse the adapter.
     touched = {
         target.rpartition(".")[2]
         for row in patches.PATCHES.rows
         for target in row.targets
-        if "*" not in target
+        if "*" not in target and row.when != watch.VARIABLE
     }
     computed = set()
     for module, source in sources.items():

@@ -12,7 +12,15 @@ ROOT = Path(__file__).resolve().parents[3]
 
 TABLES = {"vllm": patches.PATCHES, "sglang": hooks.PATCHES}
 OF_THE_FRONTEND = {
-    "vllm": ("app.", "health.", "AsyncLLM", "AsyncMPClient", "InputProcessor", "OutputProcessor"),
+    "vllm": (
+        "app.",
+        "health.",
+        "AsyncLLM",
+        "AsyncMPClient",
+        "InputProcessor",
+        "OutputProcessor",
+        "KVConnectorProm",
+    ),
     "sglang": ("http_server", "openai", "tokenizer_manager", "GenerateReqInput", "data_parallel"),
 }
 """Parts of the names of what runs only with the Python frontend."""

@@ -246,7 +246,7 @@ def test_bad_input_is_told_by_line(
     ("words", "said"),
     [
         ("none.jsonl", "none.jsonl: cannot be read: No such file"),
-        (".", ".: cannot be read: Is a directory"),
+        ("empty", "empty: the folder has no recording"),
         (
             "good.jsonl --profile referense",
             "unknown profile 'referense' (did you mean 'reference'?)",
@@ -266,6 +266,7 @@ def test_what_cannot_be_judged_is_one_line(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("good.jsonl").write_text(HEADER + "\n")
+    Path("empty").mkdir()
     Path("changed.jsonl").write_text(HEADER.replace('"reference"', '"reference+helth=no"') + "\n")
     assert main(["validate", *words.split()]) == 2
     [told] = capsys.readouterr().err.splitlines()

@@ -68,5 +68,5 @@ def test_a_failed_measurement_fails_the_report_and_an_edited_branch_does_not(
     assert wrong == ["vllm: its command ended with status 1"]
     assert (
         "| `scheduling/room_choice.py RoomChoice.offer` | `called` | Because. |" in page
-        and "Another 1 were" in page
+        and "no longer exist: 1." in page
     )
