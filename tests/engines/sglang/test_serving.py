@@ -344,7 +344,13 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         (
             [7, 8],
             True,
-            {"payload": bytes(3), "optional_payload": b"", "stamp": "stamp", "after": forward},
+            {
+                "first_token": None,
+                "payload": bytes(3),
+                "optional_payload": b"",
+                "stamp": "stamp",
+                "after": forward,
+            },
         )
     ]
 
