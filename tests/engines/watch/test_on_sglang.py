@@ -52,6 +52,7 @@ async def until(is_true):
 
 
 @pytest.mark.ci
+@pytest.mark.skipif(not IS_NEWEST, reason="0.5 serves no other request while this write stalls")
 def test_the_requests_that_a_late_write_corrupts_are_named(model, tmp_path):
     """A write stalls, its client aborts, decode frees the pages at its timeout, and others take them."""
     prompts = {f"other{number}": prompt(60, number) for number in range(4)}
