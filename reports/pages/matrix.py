@@ -185,8 +185,8 @@ def scenario_of(task: Task) -> Scenario:
     """Return the scenario of a task, with its transport or adapter."""
     scenario = _load(task.scenario)
     if task.transport:
-        proofs: Mapping[str, Any] = WITHOUT_AGENTS | TRANSPORTS[task.transport]
-        scenario = replace(scenario, topology=replace(scenario.topology, **proofs))
+        preset: Mapping[str, Any] = WITHOUT_AGENTS | TRANSPORTS[task.transport]
+        scenario = replace(scenario, topology=replace(scenario.topology, **preset))
     return scenario.as_adapter(task.adapter) if task.adapter else scenario
 
 

@@ -216,7 +216,7 @@ def _rank_problem(settings: Settings) -> str | None:
     if ranks > 1 and settings.epoch is None:
         return (
             f"an engine of {ranks} ranks needs an epoch, since its ranks live and die together; "
-            f"give all of them the same, larger than in their last life (a start time will do)"
+            f"give all of them the same, larger than before the restart (a start time will do)"
         )
     return None
 

@@ -54,18 +54,25 @@ def _false_comparisons(method: FunctionType) -> Iterator[str]:
         if isinstance(each, ast.Assign)
     }
     for each in (node for node in ast.walk(tree) if isinstance(node, ast.Compare)):
-        sides, operator = (each.left, each.comparators[0]), each.ops[0]
-        for subject, other in (
-            (sides,) if isinstance(operator, ast.In | ast.NotIn) else (sides, sides[::-1])
-        ):
+        for subject, other in _operand_orders(each):
             known = _values_of(assigned.get(ast.unparse(subject), subject))
-            if known and (
-                problem := _problem(known, operator, _constant(other, method.__globals__))
-            ):
+            if not known:
+                continue
+            problem = _problem(known, each.ops[0], _constant(other, method.__globals__))
+            if problem:
                 yield (
                     f"{method.__code__.co_filename}:{first + each.lineno - 1}: "
                     f"`{ast.unparse(each)}`: {problem}"
                 )
+
+
+def _operand_orders(comparison: ast.Compare) -> list[tuple[ast.expr, ast.expr]]:
+    """Return the operands in each order in which the first can be the value that is tested."""
+    left = comparison.left
+    right = comparison.comparators[0]
+    if isinstance(comparison.ops[0], ast.In | ast.NotIn):
+        return [(left, right)]
+    return [(left, right), (right, left)]
 
 
 def _values_of(subject: ast.expr) -> Collection[str]:

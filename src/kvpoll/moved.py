@@ -153,7 +153,7 @@ MODULES: Final = {
     },
     "kvpoll.statemachine.ranks.departure": "kvpoll.statemachine.prefill.drain",
     "kvpoll.statemachine.ranks.epochs": "kvpoll.statemachine.prefill.epoch_check",
-    "kvpoll.statemachine.ranks.proofs": "kvpoll.statemachine.decode.path_proofs",
+    "kvpoll.statemachine.ranks.proofs": "kvpoll.statemachine.decode.path_checks",
     "kvpoll.statemachine.ranks.claims": "kvpoll.statemachine.decode.mapping_claims",
     "kvpoll.statemachine.ranks.probes": "kvpoll.statemachine.hosting.probes",
     "kvpoll.statemachine.ranks.router": "kvpoll.sim.schedulers.router",

@@ -1,7 +1,7 @@
 """Compares the depth-first search, with all its reductions, to the breadth-first search without the
 newer ones.
 
-``make reductions`` runs this file, for every profile and every mutant. ``test_explore_proof.py``
+``make reductions`` runs this file, for every profile and every mutant. ``test_explore_depth_first.py``
 runs a few cases.
 """
 

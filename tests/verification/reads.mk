@@ -4,7 +4,7 @@ help-all::
 	@echo '  make test-doctor      kvpoll doctor --hosts between two namespaces, in every tested set-up'
 
 read-guards: $(FULL_STAMP)
-	@TWO_FAULTS=1 $(RUN) pytest -m '' tests/verification/test_read_guards.py tests/verification/test_proof_guards.py $(ARGS)
+	@TWO_FAULTS=1 $(RUN) pytest -m '' tests/verification/test_read_guards.py tests/verification/test_path_check_guards.py $(ARGS)
 
 test-doctor:
 	@$(MAKE) engines ARGS='-k test_qualification'

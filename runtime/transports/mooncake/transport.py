@@ -181,7 +181,7 @@ class MooncakeTransport(TwoPathTransport):
         """Return why the running engine would give wrong bytes or none, with the remedy."""
         if self._uses_tcp() and self.library.is_flawed:
             return str(self.library)
-        # Decode proves a path before it reads through it, and otherwise falls back to tcp. Writes
+        # Decode checks a path before it reads through it, and otherwise falls back to tcp. Writes
         # have no such check.
         could_be_mapped = not self._is_never_mapped and self._find_mapper(regions) is not None
         if self._may_read and (self.always_reads or could_be_mapped):

@@ -4,7 +4,7 @@ An offer is a frame of ``tcp/wire.py`` that holds a compact plan instead of byte
 done when decode has answered that its read has completed. A failed offer has settled at once,
 because what a late read fetches is never committed (docs/decisions/0017-fences.md). Beside GPU
 memory, ranges of host memory such as aux rows travel in ordinary frames, so the library needs to
-reach only the pages. So does whatever decode cannot read (``proving_peer.py``).
+reach only the pages. So does whatever decode cannot read (``checking_peer.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from kvpoll.runtime.transports.writing.descriptors import Hello
 from kvpoll.runtime.transports.writing.posting import Write
 from kvpoll.runtime.transports.writing.writer_thread import Refused
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decode.path_proofs import next_step
+from kvpoll.statemachine.decode.path_checks import next_step
 
 ITEMS_MAX: Final = 1 << 14
 """The most pages or listed ranges in one offer."""
@@ -71,7 +71,7 @@ class Offer(wire.Frame, frozen=True):
     """Ranges and grids for decode to read. With neither source nor grids, it is an ordinary frame.
 
     agent: the descriptor of the agent to read from; empty if it is that of the last offer.
-    samples: bytes by which decode can prove the path.
+    samples: bytes by which decode can check the path.
     """
 
     grids: tuple[PackedGrid, ...] = ()

@@ -6,7 +6,7 @@ as over NVLink or CUDA IPC, could not be fenced. So there prefill offers and dec
 
 Whether the library could map the memory is inferred from its settings, and assumed if in doubt.
 ``statemachine.ranks.fence.protection`` then chooses for each prefill rank. Whether a read works is
-observed (``proving_peer.py``).
+observed (``checking_peer.py``).
 """
 
 from __future__ import annotations
@@ -310,7 +310,7 @@ class TwoPathTransport(AgentTransport):
             )
 
     def _note_unoffered(self, node: str, epoch: int) -> None:
-        """Record the path of a prefill of 0.3.0 that sends bytes. No proof would record it."""
+        """Record the path of a prefill of 0.3.0 that sends bytes. No path check would record it."""
         if self.leak:
             self.note_path(node, epoch, "tcp", self.leak)
 

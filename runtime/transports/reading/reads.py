@@ -1,6 +1,6 @@
 """Decode's side of the read path: it checks prefill's offers (``offers.py``), and queues reads.
 
-A read is a ``Write`` into this process, performed by a ``ProvingPeer`` for each agent of prefill.
+A read is a ``Write`` into this process, performed by a ``CheckingPeer`` for each agent of prefill.
 Which offers are taken, how they are answered and when a room has settled is decided in
 ``statemachine/decode/reads.py``.
 """
@@ -19,8 +19,8 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
 from kvpoll.runtime.transports.plans.compact import CompactPlan
 from kvpoll.runtime.transports.plans.ranges import Space
+from kvpoll.runtime.transports.reading.checking_peer import CheckingPeer, Read, ReadSource
 from kvpoll.runtime.transports.reading.offers import Offer
-from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer, Read, ReadSource
 from kvpoll.runtime.transports.tcp import wire
 from kvpoll.runtime.transports.tcp.owner import REVOKED, Invalid, Receiver, ReceivingLane
 from kvpoll.runtime.transports.writing.descriptors import decode
@@ -80,7 +80,7 @@ class Reader:
             _OpenOffer.answer, lambda read, reason: self.fail(read.handle, reason)
         )
         self._reads: dict[int, _OpenOffer] = {}  # By handle.
-        self._peers: dict[int, dict[_Route, ProvingPeer]] = {}  # By generation.
+        self._peers: dict[int, dict[_Route, CheckingPeer]] = {}  # By generation.
         self._with_lost_tests: set[int] = set()  # Generations, for the peers that have retired.
         self.receiver = self._listen(host, ports)
 
@@ -155,7 +155,7 @@ class Reader:
             if handle in self._reads:
                 self._posted.fail_handle(handle, reason)
 
-    def _peer(self, generation: int, lane: _OfferLane) -> ProvingPeer:
+    def _peer(self, generation: int, lane: _OfferLane) -> CheckingPeer:
         """Return the peer for a lane's agent. The caller holds the lock. Raises TransportError."""
         route = _Route(instance=(lane.node, lane.epoch), agent=lane.agent)
         peer = self._peer_on(generation, route)
@@ -165,7 +165,7 @@ class Reader:
         detour.detour_reason = peer.detour_reason
         return detour
 
-    def _peer_on(self, generation: int, route: _Route) -> ProvingPeer:
+    def _peer_on(self, generation: int, route: _Route) -> CheckingPeer:
         transport = self._transport
         known = self._peers.setdefault(generation, {})
         if route not in known:
@@ -174,7 +174,7 @@ class Reader:
             for other, peer in known.items():
                 if other.instance == route.instance and other.agent != route.agent:
                     peer.depart()
-            known[route] = ProvingPeer(transport, body, self._posted, generation, route.maps)
+            known[route] = CheckingPeer(transport, body, self._posted, generation, route.maps)
             known[route].on_retired = partial(self._retired, generation, route)
         return known[route]
 
@@ -215,7 +215,7 @@ class Reader:
             peers = self._peers.get(generation, {}).values()
             return generation in self._with_lost_tests or any(peer.open_tests for peer in peers)
 
-    def end_peers(self, generation: int) -> list[ProvingPeer]:
+    def end_peers(self, generation: int) -> list[CheckingPeer]:
         """Fail a generation's reads, and refuse more. Returns its peers, whose threads will end."""
         with self._lock:
             self._table.close(generation)

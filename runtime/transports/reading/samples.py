@@ -1,5 +1,5 @@
 """Samples of offered pages. Prefill sends them, and decode reads the same bytes through the path
-that it must prove.
+that it must check.
 
 Each region can be a mapping of its own, and has no byte that kvpoll may change. So the value that
 is read back is KV from a random page of the offer, and not a number of kvpoll's.

@@ -81,12 +81,12 @@ def with_late_handshakes(flag):
     """Prefill's UCX answers only once this file exists."""
     from kvpoll.runtime.transports.agents import agent_peer
     from kvpoll.runtime.transports.nixl import NixlAgent
-    from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer
-    from kvpoll.statemachine.decode import path_proofs
+    from kvpoll.runtime.transports.reading.checking_peer import CheckingPeer
+    from kvpoll.statemachine.decode import path_checks
 
     progress = NixlAgent.progress
     NixlAgent.progress = lambda self: flag.exists() and progress(self)
-    ProvingPeer.test_limit_s, agent_peer.FRESH_AFTER_S, path_proofs.RETRY_S = 0.5, 0.25, 600
+    CheckingPeer.test_limit_s, agent_peer.FRESH_AFTER_S, path_checks.RETRY_S = 0.5, 0.25, 600
 
 
 def test_a_prefill_sends_its_kv_only_until_its_ucx_answers(tmp_path):
@@ -152,10 +152,10 @@ def without_claims():
 
 
 def without_any_check():
-    from kvpoll.runtime.transports.reading import proving_peer
+    from kvpoll.runtime.transports.reading import checking_peer
 
     without_claims()
-    proving_peer.ProvingPeer.differs = lambda *given: False
+    checking_peer.CheckingPeer.differs = lambda *given: False
 
 
 @pytest.mark.parametrize(

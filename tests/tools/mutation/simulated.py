@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from support import part_models, proof_model
+from support import part_models, path_check_model
 from support.scripted import FAMILIES, cases
 from tools.mutation.invariant_checks import bundled
 from tools.mutation.trials import Check
@@ -35,8 +35,8 @@ def _script(case: cases.Case) -> str:
     return next((each for each in cases.problems(case) if not each.endswith("never fired")), "")
 
 
-def _explore_proofs(name: str) -> str:
-    return "; ".join(sorted(proof_model.marks_of(name) - proof_model.SAFE))
+def _explore_path_checks(name: str) -> str:
+    return "; ".join(sorted(path_check_model.marks_of(name) - path_check_model.SAFE))
 
 
 def _explore_part(model) -> str:
@@ -85,6 +85,6 @@ def checks() -> Iterator[tuple[str, Check]]:
     for family in FAMILIES:
         yield from ((f"expect script '{case.name}'", partial(_script, case)) for case in family())
     yield from (
-        (f"explore path proofs, {name}", partial(_explore_proofs, name))
-        for name in proof_model.SETUPS
+        (f"explore path checks, {name}", partial(_explore_path_checks, name))
+        for name in path_check_model.SETUPS
     )

@@ -40,7 +40,7 @@ IN_REAL_TIME = (
     "unit/runtime/test_whose_fault.py",
     "unit/runtime/test_writes.py",
     "unit/runtime/transports/test_long_prompts.py",
-    "unit/runtime/transports/test_path_proofs.py",
+    "unit/runtime/transports/test_path_checks.py",
     "unit/runtime/transports/test_reads.py",
     "verification/test_cache_groups_simulated.py",
 )
@@ -55,7 +55,7 @@ LEFT_OUT = {
     "unit/sim/campaigns/test_shrink.py": "compares minimized scenarios",
     "unit/sim/inputs/test_order.py": "tests the text of orders",
     "unit/tools/test_*.py": "tests the tools",
-    "verification/test_explore_proof.py": "compares state counts",
+    "verification/test_explore_depth_first.py": "compares state counts",
     "verification/test_page_lifetime.py": "applies mutants of its own",
     "verification/test_*_guards.py": "applies mutants of its own",
 }

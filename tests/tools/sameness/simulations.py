@@ -1,6 +1,6 @@
 """What ``make sameness`` counts as simulated: the reference protocol in every shipped scenario, a
 few swarm seeds, and the beginning of some explorations, each with the scenario's own settings and
-as both adapters; a sample of the scripted simulations; and the explorations of path proofs and of
+as both adapters; a sample of the scripted simulations; and the explorations of path checks and of
 single parts. No unit test is run.
 """
 
@@ -10,7 +10,7 @@ import dataclasses
 import sys
 from collections.abc import Iterator
 
-from support import part_models, proof_model, scripted
+from support import part_models, path_check_model, scripted
 from support.scripted.cases import problems
 
 from kvpoll.sim.campaigns import mutants
@@ -85,14 +85,14 @@ def main() -> None:
     explored = [each for name in EXPLORED for each in variants(name)]
     for scenario in explored:
         explore(scenario, PROTOCOL, PROFILE, LIMITS)
-    for name in proof_model.SETUPS:
-        proof_model.marks_of(name)
+    for name in path_check_model.SETUPS:
+        path_check_model.marks_of(name)
     for model in part_models.MODELS:
         assert not set(model())
     cases = [case for family in scripted.FAMILIES for case in list(family())[::SCRIPT_STRIDE]]
     for case in cases:
         assert not problems(case), case.name
-    explorations = len(explored) + len(proof_model.SETUPS) + len(part_models.MODELS)
+    explorations = len(explored) + len(path_check_model.SETUPS) + len(part_models.MODELS)
     sys.stdout.write(f"{len(runs) + len(cases)} simulations, {explorations} explorations\n")
 
 

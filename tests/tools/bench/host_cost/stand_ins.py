@@ -13,7 +13,7 @@ from kvpoll.runtime.transports.gpu.cuda_device import Mapped, Staged
 from kvpoll.runtime.transports.gpu.strided import StridedCopies
 from kvpoll.runtime.transports.interface import Transport
 from kvpoll.runtime.transports.nixl import agent as kvpoll_nixl
-from kvpoll.runtime.transports.reading import proving_peer, samples
+from kvpoll.runtime.transports.reading import checking_peer, samples
 
 
 @dataclass
@@ -41,7 +41,7 @@ def install() -> None:
     sys.modules["mooncake.engine"] = SimpleNamespace(TransferEngine=CountingMooncake)
     # A read is proved by comparing samples of both sides' bytes. Those would differ here.
     samples.peek = _peek_nothing
-    proving_peer.peek = _peek_nothing
+    checking_peer.peek = _peek_nothing
 
 
 def _peek_nothing(*arguments: object) -> bytes:

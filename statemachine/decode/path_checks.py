@@ -1,13 +1,13 @@
-"""Proves a read path, and so decides whether decode reads an offer, or what prefill does instead.
+"""Checks a read path, and so decides whether decode reads an offer, or what prefill does instead.
 
-A region of prefill's memory is proved when a sample of it, read through the library, equals the
-bytes that prefill has sent. Until then its offers are answered with ``UNPROVED``, and prefill
+A region of prefill's memory passes the check when a sample of it, read through the library, equals
+the bytes that prefill has sent. Until then its offers are answered with ``UNCHECKED``, and prefill
 repeats them with samples.
 
 * A path *fails* if the library cannot read, reads other bytes, or must not map the memory. It is
   avoided for a while. Offers then take its *detour*, a second path that maps nothing. Without one
   the answer is ``SEND``, and prefill sends the KV itself.
-* A proof is *inconclusive* if the library does not answer in time, or if prefill may have reused
+* A check is *inconclusive* if the library does not answer in time, or if prefill may have reused
   the sampled pages. It is repeated, and the path is not avoided.
 
 Neither answer places a byte or fails the request. For ``reads.py``, each is a read that has ended
@@ -22,7 +22,8 @@ from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
 
-UNPROVED: Final = "the path is not proved; repeat the offer with samples"
+# These answers are on the wire, so their words cannot change.
+UNCHECKED: Final = "the path is not proved; repeat the offer with samples"
 SEND: Final = "decode cannot read this; send the bytes"
 NO_FALLBACK: Final = "decode cannot read this, and its transport option tcp_fallback is false"
 
@@ -53,7 +54,7 @@ def next_step(
         return "fail"
     if answer is None:
         return "complete"
-    if answer == UNPROVED:
+    if answer == UNCHECKED:
         return "sample"
     if answer == SEND:
         return "send"
@@ -83,7 +84,7 @@ class Facts(NamedTuple):
 
 
 class Path(Protocol[Samples_contra]):
-    """Declares what a ``Proof`` needs from the transfer library.
+    """Declares what a ``PathCheck`` needs from the transfer library.
 
     ``open`` and ``differs`` may block, and raise Silent or ``errors``.
     """
@@ -103,7 +104,7 @@ class Path(Protocol[Samples_contra]):
     def differs(self, samples: Samples_contra) -> bool:
         """Read the sampled bytes into scratch memory, and compare them."""
 
-    def on_proved(self, reason: str) -> None: ...
+    def on_passed(self, reason: str) -> None: ...
 
     def on_unread(self, reason: str) -> None:
         """Report that an offer is read neither through this path nor through its detour."""
@@ -120,8 +121,8 @@ class Unreadable(Exception):
     """A path must not be used. The message is the reason."""
 
 
-class Proof(Generic[Samples]):
-    """Tracks what one generation of decode has proved about one agent of prefill.
+class PathCheck(Generic[Samples]):
+    """Tracks what one generation of decode has checked about one agent of prefill.
 
     One thread uses it.
     """
@@ -130,7 +131,7 @@ class Proof(Generic[Samples]):
         self._path = path
         self._claims = claims
         self._facts = facts
-        self._proved: frozenset[int] = frozenset()
+        self._checked: frozenset[int] = frozenset()
         self._retry_at_s = 0.0
         self._pause_s = RETRY_S
         self._has_claim = False
@@ -155,27 +156,27 @@ class Proof(Generic[Samples]):
         if not self._is_avoided():
             errors: tuple[type[Exception], ...] = (Unreadable, *self._path.errors)
             try:
-                return self._prove(regions, samples, offer)
+                return self._check(regions, samples, offer)
             except Silent as error:
                 self.disconnected()
                 self._silences = min(self._silences + 1, SILENCES_MAX)
                 if self._facts.repeats and self._is_patient():
-                    return UNPROVED
+                    return UNCHECKED
                 return self._unread(str(error))
             except errors as error:
                 self._fail(error)
         if self._facts.has_detour:
             # Prefill repeats the offer, which then takes the detour.
-            return UNPROVED
+            return UNCHECKED
         return self._unread(self._failure)
 
     def may_continue(self) -> bool:
         """Return whether a read that has begun may start its next part."""
-        return bool(self._proved)
+        return bool(self._checked)
 
     def disconnected(self) -> None:
-        """Discard the proof after a broken connection. The next one can get other mappings."""
-        self._proved = frozenset()
+        """Discard the results after a broken connection. The next one can get other mappings."""
+        self._checked = frozenset()
 
     def closed(self) -> None:
         """Release the claim, once the connection is closed and no read is running."""
@@ -203,15 +204,15 @@ class Proof(Generic[Samples]):
         self._path.on_unread(reason)
         return SEND if self._facts.may_send else f"{NO_FALLBACK}: {reason}"
 
-    def _prove(self, regions: Set[int], samples: Samples | None, offer: Hashable) -> str | None:
-        """Prove the regions if necessary. Returns None if they may be read, or else UNPROVED."""
+    def _check(self, regions: Set[int], samples: Samples | None, offer: Hashable) -> str | None:
+        """Check the regions if necessary. Returns None if they may be read, or else UNCHECKED."""
         repeats = self._facts.repeats
         self._take_claim()
         is_open = self._path.open(self._is_patient())
-        if not is_open or regions <= self._proved:
+        if not is_open or regions <= self._checked:
             return None
         if samples is None and repeats:
-            return UNPROVED
+            return UNCHECKED
         if samples is not None and self._path.differs(samples):
             # Prefill may have withdrawn the offer and reused its pages. Only by repeating it does
             # it show otherwise.
@@ -221,14 +222,14 @@ class Proof(Generic[Samples]):
                     "probably through a stale mapping"
                 )
             put_newest(self._differed, offer, None, DIFFERENCES_MAX)
-            return UNPROVED
+            return UNCHECKED
         reason = (
             "samples of prefill's memory were read back"
             if repeats
             else "prefill is too old to send samples"
         )
-        self._path.on_proved(reason)
-        self._proved = self._proved.union(regions)
+        self._path.on_passed(reason)
+        self._checked = self._checked.union(regions)
         self._pause_s = RETRY_S
         self._silences = 0
         return None

@@ -1,4 +1,4 @@
-"""The proof of a read path with the double of NIXL, and what one sick peer may hold."""
+"""The check of a read path with the double of NIXL, and what one sick peer may hold."""
 
 import threading
 
@@ -13,8 +13,8 @@ from kvpoll.runtime.pools.pool import zeros
 from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.nixl import agent as nixl_agent
 from kvpoll.runtime.transports.nixl import transport as nixl
-from kvpoll.runtime.transports.reading import proving_peer, samples
-from kvpoll.statemachine.decode import path_proofs as proofs
+from kvpoll.runtime.transports.reading import checking_peer, samples
+from kvpoll.statemachine.decode import path_checks
 from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
 
 
@@ -39,22 +39,22 @@ def way_of_a_request(stage):
 
 
 def test_a_path_that_has_failed_is_read_again_once_it_works(library, monkeypatch):
-    monkeypatch.setattr(proofs, "RETRY_S", 0.05)
+    monkeypatch.setattr(path_checks, "RETRY_S", 0.05)
     with reading() as stage:
         with monkeypatch.context() as broken:
             broken.setattr(Agent, "transfer", lambda *given: "ERR")
             assert way_of_a_request(stage) == "tcp" and not library.written
-        until(lambda: way_of_a_request(stage) == "reads", "the next proof")
+        until(lambda: way_of_a_request(stage) == "reads", "the next check")
 
 
 @pytest.mark.parametrize(("differences", "way"), [(0, "reads"), (1, "reads"), (2, "tcp")])
 def test_samples_are_compared_once_and_a_difference_must_repeat(
     library, monkeypatch, differences, way
 ):
-    peek, compared = proving_peer.peek, []
-    monkeypatch.setattr(proofs, "RETRY_S", 600)
+    peek, compared = checking_peer.peek, []
+    monkeypatch.setattr(path_checks, "RETRY_S", 600)
     monkeypatch.setattr(
-        proving_peer,
+        checking_peer,
         "peek",
         lambda *given: compared.append(1) or peek(*given)[len(compared) <= differences :],
     )
@@ -63,8 +63,8 @@ def test_samples_are_compared_once_and_a_difference_must_repeat(
         assert len(compared) == min(2, differences + 1)
 
 
-def test_aborts_during_the_proof_do_not_count_against_the_path(library, monkeypatch):
-    differs, found = proving_peer.ProvingPeer.differs, []
+def test_aborts_during_the_check_do_not_count_against_the_path(library, monkeypatch):
+    differs, found = checking_peer.CheckingPeer.differs, []
 
     def after_an_abort(peer, taken):
         if len(found) < 3:
@@ -74,8 +74,8 @@ def test_aborts_during_the_proof_do_not_count_against_the_path(library, monkeypa
         found.append(differs(peer, taken))
         return found[-1]
 
-    monkeypatch.setattr(proofs, "RETRY_S", 600)
-    monkeypatch.setattr(proving_peer.ProvingPeer, "differs", after_an_abort)
+    monkeypatch.setattr(path_checks, "RETRY_S", 600)
+    monkeypatch.setattr(checking_peer.CheckingPeer, "differs", after_an_abort)
     with reading() as stage:
         for count in (1, 2, 3):
             source, target = stage.ready()
@@ -133,7 +133,7 @@ def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails
         "_make_peer",
         lambda self, body: reach(self, msgspec.structs.replace(body, proves=False)),
     )
-    monkeypatch.setattr(proving_peer, "peek", None)
+    monkeypatch.setattr(checking_peer, "peek", None)
     with reading() as stage:
         assert way_of_a_request(stage) == "reads"
     with reading() as stage:

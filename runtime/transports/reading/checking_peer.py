@@ -1,7 +1,7 @@
-"""Decode's reads from one agent of prefill, each through a path that has been proved
+"""Decode's reads from one agent of prefill, each through a path that has been checked
 (docs/decisions/0017-fences.md).
 
-``statemachine/decode/path_proofs.py`` decides. This module makes the calls into the library that it
+``statemachine/decode/path_checks.py`` decides. This module makes the calls into the library that it
 asks for.
 """
 
@@ -29,7 +29,7 @@ from kvpoll.runtime.transports.writing.descriptors import Body
 from kvpoll.runtime.transports.writing.discards import Discards
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
-from kvpoll.statemachine.decode.path_proofs import UNPROVED, Facts, Proof, Silent
+from kvpoll.statemachine.decode.path_checks import UNCHECKED, Facts, PathCheck, Silent
 
 PROBE_WAIT_S: Final = 0.005
 """How long an offer waits for a library that has been silent.
@@ -81,7 +81,7 @@ class Read(Write):
         self.shortest = min([*rest.nbytes.tolist(), *(each.grid.nbytes for each in grids)])
 
 
-class ProvingPeer(AgentPeer):
+class CheckingPeer(AgentPeer):
     """One agent of prefill, as one generation of decode reads it.
 
     * maps: False for the detour through a NIC.
@@ -125,26 +125,26 @@ class ProvingPeer(AgentPeer):
             has_detour=transport.has_detour and can_repeat and key is not None,
             may_send=transport.may_send,
         )
-        self._proof = Proof[Samples](self, CLAIMS, facts)
+        self._path_check = PathCheck[Samples](self, CLAIMS, facts)
 
     def takes_detour(self) -> bool:
         """Return whether a new offer goes to the peer that maps nothing. Any thread may ask."""
-        return self._proof.takes_detour()
+        return self._path_check.takes_detour()
 
     def connect(self) -> None:
-        """Prove the path for the next read, or else fail that read before it moves a byte.
+        """Check the path for the next read, or else fail that read before it moves a byte.
 
         The reason of that failure is the answer to the offer, and tells prefill what to do next.
         """
         if self._current is not None:
-            if not self._proof.may_continue():
+            if not self._path_check.may_continue():
                 self._writes.fail(
                     self._current, f"the connection to {self._owner} has broken during the read"
                 )
             return
         read = self._queue[0]
         assert isinstance(read, Read)
-        answer = self._proof.answer(read.regions, read.shortest, read.samples, read.offer)
+        answer = self._path_check.answer(read.regions, read.shortest, read.samples, read.offer)
         if answer is not None:
             self._writes.fail(read, answer)
         elif not self._maps and read.is_pending:
@@ -154,7 +154,7 @@ class ProvingPeer(AgentPeer):
         if not self._is_departed and self._end_reason is None:
             self.transport.note_path(self.body.node, self.body.epoch, way, reason)
 
-    # -- the ``Path`` of the proof
+    # -- the ``Path`` of the check
 
     def now_s(self) -> float:
         return clock.now_s()
@@ -192,7 +192,7 @@ class ProvingPeer(AgentPeer):
                 raise Silent(f"{self._owner} cannot be read (no answer yet)")
             time.sleep(pause_s(began_s))
 
-    def on_proved(self, reason: str) -> None:
+    def on_passed(self, reason: str) -> None:
         if self._maps:
             self._note_path("reads", reason)
 
@@ -236,7 +236,7 @@ class ProvingPeer(AgentPeer):
         return peek([scratch], self.transport.bounces.device) != samples.content
 
     def _disconnected(self) -> None:
-        self._proof.disconnected()
+        self._path_check.disconnected()
 
     # -- the end of the mappings
 
@@ -259,7 +259,7 @@ class ProvingPeer(AgentPeer):
             # UCX keeps the sockets and mappings of a test that has failed or got no answer.
             self.on_retired(self.transport.keeps_connections or self.open_tests > 0)
             # With this answer, prefill repeats an offer that has just arrived. A new peer takes it.
-            self.end(UNPROVED)
+            self.end(UNCHECKED)
         super()._idle()
 
     def close(self) -> None:
@@ -267,4 +267,4 @@ class ProvingPeer(AgentPeer):
         if not self._is_retired:
             self._probe = None
             super().close()
-            self._proof.closed()
+            self._path_check.closed()

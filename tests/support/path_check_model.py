@@ -1,6 +1,6 @@
-"""Every interleaving of two requests through the proof of a read path.
+"""Every interleaving of two requests through the check of a read path.
 
-The decisions are those of ``statemachine/ranks``: ``Proof``, ``Claims``, ``Reads`` and
+The decisions are those of ``statemachine/ranks``: ``PathCheck``, ``Claims``, ``Reads`` and
 ``next_step``. The library is a model: it maps a region at its first use, and finds a mapping by a
 key that two processes may share.
 """
@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
-from kvpoll.statemachine.decode.path_proofs import (
+from kvpoll.statemachine.decode.path_checks import (
     NO_FALLBACK,
     RETRY_MAX_S,
     SILENCES_MAX,
     Facts,
-    Proof,
+    PathCheck,
     Silent,
     next_step,
 )
@@ -69,7 +69,7 @@ class Library:
         self.mapped = [None, None]
         self.has_failed = False
         claim = Claim("pid 7" if world.setup.reports_key else name, name, ((0, 2),), name)
-        self.proof = Proof(self, world.claims, world.setup.facts._replace(claim=claim))
+        self.check = PathCheck(self, world.claims, world.setup.facts._replace(claim=claim))
         self.detour = Detour(world, name) if world.setup.facts.has_detour else None
 
     def owner(self, region):
@@ -109,10 +109,10 @@ class Library:
             return True
         return owners != {self.name} and not self.world.setup.equal_samples
 
-    def on_proved(self, reason):
+    def on_passed(self, reason):
         pass
 
-    on_unread = on_proved
+    on_unread = on_passed
 
     def on_failed(self, error):
         self.world.require(not self.world.setup.is_healthy or self.detour, "healthy path given up")
@@ -121,7 +121,7 @@ class Library:
 
     def close(self):
         self.unmap()
-        self.proof.closed()
+        self.check.closed()
 
     def unmap(self):
         if not self.world.setup.facts.stays_mapped:
@@ -136,7 +136,7 @@ class Detour(Library):
         self.name = name
         self.has_failed = False
         self.detour = None
-        self.proof = Proof(self, world.claims, Facts())
+        self.check = PathCheck(self, world.claims, Facts())
 
     def owner(self, region):
         return self.name
@@ -166,12 +166,12 @@ class Request:
     def arrive(self):
         if self.world.reads.take(self.room, self.room):
             path = self.world.paths[self.path.name]
-            self.stage = "prove"
-            self.path = path.detour if path.proof.takes_detour() else path
+            self.stage = "check"
+            self.path = path.detour if path.check.takes_detour() else path
 
-    def prove(self):
+    def check(self):
         samples = self if self.repeats else None
-        answer = self.path.proof.answer(set(self.regions), len(self.regions), samples, self.room)
+        answer = self.path.check.answer(set(self.regions), len(self.regions), samples, self.room)
         self.stage = "read"
         if answer is not None:
             self.world.reads.ended(self.room, self.room, answer, True)
@@ -179,7 +179,7 @@ class Request:
     def read(self):
         """Read the next part. There is one for each region."""
         world = self.world
-        if self.is_cancelled or not self.path.proof.may_continue():
+        if self.is_cancelled or not self.path.check.may_continue():
             world.reads.ended(self.room, self.room, "stopped", True)
             return
         world.require(len(self.regions) >= world.setup.facts.read_bytes_min, "emulated read")
@@ -243,7 +243,7 @@ class Request:
     def cut(self):
         """The connection of this request's path breaks."""
         self.path.unmap()
-        self.path.proof.disconnected()
+        self.path.check.disconnected()
         for each in self.world.requests:
             each.is_hit |= each.path is self.path and each.stage == "read"
 
@@ -296,7 +296,7 @@ def steps(world):
         if not request.stage or awaits_turn:
             continue
         is_path_busy = other.stage == "read" and other.path is request.path
-        is_queued = request.stage == "prove" and is_path_busy
+        is_queued = request.stage == "check" and is_path_busy
         if world.faults_left:
             yield from product([request.room], FAULTS)
         if not is_queued:
