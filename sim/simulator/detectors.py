@@ -108,7 +108,9 @@ class ServerDetector(Detector):
 
     def __init__(self, host: Simulated, rank: Rank, engine: str, phase: float) -> None:
         super().__init__(host, rank, NodeName.parse(engine).bootstrap_server, phase)
-        self.watch = ServerWatch(rank, engine, host.epochs.get(self.target, 0))
+        # A late server's first start is no restart. Until then, the explorer gives it the epoch -1.
+        epoch = max(host.epochs.get(self.target, 0), 0)
+        self.watch = ServerWatch(rank, engine, epoch)
 
     def observe(self) -> bool:
         host = self.host

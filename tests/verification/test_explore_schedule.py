@@ -57,6 +57,14 @@ def test_a_late_server_of_a_budget_outlasts_ranks_that_give_up():
     assert "L4" in broken(result)
 
 
+def test_the_first_start_of_a_late_server_is_no_restart():
+    """A rank would register twice, which a server that counts PUTs takes for two ranks."""
+    late = scenario(faults={"bootstrap_late": 1}, topology={"prefill": {"tp": 2}})
+    result = sim.explore(late, profile="reference+ready-after-enough-puts", only=["O2"], first=True)
+    assert result.complete
+    assert broken(result) == set()
+
+
 def test_the_counterexample_of_a_late_server_starts_the_others(tmp_path):
     late = {"kind": "bootstrap_late", "target": "B1", "for_s": 20}
     two_engines = scenario(late, topology={"prefill": {"count": 2}})
