@@ -18,8 +18,10 @@ Python call to the path of a request.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 now_s: Callable[[], float] = time.monotonic
@@ -31,6 +33,14 @@ def calendar_us() -> int:
     measure a duration.
     """
     return time.time_ns() // 1000
+
+
+def process_age_s() -> float:
+    """Return the time since this process was created. Raises OSError without Linux's /proc."""
+    # The fields follow the command's name, which may contain spaces and parentheses.
+    fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+    started_s = int(fields[19]) / os.sysconf("SC_CLK_TCK")
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - started_s
 
 
 def thread_cpu_s() -> float:

@@ -31,6 +31,8 @@ LIVES_MAX: Final = 1024
 PORTS_MAX: Final = 64
 """How many of the latest ports are kept: two each for four starts of a server with eight ranks."""
 
+SHARED_MEMORY = Path("/dev/shm")
+
 _log = logging.getLogger("kvpoll.runtime")
 
 
@@ -68,21 +70,37 @@ def next_epoch() -> int:
         return now
 
 
-def recent_ports(adding: Collection[int]) -> set[int]:
-    """Return the ports that were added last on this host, and then add these.
+def recent_ports() -> set[int]:
+    """Return the ports that ``remember_ports`` has recorded on this host."""
+    return _update_ports(adding=())
 
-    The result is empty if the file cannot be kept.
+
+def remember_ports(ports: Collection[int]) -> None:
+    """Record that these ports are in use. Does nothing if no file can be kept."""
+    _update_ports(adding=ports)
+
+
+def _update_ports(adding: Collection[int]) -> set[int]:
+    """Add ports to both records, and return all that these now have.
+
+    The second record is in ``SHARED_MEMORY``. A container that restarts in its pod, or that shares
+    the host's IPC, keeps that folder and its address, but loses its home.
     """
-    former: list[int] = []
 
     def add(known: bytes) -> bytes:
-        former.extend(int(word) for word in known.split() if word.isdigit())
-        latest = [*(port for port in former if port not in adding), *adding][-PORTS_MAX:]
+        former = [port for port in _ports_in(known) if port not in adding]
+        latest = [*former, *adding][-PORTS_MAX:]
         return " ".join(map(str, latest)).encode()
 
-    with suppress(OSError, BadInput):
-        _kept("ports", add)
-    return set(former)
+    ports: set[int] = set()
+    for find_folder in (_folder, _shared_memory_folder):
+        with suppress(OSError, BadInput):
+            ports.update(_ports_in(_kept("ports", add, find_folder())))
+    return ports
+
+
+def _ports_in(record: bytes) -> list[int]:
+    return [int(word) for word in record.split() if word.isdigit()]
 
 
 _lives: Final[set[IO[bytes]]] = set()
@@ -147,9 +165,9 @@ def _life(node: str, epoch: int) -> Path:
     )
 
 
-def _kept(name: str, change: Callable[[bytes], bytes]) -> bytes:
+def _kept(name: str, change: Callable[[bytes], bytes], folder: Path | None = None) -> bytes:
     """Update a file's contents under an exclusive lock, and return the new contents."""
-    path = _folder() / name
+    path = (folder or _folder()) / name
     with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
         _require_own(path)
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -180,6 +198,13 @@ def _folder() -> Path:
         f"{state}: nothing can be kept there; name a folder of yours in XDG_STATE_HOME, "
         "or give a secret"
     )
+
+
+def _shared_memory_folder() -> Path:
+    folder = SHARED_MEMORY / f"kvpoll-{os.geteuid()}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    _require_own(folder)
+    return folder
 
 
 def _require_own(path: Path) -> None:

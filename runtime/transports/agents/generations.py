@@ -27,6 +27,7 @@ from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
 from kvpoll.runtime.transports.agents.agent_peer import AgentPeer, register_buffer
 from kvpoll.runtime.transports.agents.engine import LibraryTransport
 from kvpoll.runtime.transports.agents.libraries import Release
+from kvpoll.runtime.transports.agents.owner_check import outlast_predecessors_answers
 from kvpoll.runtime.transports.agents.ports import UsedPorts
 from kvpoll.runtime.transports.agents.renewal import Renewal
 from kvpoll.runtime.transports.capabilities import Capabilities, Liveness
@@ -202,6 +203,8 @@ class AgentTransport(LibraryTransport):
         """Register the memory with the newest agent. Generation 0 is the call of ``register``."""
         if generation == 0:
             self._make_buffers(regions)
+            if self.is_written_to and self.reconnects:
+                outlast_predecessors_answers()
         body = self._register_with(self.agent, regions, generation)
         self.agents[generation] = self.agent
         if not self.is_written_to:

@@ -5,14 +5,17 @@ writer first has the owner's instance answer over the control plane:
 
 - UCX never replaces a connection by itself. So the writer connects without moving a byte, and then
   asks once. If the owner is still running, the connection is the owner's for good.
-- Mooncake and LIBFABRIC reconnect unseen. So each part needs a recent answer. That leaves a writer
-  that is paused for a whole restart after it has begun a part, against which the successor avoids
-  its predecessors' ports (``ports.py``).
+- Mooncake and LIBFABRIC reconnect unseen. So each part needs a recent answer, and a successor
+  takes no write while its predecessor's answer may be recent. That leaves a writer that is paused
+  for a whole restart after it has begun a part, against which the successor avoids its
+  predecessors' ports (``ports.py``).
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
+import time
 from collections.abc import Iterator
 from typing import Final
 
@@ -20,10 +23,21 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.capabilities import Liveness
 
 RECENT_S: Final = 1.0
-"""Age up to which an answer is recent. No engine restarts that fast."""
+"""Age up to which an answer is recent."""
+
+OWNER_AGE_MIN_S: Final = RECENT_S + 0.25
+"""Age of a process from which it may take writes. The margin is for a part that has just begun."""
 
 REPEAT_S: Final = RECENT_S / 2
 """Interval of the questions. A busy writer so has the next answer before it needs it."""
+
+
+def outlast_predecessors_answers() -> None:
+    """Wait until this process has ``OWNER_AGE_MIN_S``. An engine has by the time it has a cache."""
+    with contextlib.suppress(OSError):
+        missing_s = OWNER_AGE_MIN_S - clock.process_age_s()
+        if 0 < missing_s <= OWNER_AGE_MIN_S:
+            time.sleep(missing_s)
 
 
 class OwnerCheck:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvpoll.runtime.system.open_files import listeners
-from kvpoll.runtime.system.own_host import recent_ports
+from kvpoll.runtime.system.own_host import recent_ports, remember_ports
 from kvpoll.runtime.transports.agents.agent import Agent
 from kvpoll.runtime.transports.interface import TransportError
 
@@ -34,18 +34,19 @@ class UsedPorts:
         avoids_predecessors: also avoid, if possible, the ports that other processes have had here.
         """
         retries_left = PREDECESSOR_ATTEMPTS
+        of_predecessors = recent_ports() if avoids_predecessors else set()
         for _ in range(OPEN_ATTEMPTS):
             before = listeners()
             agent = make()
             ports = listeners().keys() - before.keys()
             is_usable = ports.isdisjoint(self._own)
-            if is_usable and ports and avoids_predecessors:
-                was_used = not ports.isdisjoint(recent_ports(adding=ports))
-                if was_used and retries_left:
-                    retries_left -= 1
-                    is_usable = False
+            if is_usable and retries_left and not ports.isdisjoint(of_predecessors):
+                retries_left -= 1
+                is_usable = False
             if is_usable:
                 self._own.extend(ports)
+                if avoids_predecessors:
+                    remember_ports(ports)
                 return agent
             agent.close()
         raise TransportError(

@@ -3,17 +3,23 @@
 import ctypes
 import mmap
 import os
+import signal
+import socket
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
+from support import libfabric
 from support.fleet import ONE_HOST, TRANSPORTS, Fleet, FleetEngine, Member
 from support.host_engine import LAYOUT
 from support.host_soak import until
 
 from kvpoll.runtime import KVPool
+from kvpoll.runtime.system import own_host
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.interface import Region
+from kvpoll.runtime.transports.mooncake.agent import MooncakeAgent
 from kvpoll.runtime.transports.tcp import transport as tcp
 
 pytestmark = [pytest.mark.engines, pytest.mark.long]
@@ -26,7 +32,12 @@ AWAIT_FREE_PORTS = (
     f"timeout 30 sh -c 'while ss -Htan sport = {PORT} or sport = {PORT + 1} | grep -q .; "
     "do sleep 0.1; done'"
 )
+END_SOCKETS_SOON = "cd /proc/sys/net/ipv4; echo 0 > tcp_max_tw_buckets; echo 1 > tcp_fin_timeout"
+"""A real restart outlasts the dead process's sockets."""
+SPARE_PORTS = range(PORT + 2, PORT + 40)
 WRITE_S = 3.0
+ANSWER_S = 0.3
+"""Time for a process to answer the test before it stops itself."""
 PATIENT = {"heartbeat_max_silent": 300, "heartbeat_max_failure": 300}
 
 
@@ -46,7 +57,7 @@ class AlikeEngine(FleetEngine):
 
     def __init__(self, report, side, transport, settings):
         if side == "decode":
-            _fix_ports()
+            self.fix_ports()
             if transport not in ONE_HOST:
                 _fix_scratch()
                 layout = LAYOUT.with_payload_room()
@@ -55,6 +66,23 @@ class AlikeEngine(FleetEngine):
             if transport == "libfabric":
                 settings["options"] = {"fence": True}
         super().__init__(report, side, transport, settings)
+
+    def fix_ports(self):
+        os.environ.update(
+            UCX_TCP_PORT_RANGE=f"{PORT}-{PORT}",
+            UCX_NET_DEVICES="eth0",
+            MC_MIN_RPC_PORT=str(PORT),
+            MC_MAX_RPC_PORT=str(PORT + 1),
+            FI_TCP_PORT_LOW_RANGE=str(PORT),
+            FI_TCP_PORT_HIGH_RANGE=str(PORT + 1),
+        )
+        # As in a new container, there is no record of the former ports.
+        os.environ["XDG_STATE_HOME"] += f"-{os.getpid()}"
+        own_host.SHARED_MEMORY = Path(os.environ["XDG_STATE_HOME"])
+        receiver = tcp.Receiver
+        tcp.Receiver = lambda space, lane, host, _, discards: receiver(
+            space, lane, host, PORT, discards
+        )
 
     def data_ports(self):
         """Return the library's ports. Mooncake draws which of them answers handshakes."""
@@ -73,22 +101,19 @@ class AlikeEngine(FleetEngine):
         if scratch is not None:
             scratch.keep[:] = 1
 
+    def pause_inside_next_write(self):
+        """Have this process stop itself after its check of the owner, before the library's call."""
+        agent = self.endpoint.transport.agent
+        start = agent.start
 
-def _fix_ports():
-    os.environ.update(
-        UCX_TCP_PORT_RANGE=f"{PORT}-{PORT}",
-        UCX_NET_DEVICES="eth0",
-        MC_MIN_RPC_PORT=str(PORT),
-        MC_MAX_RPC_PORT=str(PORT + 1),
-        FI_TCP_PORT_LOW_RANGE=str(PORT),
-        FI_TCP_PORT_HIGH_RANGE=str(PORT + 1),
-    )
-    # As in a new container, there is no record of the former ports.
-    os.environ["XDG_STATE_HOME"] += f"-{os.getpid()}"
-    receiver = tcp.Receiver
-    tcp.Receiver = lambda space, lane, host, _, discards: receiver(
-        space, lane, host, PORT, discards
-    )
+        def paused_first(body, part, is_read, is_test=False):
+            if not is_read:
+                agent.start = start
+                time.sleep(ANSWER_S)
+                signal.raise_signal(signal.SIGSTOP)
+            return start(body, part, is_read, is_test)
+
+        agent.start = paused_first
 
 
 def _fix_scratch():
@@ -109,21 +134,61 @@ class AlikeMember(Member):
 class AlikeFleet(Fleet):
     host = AlikeMember
 
+    def restart(self, decode):
+        """Kill a decode rank, and start another in its place."""
+        decode.kill()
+        decode.sh(AWAIT_FREE_PORTS)
+        successor = decode.beside()
+        self.members.append(successor)
+        settings = {"numbers": self.numbers, "limits": {}, "skips_check": True}
+        successor.start("decode", self.transport, port=7900, bootstrap=decode.bootstrap, **settings)
+        return successor
+
     def replace(self, decode):
-        """Kill a decode rank, and start another in its place, on the same ports."""
+        """Restart a decode rank until it has the same ports."""
         ports = decode.call("data_ports")
         for _ in range(20):
-            decode.kill()
-            decode.sh(AWAIT_FREE_PORTS)
-            decode = decode.beside()
-            self.members.append(decode)
-            settings = {"numbers": self.numbers, "limits": {}, "skips_check": True}
-            decode.start(
-                "decode", self.transport, port=7900, bootstrap=decode.bootstrap, **settings
-            )
+            decode = self.restart(decode)
             if decode.call("data_ports") == ports:
                 return decode
         pytest.fail(f"no successor has got {ports}")
+
+
+class PodEngine(AlikeEngine):
+    """As decode, it keeps its shared memory, and only its first agent gets the usual ports."""
+
+    def fix_ports(self):
+        shared_memory = Path(os.environ["XDG_STATE_HOME"])
+        shared_memory.mkdir(exist_ok=True)
+        super().fix_ports()
+        own_host.SHARED_MEMORY = shared_memory
+        os.environ["MC_MAX_RPC_PORT"] = str(SPARE_PORTS[-1])
+        occupied = [socket.create_server(("", port)) for port in SPARE_PORTS]
+        close = MooncakeAgent.close
+
+        def close_and_free_spare_ports(agent):
+            close(agent)
+            for listener in occupied:
+                listener.close()
+
+        MooncakeAgent.close = close_and_free_spare_ports
+
+
+class PodMember(Member):
+    engine = PodEngine
+
+
+class PodFleet(AlikeFleet):
+    host = PodMember
+
+
+def hold_a_request(fleet, prefill, decode):
+    """Admit a request whose KV prefill sends only on ``send_held``. Returns its room."""
+    room = next(fleet.rooms)
+    prefill.call("admit", {room: 3}, True)
+    decode.call("admit", {room: 3})
+    until(lambda: prefill.call("poll", room) == "WaitingForInput", "decode's pages")
+    return room
 
 
 @pytest.mark.parametrize("connection", ["new", "used"])
@@ -132,14 +197,10 @@ def test_a_write_does_not_reach_a_successor(transport, connection):
     with AlikeFleet(transport, numbers=PATIENT) as fleet:
         prefill = fleet.add("prefill")
         decode = fleet.add("decode", prefill)
-        # A real restart outlasts the dead process's sockets.
-        decode.sh("cd /proc/sys/net/ipv4; echo 0 > tcp_max_tw_buckets; echo 1 > tcp_fin_timeout")
+        decode.sh(END_SOCKETS_SOON)
         if connection == "used":
             fleet.serve(prefill, decode)
-        room = next(fleet.rooms)
-        prefill.call("admit", {room: 3}, True)
-        decode.call("admit", {room: 3})
-        until(lambda: prefill.call("poll", room) == "WaitingForInput", "decode's pages")
+        room = hold_a_request(fleet, prefill, decode)
 
         successor = fleet.replace(decode)
         prefill.call("mark_scratch")
@@ -152,3 +213,47 @@ def test_a_write_does_not_reach_a_successor(transport, connection):
         if transport != "shm":
             assert prefill.call("collect").get(room) != "ok"
         fleet.serve(prefill, successor)
+
+
+def pause_a_write_for_a_restart(fleet, restart):
+    """Pause prefill inside a write, restart decode, and resume prefill. Returns the successor."""
+    prefill = fleet.add("prefill")
+    decode = fleet.add("decode", prefill)
+    decode.sh(END_SOCKETS_SOON)
+    fleet.serve(prefill, decode)
+    room = hold_a_request(fleet, prefill, decode)
+    prefill.call("pause_inside_next_write")
+    prefill.call("send_held", room)
+    until(lambda: is_stopped(prefill), "prefill's pause")
+
+    successor = restart(decode)
+    prefill.resume()
+    until(lambda: room in prefill.call("collect"), "the end of the write")
+    time.sleep(WRITE_S)  # Mooncake goes on writing after its error.
+    return successor
+
+
+def is_stopped(member):
+    return "State:\tT" in Path(f"/proc/{member.worker.pid}/status").read_text()
+
+
+@pytest.mark.parametrize("transport", ["nixl", *libfabric.IF_INSTALLED])
+def test_a_write_that_was_paused_does_not_reach_a_successor_on_the_same_ports(transport):
+    with AlikeFleet(transport, numbers=PATIENT) as fleet:
+        successor = pause_a_write_for_a_restart(fleet, fleet.replace)
+        assert successor.call("changed_bytes") == 0
+
+
+def test_a_paused_mooncake_write_reaches_a_successor_that_has_no_record_of_its_ports():
+    """Mooncake sends the rest of a batch over new connections. This is why the record exists."""
+    with AlikeFleet("mooncake", numbers=PATIENT) as fleet:
+        successor = pause_a_write_for_a_restart(fleet, fleet.replace)
+        assert successor.call("changed_bytes") > 0
+
+
+def test_a_paused_mooncake_write_misses_a_container_that_has_restarted_in_its_pod():
+    with PodFleet("mooncake", numbers=PATIENT) as fleet:
+        successor = pause_a_write_for_a_restart(fleet, fleet.restart)
+        ports, _ = successor.call("data_ports")
+        assert ports.isdisjoint({PORT, PORT + 1})
+        assert successor.call("changed_bytes") == 0

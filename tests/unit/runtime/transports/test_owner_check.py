@@ -10,6 +10,7 @@ from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.hosting.liveness import Liveness
+from kvpoll.runtime.system import own_host
 from kvpoll.runtime.transports.agents import owner_check, ports
 from kvpoll.runtime.transports.agents.owner_check import RECENT_S, OwnerCheck
 
@@ -88,15 +89,26 @@ def test_an_answer_from_before_a_pause_of_the_writer_does_not_count(monkeypatch)
     assert next(waits, "over") == "over"
 
 
+@pytest.mark.parametrize(("age_s", "waits_s"), [(0.25, [1.0]), (30, [])])
+def test_only_a_very_young_process_waits_before_it_takes_writes(monkeypatch, age_s, waits_s):
+    slept_s = []
+    monkeypatch.setattr(owner_check.clock, "process_age_s", lambda: age_s)
+    monkeypatch.setattr(owner_check, "time", SimpleNamespace(sleep=slept_s.append))
+    owner_check.outlast_predecessors_answers()
+    assert slept_s == waits_s
+
+
 @pytest.mark.parametrize(
     ("drawn", "starts", "taken"),
     [([2], 1, 2), ([1, 1, 2], 3, 2), ([1], 1 + ports.PREDECESSOR_ATTEMPTS, 1)],
     ids=["another-port", "the-same-at-first", "the-only-port"],
 )
+@pytest.mark.parametrize("kept", ["home", "shared memory"])
 def test_a_successor_avoids_its_predecessors_port_if_it_can(
-    monkeypatch, tmp_path, drawn, starts, taken
+    monkeypatch, tmp_path, kept, drawn, starts, taken
 ):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(own_host, "SHARED_MEMORY", tmp_path)
     listening = {}
     monkeypatch.setattr(ports, "listeners", listening.copy)
     draws = itertools.chain([1], itertools.cycle(drawn))
@@ -108,6 +120,10 @@ def test_a_successor_avoids_its_predecessors_port_if_it_can(
         return SimpleNamespace(close=listening.clear)
 
     ports.UsedPorts("first").start_agent(make, avoids_predecessors=True).close()
+    if kept == "home":
+        monkeypatch.setattr(own_host, "SHARED_MEMORY", tmp_path / "missing")
+    else:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new"))
     ports.UsedPorts("second").start_agent(make, avoids_predecessors=True)
     assert len(started) == 1 + starts
     assert list(listening) == [taken]
