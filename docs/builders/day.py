@@ -48,6 +48,7 @@ class Episode(msgspec.Struct):
     * probes: how many health probes were sent. failed_probes: how many failed, by route.
     * ended: the servers that have exited by themselves.
     * error: with which an operation has failed, or "".
+    * kvpoll: the release that has played it. The records of 0.6.0 name none.
     """
 
     name: str
@@ -58,6 +59,7 @@ class Episode(msgspec.Struct):
     failed_probes: dict[str, int]
     ended: list[str]
     error: str
+    kvpoll: str = "0.6.0"
 
 
 Days = dict[str, list[tuple[Episode, Episode]]]
@@ -133,7 +135,9 @@ def page(days: Mapping[str, Sequence[tuple[Episode, Episode]]]) -> str:
     for engine, day in days.items():
         _, built_in = day[0]
         headings = ["episode", "kvpoll", TITLES[built_in.connector], "kvpoll is worse"]
-        lines += [f"## {TITLES[engine]}", "", *compact_table(headings, rows=())]
+        releases = " or ".join(sorted({ours.kvpoll for ours, _ in day}))
+        lines += [f"## {TITLES[engine]}", "", f"Measured with kvpoll {releases}.", ""]
+        lines += compact_table(headings, rows=())
         for ours, theirs in day:
             worse = "; ".join(regressions(ours, theirs)) or "no"
             lines.append(escaped_row([ours.name, cell(ours), cell(theirs), worse]))

@@ -19,6 +19,7 @@ from tools.day.fleet import LIMIT_S, at_once
 from tools.day.models import Models
 
 from kvpoll.harness.servers.server import prompt
+from kvpoll.spec import RELEASE
 
 GAP_S, PROBE_S = 1.0, 1.0
 """Between two requests of the steady traffic, and between two probes of a URL."""
@@ -167,6 +168,7 @@ def play_episode(name, episode, fleets):
             dict(probing.failed),
             [server.name for server in each.fleet.servers if server.has_ended()],
             repr(act.exception()) if act.exception() else "",
+            RELEASE,
         )
         for each, probing, act in zip(clients, probes, acts, strict=True)
     ]

@@ -209,6 +209,8 @@ def main(arguments: list[str]) -> int:
     if not Path(arguments[1]).is_file():
         raise SystemExit(f"{arguments[1]} does not exist; run make sameness-simulations first")
     engines = {path.stem: Measured.load(path) for path in sorted(ENGINES.glob("*.json"))}
+    if not engines:
+        raise SystemExit(f"{ENGINES} has no measurement; run make sameness-vllm or -sglang first")
     reasons = read_reasons((HERE / "reasons.toml").read_text(encoding="utf-8"))
     page, wrong = report(Measured.load(Path(arguments[1])), engines, reasons)
     ENGINES.with_suffix(".md").write_text(page, encoding="utf-8")
