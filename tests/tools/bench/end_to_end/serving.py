@@ -21,7 +21,7 @@ def serving(rounds: Rounds) -> Iterator[Row]:
         if note := not_installed(engine.target, ROUTERS_TARGET):
             yield Row(title, None, "x the time", note=note)
             continue
-        rounds.show_progress(f"{title}: four servers and two routers, some minutes")
+        rounds.show_progress(f"{title}: new servers for each run, some minutes")
         download_model(engine)
         ours, theirs = run_script(engine, "serving", engine.name, rounds.count, rounds.requests)
         our_runs = [ServingRun(**fields) for fields in ours]

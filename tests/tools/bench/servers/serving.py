@@ -5,8 +5,9 @@
 It prints JSON: connector -> a ``ServingRun`` for each round. The model must be in Hugging Face's
 cache (``guides.download``).
 
-Both connectors use the same transfer library, and both deployments stay up. In each round they get
-the same requests, one after the other, and they alternate in going first.
+Both connectors use the same transfer library. In each round they get the same requests, one after
+the other, and they alternate in going first. Each run has new servers, because a server keeps its
+speed for as long as it runs, and so would make the rounds agree too well.
 
 ``serving_vllm`` and ``serving_sglang`` each have a class ``Deployment``. It is a ``Fleet`` with two
 more methods: ``benchmark`` is the main function of the engine's client, and ``check_transfers``
@@ -16,7 +17,7 @@ raises unless the KV of all requests was transferred.
 import json
 import sys
 import tempfile
-from contextlib import ExitStack
+from contextlib import closing
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -71,36 +72,30 @@ def run_benchmark(deployment: Fleet, requests: int, seed: int) -> ServingRun:
     )
 
 
+def run_on_new_servers(deployment: Fleet, requests: int, seed: int) -> ServingRun:
+    """Start a deployment, warm it up, run the benchmark once, and stop it."""
+    with closing(deployment):
+        deployment.open()
+        run_benchmark(deployment, WARM_UP_REQUESTS, seed=0)
+        run = run_benchmark(deployment, requests, seed)
+        deployment.check_transfers(WARM_UP_REQUESTS + requests)
+    return run
+
+
 def main(engine: str, round_count: int, requests: int) -> None:
     deployment_class = import_module(f"tools.bench.servers.serving_{engine}").Deployment
     weights = Path(try_to_load_from_cache(MODEL, "model.safetensors"))
     models = SimpleNamespace(first=weights.parent)  # A fleet starts from its first checkpoint.
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        deployments = [
-            deployment_class(connector, models, folder / connector)
-            for connector in ("kvpoll", deployment_class.BUILT_IN)
-        ]
-
-        def show(deployment: Fleet, status: str) -> None:
-            print(f"{engine} with {deployment.connector}: {status}", file=sys.stderr)
-
-        for deployment in deployments:
-            show(deployment, "starting")
-            stack.callback(deployment.close)
-            deployment.open()
-            run_benchmark(deployment, WARM_UP_REQUESTS, seed=0)
-
-        runs = {deployment.connector: [] for deployment in deployments}
-        for number in range(1, round_count + 1):
-            in_turn = deployments if number % 2 == 1 else reversed(deployments)
-            for deployment in in_turn:
-                show(deployment, f"round {number} of {round_count}")
-                run = run_benchmark(deployment, requests, seed=number)
-                runs[deployment.connector].append(run._asdict())
-
-        for deployment in deployments:
-            deployment.check_transfers(WARM_UP_REQUESTS + round_count * requests)
+    connectors = ("kvpoll", deployment_class.BUILT_IN)
+    runs = {connector: [] for connector in connectors}
+    for number in range(1, round_count + 1):
+        in_turn = connectors if number % 2 == 1 else reversed(connectors)
+        for connector in in_turn:
+            print(f"{engine} with {connector}: round {number} of {round_count}", file=sys.stderr)
+            with tempfile.TemporaryDirectory() as folder:
+                deployment = deployment_class(connector, models, Path(folder, connector))
+                run = run_on_new_servers(deployment, requests, seed=number)
+            runs[connector].append(run._asdict())
     print(json.dumps(runs))
 
 
