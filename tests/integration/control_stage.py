@@ -1,6 +1,4 @@
-"""A stage for the control plane: planes that are closed afterwards, strangers who send any frames,
-and readers.
-"""
+"""What the control plane's tests share: fixtures, a raw sender, and a loop with heartbeats."""
 
 from __future__ import annotations
 
@@ -19,18 +17,20 @@ from kvpoll.statemachine.ranks.host import Listing
 PATIENCE_S = 30.0
 
 CALL_BOUND_S = 1.0
-"""No call of a plane but ``wait`` takes longer, whatever peers do; in practice a send is
-microseconds.
-"""
+"""The limit for any call of a plane except ``wait``. In practice a send takes microseconds."""
 
 
 def numbered(number: int, payload: bytes = b"") -> Command:
-    """A message that can be told from others, as long as its payload makes it."""
+    """Return a message that carries this number. The payload sets its size."""
     return Command(str(number), payload)
 
 
+def port_of(endpoint: str) -> int:
+    return int(endpoint.rpartition(":")[2])
+
+
 class Clock:
-    """Seconds that pass when the test says so."""
+    """A clock that only the test advances."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -39,7 +39,7 @@ class Clock:
         return self.now
 
 
-class Stranger:
+class RawSender:
     """A PUSH socket that sends whatever frames it is given, as fast as the plane takes them."""
 
     def __init__(self, endpoint: str) -> None:
@@ -52,7 +52,7 @@ class Stranger:
     def send(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
 
-    def letter(
+    def send_message(
         self,
         message: Any,
         serial: int,
@@ -82,21 +82,21 @@ def making_planes() -> Iterator[Callable[..., ControlPlane]]:
         plane.close()
 
 
-def making_strangers() -> Iterator[Callable[[ControlPlane], Stranger]]:
-    """For a fixture: makes strangers who speak to a plane, and closes them all."""
-    made: list[Stranger] = []
+def making_raw_senders() -> Iterator[Callable[[ControlPlane], RawSender]]:
+    """For a fixture: makes raw senders that connect to a plane, and closes them all."""
+    made: list[RawSender] = []
 
-    def make(plane: ControlPlane) -> Stranger:
-        made.append(Stranger(plane.endpoint))
+    def make(plane: ControlPlane) -> RawSender:
+        made.append(RawSender(plane.endpoint))
         return made[-1]
 
     yield make
-    for stranger in made:
-        stranger.close()
+    for sender in made:
+        sender.close()
 
 
 def read(plane: ControlPlane, messages: int, limit: int = 1024) -> list[Any]:
-    """What the plane delivers until it has seen so many messages, delivered or dropped."""
+    """Wait until this many messages have arrived, and return those that were not dropped."""
     inbox: list[Any] = []
     end = time.monotonic() + PATIENCE_S
     seen_before = seen(plane)
@@ -110,7 +110,7 @@ def read(plane: ControlPlane, messages: int, limit: int = 1024) -> list[Any]:
 
 
 def seen(plane: ControlPlane) -> int:
-    """Count what has arrived. Answers that the plane could not send are no arrivals."""
+    """Count what has arrived. Answers that the plane could not send do not count."""
     return plane.received + sum(plane.dropped[reason] for reason in RECEIVED_DROPS)
 
 
@@ -122,6 +122,11 @@ def bodies(inbox: list[Any]) -> list[Any]:
     return [message for _, message in inbox]
 
 
+def numbers(inbox: list[Any]) -> list[int]:
+    """Return the numbers of messages that ``numbered`` has made."""
+    return [int(message.kind) for message in bodies(inbox)]
+
+
 INTERVAL_S = 0.25
 """Generous for a process that answers at once, even on a loaded machine with the misses below."""
 MISSES = 8
@@ -130,7 +135,7 @@ SHORTEST_TURN_S = 0.002
 
 
 class Watch(Observer):
-    """A rank's loop with heartbeats: receive, tell the peer table, tick.
+    """A rank's loop with heartbeats: receive, update the peer table, tick.
 
     Its clock skips ahead while no probe is unanswered, except those to the peers that are ``down``.
     """
@@ -171,6 +176,6 @@ class Watch(Observer):
     def turn_until(self, condition: Callable[[], bool]) -> None:
         until(
             condition,
-            lambda: f"said {self.said}, gaps {self.beats.gaps}",
+            lambda: f"conclusions {self.said}, gaps {self.beats.gaps}",
             pause=lambda _: self.turn(),
         )

@@ -1,16 +1,15 @@
-"""The control plane from its start to its end: waiting, waking, threads, bad starts, and what is
-left behind.
-"""
+"""The control plane from start to close: its thread, its wake-ups, and what it leaves open."""
 
 from __future__ import annotations
 
 import os
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.control_stage import PATIENCE_S, bodies, drops, making_planes, read
+from integration.control_stage import PATIENCE_S, bodies, drops, making_planes, port_of, read
 
 from kvpoll.runtime.control.messages import Ping
 from kvpoll.runtime.control.plane import DROPPED, ControlPlane
@@ -29,50 +28,42 @@ def test_wake_ends_a_wait_from_any_thread(planes: Any) -> None:
     assert plane.wait(PATIENCE_S) is True
     assert plane.receive() == []
     waker.join()
-    assert plane.wait(0.0) is False  # it was taken
+    assert plane.wait(0.0) is False, "the first wait has consumed the wake"
 
 
-def test_a_wake_before_the_wait_is_not_lost_and_many_are_one(planes: Any) -> None:
+def test_many_wakes_before_a_wait_end_exactly_one_wait(planes: Any) -> None:
     plane = planes()
-    for _ in range(100_000):  # more than a pipe holds: nobody may block on it
+    for _ in range(100_000):  # More than a pipe holds, and none of them may block.
         plane.wake()
     assert plane.wait(PATIENCE_S) is True
     assert plane.wait(0.0) is False
 
 
-def test_a_message_ends_a_wait_and_nothing_does_not(planes: Any) -> None:
-    plane, other = planes("P0"), planes("D0")
+def test_a_wait_times_out_unless_a_message_arrives(planes: Any) -> None:
+    plane = planes("P0")
+    other = planes("D0")
     assert plane.wait(0.01) is False
     other.send(plane.endpoint, "P0", 0, Ping(1))
     assert plane.wait(PATIENCE_S) is True
     assert bodies(plane.receive()) == [Ping(1)]
 
 
-def test_a_second_thread_is_sent_away(planes: Any) -> None:
+def test_a_second_thread_is_refused(planes: Any) -> None:
     """Two threads on one socket mixed the frames of their messages."""
     plane = planes()
     plane.receive()
-    caught: list[Exception] = []
-
-    def intrude() -> None:
-        for call in (
-            plane.receive,
-            plane.close,
-            lambda: plane.send(plane.endpoint, "P0", 0, Ping(1)),
-        ):
-            try:
-                call()
-            except RuntimeError as error:
-                caught.append(error)
-
-    intruder = threading.Thread(target=intrude)
-    intruder.start()
-    intruder.join()
-    assert len(caught) == 3
-    assert "two threads" in str(caught[0])
+    with ThreadPoolExecutor(1) as second_thread:
+        calls = [
+            second_thread.submit(plane.receive),
+            second_thread.submit(plane.close),
+            second_thread.submit(plane.send, plane.endpoint, "P0", 0, Ping(1)),
+        ]
+    for call in calls:
+        with pytest.raises(RuntimeError, match="two threads"):
+            call.result()
 
 
-def test_it_can_be_handed_to_another_thread(planes: Any) -> None:
+def test_a_plane_can_be_handed_to_another_thread(planes: Any) -> None:
     plane = planes()
     plane.send(plane.endpoint, "P0", 0, Ping(1))
     plane.hand_over()
@@ -88,7 +79,7 @@ def test_it_can_be_handed_to_another_thread(planes: Any) -> None:
     assert bodies(inbox) == [Ping(1)]
 
 
-# --- beginning and end ----------------------------------------------------------------------------
+# --- starting and closing -------------------------------------------------------------------------
 
 
 def open_files() -> int:
@@ -111,21 +102,27 @@ def test_a_signal_handler_may_wake_what_its_thread_closes(
     planes: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At a second SIGTERM it waited for the lock that its own thread held."""
-    plane, close = planes(), os.close
+    plane = planes()
+    real_close = os.close
 
-    def interrupted(file: int) -> None:
-        monkeypatch.setattr(os, "close", close)
-        close(file)
+    def close_file_and_handle_signal(file: int) -> None:
+        monkeypatch.setattr(os, "close", real_close)
+        real_close(file)
         plane.wake()
 
-    monkeypatch.setattr(os, "close", interrupted)
-    closing = threading.Thread(target=lambda: (plane.close(), plane.hand_over()), daemon=True)
+    def close_plane() -> None:
+        plane.close()
+        plane.hand_over()
+
+    monkeypatch.setattr(os, "close", close_file_and_handle_signal)
+    closing = threading.Thread(target=close_plane, daemon=True)
     closing.start()
     closing.join(PATIENCE_S)
-    assert not closing.is_alive() and os.close is close
+    assert not closing.is_alive()
+    assert os.close is real_close, "the handler has run"
 
 
-def test_after_the_end_nothing_happens(planes: Any) -> None:
+def test_a_closed_plane_does_nothing(planes: Any) -> None:
     plane = planes()
     plane.close()
     assert plane.send(plane.endpoint, "P0", 0, Ping(1)) is False
@@ -136,7 +133,7 @@ def test_after_the_end_nothing_happens(planes: Any) -> None:
 
 
 BAD_STARTS: dict[str, tuple[dict[str, Any], str]] = {
-    "a host that is elsewhere": (
+    "the address of another host": (
         {"host": "192.0.2.1"},
         r"^tcp://192\.0\.2\.1:0: cannot listen here: .*; give a host",
     ),
@@ -145,10 +142,10 @@ BAD_STARTS: dict[str, tuple[dict[str, Any], str]] = {
         "port 65536 does not exist; choose one up to 65535, or 0",
     ),
     "a port below the first": ({"port": -1}, "port -1 does not exist; choose one"),
-    "a host that is no name": ({"host": "not a host"}, "is not a host name or address; give one"),
+    "an invalid host name": ({"host": "not a host"}, "is not a host name or address; give one"),
     "every interface": ({"host": "0.0.0.0"}, "say which one to advertise"),
     "no name": ({"node": ""}, "1 to 128 characters"),
-    "a name without end": ({"node": "P" * 129}, "1 to 128 characters"),
+    "a name that is too long": ({"node": "P" * 129}, "1 to 128 characters"),
     "an epoch below zero": ({"epoch": -1}, "63 bits"),
     "an empty secret": ({"secret": b""}, "give 1 to 64"),
     "a secret that is too long": ({"secret": b"k" * 65}, "give 1 to 64"),
@@ -167,8 +164,8 @@ def test_a_bad_start_is_one_clear_line_and_leaves_nothing(
     assert open_files() == before
 
 
-def test_a_port_that_is_taken_is_said(planes: Any) -> None:
-    port = int(planes().endpoint.rpartition(":")[2])
+def test_a_port_that_is_taken_is_named_in_the_error(planes: Any) -> None:
+    port = port_of(planes().endpoint)
     with pytest.raises(
         BadInput,
         match=f"127.0.0.1:{port}: cannot listen here: Address already in use; choose another",
@@ -176,14 +173,18 @@ def test_a_port_that_is_taken_is_said(planes: Any) -> None:
         ControlPlane("P1", 0, port=port)
 
 
-def test_an_advertised_name_is_what_peers_are_told(planes: Any) -> None:
-    plane, other = planes("P0", host="0.0.0.0", advertise="localhost"), planes("D0")
+def test_peers_reach_a_plane_by_its_advertised_name(planes: Any) -> None:
+    plane = planes("P0", host="0.0.0.0", advertise="localhost")
+    other = planes("D0")
     assert plane.endpoint.startswith("tcp://localhost:")
     other.send(plane.endpoint, "P0", 0, Ping(1))
     assert bodies(read(plane, 1)) == [Ping(1)]
 
 
-def test_every_reason_is_a_number_from_the_beginning(planes: Any) -> None:
+def test_every_drop_reason_has_a_counter_from_the_start(planes: Any) -> None:
     """A metric that appears only with the first drop cannot be alerted on."""
     assert planes().dropped == dict.fromkeys(DROPPED, 0)
+
+
+def test_no_drop_reason_is_listed_twice() -> None:
     assert len(set(DROPPED)) == len(DROPPED)

@@ -1,5 +1,6 @@
-"""A long first write opens two connections at once. That could crash decode with msgspec 0.22, as
-SGLang's tests have it.
+"""Two connections may send their hello at once, as they do for a long first write.
+
+That could crash decode with msgspec 0.22, the release in SGLang's test environment.
 """
 
 import pytest
@@ -12,12 +13,14 @@ import sys, threading
 import msgspec
 from kvpoll.runtime.transports.writing.descriptors import Hello, try_decode
 
-data, calls = msgspec.msgpack.encode(Hello("P0", 1, b"")), []
+data = msgspec.msgpack.encode(Hello("P0", 1, b""))
+calls = []
 
 def switch(frame, event, _):
     if event == "call" and frame.f_back.f_code is try_decode.__code__:
         if "get_class_annotations" in calls:  # from here on, msgspec has cached the unfinished type
-            (second := threading.Thread(target=try_decode, args=(data, Hello))).start()
+            second = threading.Thread(target=try_decode, args=(data, Hello))
+            second.start()
             second.join(1)
         calls.append(frame.f_code.co_name)
 
