@@ -1,5 +1,4 @@
-"""The transports over the real Mooncake and NIXL engines, in real processes that are stopped and
-killed.
+"""The transports over the real Mooncake and NIXL, in processes that are paused and killed.
 
 Mooncake runs in a network namespace with only lo, because it listens on every interface.
 """
@@ -7,13 +6,13 @@ Mooncake runs in a network namespace with only lo, because it listens on every i
 from __future__ import annotations
 
 import random
-import signal
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import pytest
 from integration.engine_processes.stage import Rank, Stage
+from support.waiting import until
 
 from kvpoll.testing import TransportConformance
 
@@ -21,7 +20,7 @@ ENVIRONMENT = {
     "mooncake": {"MC_TCP_STATUS_TIMEOUT_SEC": "3", "MC_TCP_PROGRESS_TIMEOUT_SEC": "3"},
     "nixl": {"UCX_NET_DEVICES": "lo", "UCX_TLS": "tcp"},
 }
-"""Mooncake's own patience of 30 s is not what is tested here."""
+"""Mooncake's timeouts are shortened from 30 s, so that the tests need not wait for them."""
 
 SEED = 5
 LIMIT_S = 50.0
@@ -29,9 +28,7 @@ CLOSE_LIMIT_S = TransportConformance.close_limit_s
 
 
 class Work(NamedTuple):
-    """Which pages go where: ``moved`` of ``pages``, source and target in different
-    random orders.
-    """
+    """The size of a pool, and the byte offsets of the pages that a write copies."""
 
     pages: int
     page_bytes: int
@@ -40,8 +37,10 @@ class Work(NamedTuple):
 
     @classmethod
     def draw(cls, pages: int, moved: int, page_bytes: int) -> Work:
+        """Choose ``moved`` random pages on each side."""
         rng = random.Random(SEED)
-        source, target = (rng.sample(range(pages), moved) for _ in range(2))
+        source = rng.sample(range(pages), moved)
+        target = rng.sample(range(pages), moved)
         return cls(
             pages,
             page_bytes,
@@ -52,7 +51,9 @@ class Work(NamedTuple):
 
 SMALL = Work.draw(64, 32, 4096)
 LARGE = Work.draw(2048, 2000, 32768)
-"""62 MiB: far more than the sockets of a stopped process can hold, in two batches."""
+"""62 MiB: far more than the sockets of a paused process can hold, in two batches."""
+
+ABORTED = {"state": "failed", "reason": "aborted by its user"}
 
 pytestmark = pytest.mark.engines
 
@@ -107,7 +108,7 @@ def start_pair(stage: Stage, engine: str, work: Work, **options: Any) -> tuple[R
     owner, descriptor = start_owner(stage, engine, work)
     writer = start_writer(stage, engine, work, **options)
     writer.ask("connect", descriptor=descriptor, node="decode0", epoch=0)
-    # One page first, so that no story is about the making of the connection.
+    # One page first, so that the connection exists before the test begins.
     assert await_end(writer, post(writer, work, only=1))["state"] == "done"
     owner.ask("zero")
     return owner, writer
@@ -125,11 +126,9 @@ def post(writer: Rank, work: Work, epoch: int = 0, only: int | None = None) -> i
     return handle
 
 
-def post_to_stopped(owner: Rank, writer: Rank) -> int:
-    """A write that the engine has begun and cannot end, since its owner stands still;
-    its handle.
-    """
-    owner.signal(signal.SIGSTOP)
+def post_to_paused_owner(owner: Rank, writer: Rank) -> int:
+    """Pause the owner, and return the handle of a write that has begun but cannot end."""
+    owner.pause()
     handle = post(writer, LARGE)
     assert writer.ask("await_begun", limit_s=LIMIT_S)["begun"]
     return handle
@@ -142,9 +141,7 @@ def await_end(
 
 
 def wrong_bytes(owner: Rank, work: Work) -> int:
-    """Bytes that are not as they must be once the write is done, pages that were not written to
-    included.
-    """
+    """Count the owner's wrong bytes after a write, also in the pages that it must not change."""
     answer = owner.ask(
         "check", seed=SEED, source=work.source, target=work.target, nbytes=work.page_bytes
     )
@@ -170,23 +167,21 @@ def test_pages_arrive_byte_by_byte_and_nothing_else_changes(stage: Stage, engine
 
 
 def test_ranges_of_different_lengths_arrive(stage: Stage, engine: str) -> None:
-    """Neighbours that are merged, odd lengths, and none of them a page of the prepared lists."""
+    """They include adjacent ranges and odd lengths, and none is a page of the prepared lists."""
     owner, writer = start_pair(stage, engine, SMALL)
-    source, target, nbytes = (
-        [0, 5000, 5100, 9001],
-        [70000, 100, 200, 131072],
-        [4096, 100, 50, 12345],
-    )
+    source = [0, 5000, 5100, 9001]
+    target = [70000, 100, 200, 131072]
+    nbytes = [4096, 100, 50, 12345]
     posted = writer.ask("post", peer="decode0#0", source=source, target=target, nbytes=nbytes)
     assert await_end(writer, posted["handle"])["state"] == "done"
     for start, end, length in zip(source, target, nbytes, strict=True):
-        # Each range alone is right; what is wrong then are exactly the bytes of the other three.
+        # A check of one range expects zeros elsewhere, so only the other three count as wrong.
         checked = owner.ask("check", seed=SEED, source=[start], target=[end], nbytes=length)
         assert 0 < checked["wrong"] <= sum(nbytes) - length
 
 
 def test_8192_ranges_are_not_too_many(stage: Stage, engine: str) -> None:
-    """Mooncake takes some 2000 ranges at once; above that it failed, wrote on, and was wedged."""
+    """Mooncake takes some 2000 ranges at once; with more it failed, kept writing, and hung."""
     work = Work.draw(8192 * 2, 8192, 4096)
     owner, writer = start_pair(stage, engine, work)
     for _ in range(3):
@@ -204,7 +199,8 @@ def test_a_range_outside_the_memory_is_refused_before_a_byte_is_sent(
             "post", peer="decode0#0", source=[0, source], target=[0, target], nbytes=4096
         )
         seen = writer.ask("poll", handle=posted["handle"])
-        assert (seen["state"], seen["drained"]) == ("failed", True)
+        assert seen["state"] == "failed"
+        assert seen["drained"] is True
         assert "range 1" in seen["reason"]
     assert owner.ask("touched")["pages"] == 0
     assert await_end(writer, post(writer, SMALL))["state"] == "done"
@@ -213,15 +209,15 @@ def test_a_range_outside_the_memory_is_refused_before_a_byte_is_sent(
 # --- an owner that is killed ----------------------------------------------------------------------
 
 
-def test_a_killed_owner_fails_the_write_and_its_next_life_is_written_to(
+def test_a_killed_owner_fails_the_write_and_its_successor_can_be_written_to(
     stage: Stage, engine: str
 ) -> None:
     owner, writer = start_pair(stage, engine, LARGE)
-    handle = post_to_stopped(owner, writer)
+    handle = post_to_paused_owner(owner, writer)
     owner.kill()
     failed = await_end(writer, handle)
     assert failed["state"] == "failed"
-    assert failed["drained"] is False  # no engine proves that it has stopped
+    assert failed["drained"] is False  # Neither library confirms that the write has stopped.
     late = await_end(writer, post(writer, LARGE, only=1))
     assert late["state"] == "failed"
 
@@ -229,13 +225,17 @@ def test_a_killed_owner_fails_the_write_and_its_next_life_is_written_to(
     writer.ask("connect", descriptor=descriptor, node="decode0", epoch=1)
     assert await_end(writer, post(writer, LARGE, epoch=1))["state"] == "done"
     assert wrong_bytes(owner, LARGE) == 0
+
     writer.ask("disconnect", node="decode0", epoch=0)
     over = writer.ask("poll", handle=post(writer, LARGE, epoch=0))
-    assert (over["state"], over["drained"]) == ("failed", True)
+    assert over["state"] == "failed"
+    assert over["drained"] is True
     assert "was disconnected" in over["reason"]
 
 
-def test_an_owner_that_was_never_there_fails_the_write(stage: Stage, engine: str) -> None:
+def test_an_owner_that_died_before_the_connection_fails_the_write(
+    stage: Stage, engine: str
+) -> None:
     owner, descriptor = start_owner(stage, engine, SMALL)
     owner.kill()
     writer = start_writer(stage, engine, SMALL)
@@ -244,111 +244,128 @@ def test_an_owner_that_was_never_there_fails_the_write(stage: Stage, engine: str
     assert writer.ask("close")["took_s"] < CLOSE_LIMIT_S
 
 
-# --- an owner that is stopped, and a write that is given up ---------------------------------------
+# --- an owner that is paused, and a write that is aborted -----------------------------------------
 
 
-def test_what_is_drained_never_changes_again(stage: Stage, engine: str) -> None:
-    """The rule of release: an owner that is told "drained" may give the pages to someone else.
-
-    The write is given up while the owner is stopped. NIXL says "done" when all has landed after
-    all, and then nothing more comes; Mooncake breaks its batch off, so nothing is ever proven and
-    the pages stay in quarantine.
-    """
-    owner, writer = start_pair(stage, engine, LARGE)
-    handle = post_to_stopped(owner, writer)
-    given_up = writer.ask("abort", handle=handle)
-    assert given_up == {"state": "failed", "drained": False, "reason": "aborted by its user"}
-    still = await_end(
-        writer, handle, drained=True, limit_s=4.0 if engine == "mooncake" else 1.0
-    )  # Mooncake gives up at 3 s
-    assert still["drained"] is False
-    owner.signal(signal.SIGCONT)
-    if engine == "mooncake":
-        assert await_end(writer, handle, drained=True, limit_s=2.0)["drained"] is False
-        return
-    assert await_end(writer, handle, drained=True)["drained"] is True
+def assert_no_more_bytes_arrive(owner: Rank, for_s: float) -> None:
     owner.ask("zero")
-    time.sleep(1.0)
+    time.sleep(for_s)
     assert owner.ask("touched")["pages"] == 0
+
+
+@pytest.mark.parametrize("engine", ["nixl"])
+def test_an_aborted_write_of_nixl_drains_only_after_its_last_byte(
+    stage: Stage, engine: str
+) -> None:
+    """The rule of release: once a write has drained, its pages may go to another request."""
+    owner, writer = start_pair(stage, engine, LARGE)
+    handle = post_to_paused_owner(owner, writer)
+    assert writer.ask("abort", handle=handle) == {**ABORTED, "drained": False}
+    assert await_end(writer, handle, drained=True, limit_s=1.0)["drained"] is False
+
+    owner.resume()
+    assert await_end(writer, handle, drained=True)["drained"] is True
+    assert_no_more_bytes_arrive(owner, for_s=1.0)
+
     assert await_end(writer, post(writer, LARGE))["state"] == "done"
     assert wrong_bytes(owner, LARGE) == 0
 
 
-# --- a writer that is stopped ---------------------------------------------------------------------
-
-
-def pause_midway(owner: Rank, writer: Rank) -> int:
-    """A write whose writer is stopped when its first pages have landed; its handle."""
-    handle = post(writer, LARGE)
-    owner.ask("await_touched", pages=50, limit_s=LIMIT_S)
-    writer.signal(signal.SIGSTOP)
-    time.sleep(0.3)
-    return handle
-
-
-def test_a_resumed_writer_overwrites_pages_that_were_released_without_proof(
-    stage: Stage, engine: str, record_property: Callable[[str, object], None]
-) -> None:
-    """Why the rule of release exists, seen on the real engine (the pattern of ``stale_writer.py``).
-
-    The pages of a paused writer are released without its word, as SGLang does after 30 s: what NIXL
-    had still to write, it writes into pages that are someone else's by now, and reports success.
-    """
-    owner, writer = start_pair(stage, engine, LARGE)
-    for _ in range(5):  # a write may be over before its writer is paused
-        handle = pause_midway(owner, writer)
-        owner.ask("zero")
-        writer.signal(signal.SIGCONT)
-        told = await_end(writer, handle, drained=True, limit_s=5.0)
-        overwritten = owner.ask("touched")["pages"]
-        record_property("pages_overwritten", overwritten)
-        if overwritten:
-            break
-        owner.ask("zero")
-    else:
-        pytest.skip("five writes were over before their writer was paused")
-    assert overwritten > 0
-    if engine == "nixl":
-        assert told["state"] == "done"
-
-
-def test_pages_of_a_paused_writer_that_are_released_on_drained_stay_as_they_are(
+@pytest.mark.parametrize("engine", ["mooncake"])
+def test_an_aborted_write_that_mooncake_has_timed_out_never_drains(
     stage: Stage, engine: str
 ) -> None:
-    """The same pause, with the rule: no byte of a released page changes."""
+    """Mooncake abandons the batch without knowing what may still arrive, so the pages are kept."""
     owner, writer = start_pair(stage, engine, LARGE)
-    handle = pause_midway(owner, writer)
-    writer.signal(signal.SIGCONT)
-    writer.ask("abort", handle=handle)
-    told = await_end(writer, handle, drained=True, limit_s=10.0)
-    if not told["drained"]:
-        assert engine == "mooncake"  # it broke the batch off, so the pages are never released
-        assert told["state"] == "failed"
-        return
-    owner.ask("zero")
-    time.sleep(0.5)
-    assert owner.ask("touched")["pages"] == 0
+    handle = post_to_paused_owner(owner, writer)
+    assert writer.ask("abort", handle=handle) == {**ABORTED, "drained": False}
+    # Mooncake times out after 3 s.
+    assert await_end(writer, handle, drained=True, limit_s=4.0)["drained"] is False
+
+    owner.resume()
+    assert await_end(writer, handle, drained=True, limit_s=2.0)["drained"] is False
 
 
 def test_an_abort_ends_a_write_between_its_parts_and_drains(stage: Stage, engine: str) -> None:
-    """Abort is a request: it takes effect between batches, and drained follows when the running one
-    has landed.
-    """
+    """A queued write drains at once, and a running one when its current batch has arrived."""
     owner, writer = start_pair(stage, engine, LARGE)
-    first = post_to_stopped(owner, writer)
-    *_, last = [post(writer, LARGE) for _ in range(3)]
-    assert writer.ask("abort", handle=last) == {
-        "state": "failed",
-        "drained": True,
-        "reason": "aborted by its user",
-    }
-    given_up = writer.ask("abort", handle=first)
-    assert given_up == {"state": "failed", "drained": False, "reason": "aborted by its user"}
-    owner.signal(signal.SIGCONT)
-    for handle in range(first, last):
+    running = post_to_paused_owner(owner, writer)
+    queued = [post(writer, LARGE) for _ in range(3)]
+    last = queued.pop()
+    assert writer.ask("abort", handle=last) == {**ABORTED, "drained": True}
+    assert writer.ask("abort", handle=running) == {**ABORTED, "drained": False}
+
+    owner.resume()
+    for handle in (running, *queued):
         writer.ask("abort", handle=handle)
         assert await_end(writer, handle, drained=True)["drained"] is True
+    assert_no_more_bytes_arrive(owner, for_s=0.5)
+
+    # The owner has to wait for that, because it cannot fence these libraries.
+    assert owner.ask("revoke") == {"proven": False}
+
+
+# --- a writer that is paused ----------------------------------------------------------------------
+
+
+def pause_writer_midway(owner: Rank, writer: Rank) -> int:
+    """Return the handle of a write whose writer is paused after 50 pages or more have arrived.
+
+    The two processes take turns. A turn moves only what their sockets hold, so the write cannot
+    finish first.
+    """
+    handle = post_to_paused_owner(owner, writer)
+
+    def owners_turn() -> bool:
+        writer.pause()
+        owner.resume()
+        return owner.ask("await_touched", pages=50, limit_s=0.05)["pages"] >= 50
+
+    def writers_turn(for_s: float) -> None:
+        owner.pause()
+        writer.resume()
+        time.sleep(for_s)
+
+    until(owners_turn, "the first pages arrive", LIMIT_S, pause=writers_turn)
+    time.sleep(0.3)  # The owner empties its sockets.
+    assert owner.ask("touched")["pages"] < len(LARGE.target)
+    return handle
+
+
+def test_a_resumed_writer_overwrites_pages_that_were_released_before_it_drained(
+    stage: Stage, engine: str, record_property: Callable[[str, object], None]
+) -> None:
+    """This is why the rule of release exists.
+
+    The owner reuses the pages of a paused writer, as SGLang does after 30 s. The writer then puts
+    the rest of its bytes into them, and NIXL even reports success.
+    """
+    # On a busy machine, the shortened timeouts could end the write while its writer is paused.
+    stage.environment.update(dict.fromkeys(ENVIRONMENT["mooncake"], "30"))
+    owner, writer = start_pair(stage, engine, LARGE)
+    handle = pause_writer_midway(owner, writer)
     owner.ask("zero")
-    time.sleep(0.5)
-    assert owner.ask("touched")["pages"] == 0
-    assert owner.ask("revoke") == {"proven": False}  # an owner cannot keep these engines out
+
+    writer.resume()
+    progress = await_end(writer, handle, drained=True)
+    overwritten = owner.ask("touched")["pages"]
+    record_property("pages_overwritten", overwritten)
+    assert overwritten > 0
+    if engine == "nixl":
+        assert progress["state"] == "done"
+
+
+def test_a_resumed_writer_leaves_pages_alone_that_were_released_after_it_drained(
+    stage: Stage, engine: str
+) -> None:
+    owner, writer = start_pair(stage, engine, LARGE)
+    handle = pause_writer_midway(owner, writer)
+    writer.resume()
+    writer.ask("abort", handle=handle)
+    progress = await_end(writer, handle, drained=True, limit_s=10.0)
+    if progress["drained"]:
+        assert_no_more_bytes_arrive(owner, for_s=0.5)
+    else:
+        # Mooncake may have abandoned the batch, and then the pages are never released.
+        assert engine == "mooncake"
+        assert progress["state"] == "failed"

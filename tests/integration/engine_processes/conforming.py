@@ -1,6 +1,4 @@
-"""The conformance suite pointed at the engines; run by the interpreter that has them (see
-``test_engine_conformance``).
-"""
+"""The conformance suite for Mooncake and NIXL, which ``test_engine_conformance`` runs."""
 
 from __future__ import annotations
 
@@ -16,9 +14,7 @@ PRELOAD.append("torch")  # NIXL imports it, which would take seconds in every pr
 
 
 class Slow(TransportConformance):
-    """Engines are not slowed down: enough memory instead, so that a write can be caught in its
-    middle.
-    """
+    """These libraries cannot be slowed down, so writes are large enough to be interrupted."""
 
     big_bytes: ClassVar[int] = 64 << 20
     quiet_s: ClassVar[float] = 0.6
@@ -26,9 +22,7 @@ class Slow(TransportConformance):
 
 
 class TestMooncake(Slow):
-    """In a network namespace with only lo, or with KVPOLL_MOONCAKE_OPEN set on a machine of one's
-    own.
-    """
+    """Needs a network namespace with only lo, or KVPOLL_MOONCAKE_OPEN on a private machine."""
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
         is_open = bool(os.environ.get("KVPOLL_MOONCAKE_OPEN"))

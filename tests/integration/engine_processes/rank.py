@@ -1,8 +1,7 @@
-"""One process with one transport, told what to do by JSON lines: the writer or the owner of a
-story.
+"""A process with one transport: the writer of a test, or the owner of the pages.
 
-Answers each line with one line. Bytes are never compared with what a peer says: both sides draw the
-same random pools from a seed, so an owner knows every byte that it must hold.
+It takes method calls as JSON lines, and answers each with one line. Both sides draw the same random
+pool from a seed, so the owner can check every byte without trusting the writer.
 """
 
 from __future__ import annotations
@@ -26,9 +25,7 @@ PAUSE_S = 0.002
 
 
 class Rank:
-    """The state of this process: memory of ``pages`` pages of ``page_bytes``, one transport, its
-    peers.
-    """
+    """The memory, the transport and the peers of this process."""
 
     def __init__(self) -> None:
         self.woken = threading.Event()
@@ -58,7 +55,7 @@ class Rank:
         self.pool = np.frombuffer(self.memory, np.uint8)
         self.pool[:] = 0 if seed is None else drawn(seed, nbytes)
         self.transport = transports.make(
-            name, node, epoch, self.woken.set, lambda *life: None, **options
+            name, node, epoch, self.woken.set, lambda *instance: None, **options
         )
         each = nbytes // regions
         address = self.pool.ctypes.data
@@ -94,14 +91,14 @@ class Rank:
         }
 
     def await_begun(self, limit_s: float) -> dict[str, Any]:
-        """Until the engine holds a part of a write, or the limit."""
+        """Wait until the library holds a part of a write, or for the limit."""
         until = time.monotonic() + limit_s
-        while (
-            not (begun := any(peer.holds for peer in self.peers.values()))
-            and time.monotonic() < until
-        ):
+        while not self._has_begun() and time.monotonic() < until:
             time.sleep(PAUSE_S)
-        return {"begun": begun}
+        return {"begun": self._has_begun()}
+
+    def _has_begun(self) -> bool:
+        return any(peer.holds for peer in self.peers.values())
 
     def poll(self, handle: int) -> dict[str, Any]:
         return dict(self.transport.poll(handle)._asdict())
@@ -128,25 +125,23 @@ class Rank:
         return {"proven": self.transport.revoke(Incarnation(7, 0, 0))}
 
     def zero(self) -> dict[str, Any]:
-        """What a new owner of the pages would do first."""
+        """Clear the pages, as their next owner would."""
         self.pool[:] = 0
         return {}
 
     def touched(self) -> dict[str, Any]:
-        """How many pages hold a byte that is not zero."""
+        """Count the pages that hold a byte other than zero."""
         return {"pages": int(self.pool.reshape(-1, self.page_bytes).any(axis=1).sum())}
 
     def await_touched(self, pages: int, limit_s: float) -> dict[str, Any]:
-        """Until at least so many pages have been written to, or the limit."""
+        """Wait until this many pages have been written to, or for the limit."""
         until = time.monotonic() + limit_s
-        while (seen := self.touched())["pages"] < pages and time.monotonic() < until:
+        while self.touched()["pages"] < pages and time.monotonic() < until:
             time.sleep(PAUSE_S)
-        return seen
+        return self.touched()
 
     def check(self, seed: int, source: list[int], target: list[int], nbytes: int) -> dict[str, Any]:
-        """Do the copies of the pool of ``seed`` lie here byte by byte, and is every other byte
-        zero?
-        """
+        """Count the bytes that differ from these copies of the seed's pool, or elsewhere from 0."""
         wanted = np.zeros_like(self.pool)
         theirs = drawn(seed, len(self.pool))
         for start, end in zip(source, target, strict=True):

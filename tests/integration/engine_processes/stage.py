@@ -1,10 +1,9 @@
-"""Starts ranks in processes of their own, speaks to them, and leaves none behind."""
+"""Starts ranks in processes of their own, calls their methods, and ends them all."""
 
 from __future__ import annotations
 
 import json
 import os
-import signal
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -22,23 +21,16 @@ LIMIT_S = 60.0
 class Rank(processes.Process):
     """One child process, as ``rank.py`` describes it."""
 
-    def send(self, verb: str, **words: Any) -> None:
-        self.write_line(json.dumps({"do": verb, **words}))
+    def send(self, method: str, **arguments: Any) -> None:
+        self.write_line(json.dumps({"do": method, **arguments}))
 
     def answer(self) -> dict[str, Any]:
         answer: dict[str, Any] = json.loads(self.read_line())
         return answer
 
-    def ask(self, verb: str, **words: Any) -> dict[str, Any]:
-        self.send(verb, **words)
+    def ask(self, method: str, **arguments: Any) -> dict[str, Any]:
+        self.send(method, **arguments)
         return self.answer()
-
-    def signal(self, number: signal.Signals) -> None:
-        """After SIGSTOP every thread of it stands still."""
-        if number == signal.SIGSTOP:
-            self.pause()
-        else:
-            self.send_signal(number)
 
 
 class Stage:
@@ -57,7 +49,7 @@ class Stage:
             self._isolate()
 
     def _isolate(self) -> None:
-        """A process that holds the namespace open; ranks enter it."""
+        """Start a process that holds a namespace open, which the ranks then enter."""
         script = "ip link set lo up && echo up && exec sleep 600"
         holder = self._processes.enter_context(
             processes.Process(["unshare", "-rn", "sh", "-c", script])
