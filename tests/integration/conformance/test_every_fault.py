@@ -35,19 +35,22 @@ def explore(name):
 
 
 @pytest.mark.parametrize("name", kinds_of("run"))
-def test_in_the_simulator(name):
+def test_a_fault_leaves_its_sign_in_the_simulator(name):
     scenario = scenario_with(name)
     outcome, events = simulate(scenario)
     _, healthy_events = simulate(scenario | {"fault": []})
     assert outcome.unfired == []
     assert SIGNS[name](events)
     assert not SIGNS[name](healthy_events)
-    assert outcome.holds == (name not in PROFILES)
+    if name in PROFILES:
+        assert not outcome.holds
+    else:
+        assert outcome.holds
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", in_ci(kinds_of("real"), "bootstrap_crash", "pp_abort"))
-def test_on_real_processes(name):
+def test_a_fault_has_the_same_sign_and_verdict_on_real_processes(name):
     simulated, _ = simulate(scenario_with(name))
     real, events = run_real(scenario_with(name))
     assert real.unfired == []
@@ -56,10 +59,11 @@ def test_on_real_processes(name):
 
 
 @pytest.mark.parametrize("name", quick(kinds_of("explore"), "bootstrap_crash", "pp_abort"))
-def test_in_the_explorer(name):
+def test_a_fault_fires_in_the_explorer(name):
     result = explore(name)
     assert result.unfired == []
-    assert result.holds or name in PROFILES
+    if name not in PROFILES:
+        assert result.holds
 
 
 @pytest.mark.parametrize("name", sorted(set(kinds_of("run")) - set(kinds_of("real"))))
@@ -95,4 +99,6 @@ def test_an_abort_has_fired_exactly_if_it_fails_a_request(name, adapter):
         scenario["topology"]["adapter"] = adapter
         scenario["fault"][0]["after_s"] = after_s
         outcome, _ = simulate(scenario)
-        assert bool(outcome.causes) == (outcome.unfired == []), after_s
+        has_fired = outcome.unfired == []
+        has_failed_a_request = bool(outcome.causes)
+        assert has_fired == has_failed_a_request, after_s

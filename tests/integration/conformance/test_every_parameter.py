@@ -144,16 +144,19 @@ def keys_of(tool):
 @pytest.mark.parametrize(
     "key", quick(keys_of("run"), "bootstrap_crash.amnesia", "rank_crash.amnesia")
 )
-def test_in_the_simulator(key):
+def test_a_key_changes_the_trace_exactly_if_the_simulator_applies_it(key):
     kind, parameter = key.split(".")
     one, other = map(simulated, pair_of(kind, parameter))
-    assert (one != other) == (table()[kind].use(parameter, "run") == "applies")
+    if table()[kind].use(parameter, "run") == "applies":
+        assert one != other
+    else:
+        assert one == other
 
 
 @pytest.mark.parametrize(
     "key", quick(keys_of("explore"), "bootstrap_crash.amnesia", "pp_abort.after_s")
 )
-def test_in_the_explorer(key):
+def test_a_key_changes_the_search_exactly_if_the_explorer_applies_it(key):
     kind, parameter = key.split(".")
     counts_requests = parameter == "for_s" and kind in OF_REQUESTS
     scenarios = pair_of(kind, parameter)
@@ -161,7 +164,10 @@ def test_in_the_explorer(key):
     if parameter == "at_s":  # Both times must have the same requests after them.
         scenarios[1]["fault"][0]["at_s"] = 2.5
     one, other = [explored(each, requests) for each in scenarios]
-    assert (one != other) == (table()[kind].use(parameter, "explore") == "applies")
+    if table()[kind].use(parameter, "explore") == "applies":
+        assert one != other
+    else:
+        assert one == other
 
 
 # The steps that only the first value of a key leads to, and those that only the second does.

@@ -1,8 +1,7 @@
-"""The protocol itself, on every driver that runs it: the simulator, and real processes over each
-transport.
+"""Scenarios end as expected on every driver: the simulator, and real processes on each transport.
 
-A story is a scenario under a profile, with what its file expects of it. No story asks which driver
-plays it.
+A story is a scenario under a profile, with what its file expects of it. No story depends on which
+driver plays it.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ PATIENT = {
     "http_timeout_s": 20,
     "http_calls": "asynchronous",
 }
-"""A rank that waits a second of the wall for a core is not late for anything."""
+"""With these, a rank that waits one second of wall time for a core misses no timeout."""
 Play = Callable[[Scenario, str, list[Any]], Outcome]
 
 
@@ -66,9 +65,7 @@ def play(request: pytest.FixtureRequest) -> Play:
 
 
 def scenario(name: str) -> Scenario:
-    """A scenario with one probe, and a quiet time that lasts a little longer than the tombstones of
-    `reference`.
-    """
+    """Load a scenario, with one probe and a quiet time that outlasts the reference's tombstones."""
     found = load_scenario(find(name), PROTOCOL)
     return dataclasses.replace(
         found, timing=dataclasses.replace(found.timing, probes=1, quiet_s=200.0)
@@ -82,28 +79,35 @@ STORIES = [
 ]
 
 
+def assert_pages_hold_their_request(event: Committed) -> None:
+    """Check what was read back from the pages: every part of this request's KV, in order."""
+    assert event.row_pair == event.incarnation.pair
+    assert tuple(event.contents) == event.components
+    for tags in event.contents.values():
+        next_part = 0
+        for tag in tags:
+            assert tag is not None
+            assert tag.pair == event.incarnation.pair
+            assert tag.part == next_part
+            next_part += tag.length
+
+
 @pytest.mark.parametrize(("name", "profile"), STORIES)
-def test_a_story_ends_as_its_file_says(play: Play, name: str, profile: str) -> None:
-    story, events = scenario(name), []
-    expected = story.expectation(profile)
-    violates, shows, marks = (
-        ((), (), ()) if expected is None else (expected.violates, expected.shows, expected.marks)
-    )
+def test_a_story_ends_as_its_file_expects(play: Play, name: str, profile: str) -> None:
+    story = scenario(name)
+    events: list[Any] = []
     outcome = play(story, profile, events)
-    assert set(shows) <= set(outcome.violations)
-    assert violates or not outcome.violations, (
-        "between real processes a defect may break more than its file says"
-    )
-    assert set(marks) <= set(outcome.marks)
     assert outcome.unfired == []
+
+    expected = story.expectation(profile)
+    if expected is not None:
+        # Between real processes, a defect may break more than its file lists.
+        assert set(expected.shows) <= set(outcome.violations)
+        assert set(expected.marks) <= set(outcome.marks)
+    if expected is None or not expected.violates:
+        assert not outcome.violations
+
     committed = [event for event in events if isinstance(event, Committed)]
     assert len(committed) >= outcome.succeeded
-    for event in committed:  # what really was in the pages, read back
-        assert event.row_pair == event.incarnation.pair
-        assert tuple(event.contents) == event.components
-        for tags in event.contents.values():
-            part = 0
-            for tag in tags:
-                assert tag is not None
-                assert (tag.pair, tag.part) == (event.incarnation.pair, part)
-                part += tag.length
+    for event in committed:
+        assert_pages_hold_their_request(event)

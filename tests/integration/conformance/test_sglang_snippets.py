@@ -1,6 +1,4 @@
-"""The snippets of the manual that need SGLang, with its Mooncake backend in the place of the
-reader's.
-"""
+"""The manual's snippets that need SGLang run, with its Mooncake backend as the reader's own."""
 
 import pytest
 from support import processes
@@ -24,10 +22,11 @@ class TestMyBackend(TestMyBackend, type(my_backend.built_in)):  # its make_manag
 
 @pytest.mark.engines
 def test_the_snippets_for_a_backend_run(tmp_path):
-    [suite], [recorder] = snippets("docs/fuzz-own.md", "py"), snippets("docs/traces.md")
+    [suite] = snippets("docs/fuzz-own.md", "py")
+    [recorder] = snippets("docs/traces.md")
     (tmp_path / "my_backend.py").write_text(SETUP + recorder, encoding="utf-8")
     (tmp_path / "test_mine.py").write_text(suite + OVERRIDE, encoding="utf-8")
     command = processes.python("-m", "pytest", "-q", "-k", "test_one_request")
     done = processes.run(command, cwd=tmp_path, limit_s=1200)
     assert "1 passed" in done.stdout, done.stdout + done.stderr
-    assert (tmp_path / "sglang.jsonl").stat().st_size
+    assert (tmp_path / "sglang.jsonl").stat().st_size > 0

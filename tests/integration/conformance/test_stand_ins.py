@@ -31,10 +31,12 @@ from kvpoll.fuzzing.system.namespace import isolated
 from kvpoll.fuzzing.virtual import patches
 from kvpoll.fuzzing.virtual.kernel import Kernel
 
-PAGES, PAGE = 64, 1 << 16
+PAGES = 64
+PAGE = 1 << 16
 
 
 def outcome(call, *arguments):
+    """Return the result of a call, or the name of its exception."""
     try:
         return call(*arguments)
     except Exception as error:
@@ -42,8 +44,10 @@ def outcome(call, *arguments):
 
 
 def eventually(read, pending=False):
+    """Return the first value other than ``pending``, or ``pending`` after 30 s."""
     for _ in range(3000):
-        if (value := read()) != pending:
+        value = read()
+        if value != pending:
             break
         time.sleep(0.01)
     return value
@@ -51,14 +55,16 @@ def eventually(read, pending=False):
 
 class Nixl:
     def __init__(self, name, pool):
-        self.agent, self.address = import_module("nixl._api").nixl_agent(name), pool.ctypes.data
+        self.agent = import_module("nixl._api").nixl_agent(name)
+        self.address = pool.ctypes.data
         self.agent.register_memory([(self.address, pool.nbytes, 0, "")], "DRAM")
 
-    def card(self):
+    def metadata(self):
         return self.agent.get_agent_metadata(), self.address
 
-    def meet(self, card):
-        self.peer, self.remote = self.agent.add_remote_agent(card[0]), card[1]
+    def add_peer(self, metadata):
+        agent_metadata, self.remote = metadata
+        self.peer = self.agent.add_remote_agent(agent_metadata)
 
     def notifications(self):
         return eventually(self.agent.get_new_notifs, {})
@@ -73,7 +79,8 @@ class Nixl:
         return self.agent.initialize_xfer(operation, *sides, self.peer, notification)
 
     def post(self, pages, *more):
-        outcome(self.agent.transfer, handle := self.handle(pages, *more))
+        handle = self.handle(pages, *more)
+        outcome(self.agent.transfer, handle)
         return handle
 
     def result(self, handle):
@@ -85,25 +92,22 @@ class Nixl:
 
 class Mooncake:
     def __init__(self, name, pool):
-        self.engine, self.address = (
-            import_module("mooncake.engine").TransferEngine(),
-            pool.ctypes.data,
-        )
+        self.engine = import_module("mooncake.engine").TransferEngine()
+        self.address = pool.ctypes.data
         assert self.engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
         assert self.engine.register_memory(self.address, pool.nbytes) == 0
 
-    def card(self):
+    def metadata(self):
         return f"127.0.0.1:{self.engine.get_rpc_port()}", self.address
 
-    def meet(self, card):
-        self.peer, self.remote = card
+    def add_peer(self, metadata):
+        self.peer, self.remote = metadata
 
     def batch(self, pages):
-        return (
-            self.peer,
-            *([at + page * PAGE for page in pages] for at in (self.address, self.remote)),
-            [PAGE] * len(pages),
-        )
+        """Return the arguments of a batch call that moves these pages."""
+        local = [self.address + page * PAGE for page in pages]
+        remote = [self.remote + page * PAGE for page in pages]
+        return self.peer, local, remote, [PAGE] * len(pages)
 
     def post(self, pages):
         return self.engine.batch_transfer_async_write(*self.batch(pages))
@@ -112,30 +116,38 @@ class Mooncake:
         return bool(number) and self.engine.get_batch_transfer_status([number]) == 0
 
 
+def shared_pool():
+    return np.frombuffer(mmap.mmap(-1, PAGES * PAGE), np.uint8).reshape(PAGES, -1)
+
+
 class Pair:
-    """``own`` is in the story's process, and its pool holds ones. The peer's holds zeros, and the
-    story can read it.
+    """Two connected users of a library. ``own`` is in the story's process.
+
+    Its pool, ``ours``, holds ones. The peer's, ``theirs``, holds zeros, and the story can read it.
     """
 
     def __init__(self, library):
-        self.ours, self.theirs = (
-            np.frombuffer(mmap.mmap(-1, PAGES * PAGE), np.uint8).reshape(PAGES, -1) for _ in "ab"
-        )
+        self.ours = shared_pool()
+        self.theirs = shared_pool()
         self.ours[:] = 1
         self.start_peer(partial(library, "peer", self.theirs))
         self.own = library("own", self.ours)
-        self.own.meet(self.ask("card"))
+        self.own.add_peer(self.ask("metadata"))
         assert self.own.succeeds(self.own.post([0]))
 
     def landed(self):
+        """Return the pages that have arrived whole, except page 0, which opened the connection."""
         return np.flatnonzero(self.theirs.all(1)).tolist()[1:]
 
 
 class RealPair(Pair):
     def start_peer(self, make):
-        self.child = Child(
-            lambda names: (getattr(peer, name)() for peer in [make()] for name in names)
-        )
+        def answer(names):
+            peer = make()
+            for name in names:
+                yield getattr(peer, name)()
+
+        self.child = Child(answer)
 
     def ask(self, name):
         self.child.send(name)
@@ -160,9 +172,7 @@ class RealPair(Pair):
 
     @contextlib.contextmanager
     def fails_unread(self, post):
-        """The bytes reach the socket of a paused peer, and then the writer's connection
-        is reset.
-        """
+        """Let the bytes reach the socket of a paused peer, then reset the writer's connection."""
         os.kill(self.child.pid, signal.SIGSTOP)
         os.waitpid(self.child.pid, os.WUNTRACED)
         handle = post()
@@ -200,61 +210,78 @@ class VirtualPair(Pair):
             yield post()
 
 
+# --- the stories, each of which yields what it observes -------------------------------------------
+
+
 def nixl_calls(pair):
-    own, agent = pair.own, pair.own.agent
-    yield own.peer, agent.check_remote_metadata("peer"), outcome(agent.send_notif, "nobody", b"x")
-    yield (
-        own.result(own.post([1, 3], "WRITE", b"written")),
-        pair.ask("notifications"),
-        pair.landed(),
-    )
-    yield (
-        own.result(own.post([5], "READ", b"read")),
-        pair.ask("notifications"),
-        bool(pair.ours[5].any()),
-    )
-    yield agent.send_notif("peer", b"alone"), pair.ask("notifications")
-    yield (
-        [outcome(own.handle, pages) for pages in ([PAGES], [])],
-        outcome(agent.check_xfer_state, own.handle([1])),
-    )
+    own = pair.own
+    agent = own.agent
+    yield own.peer
+    yield agent.check_remote_metadata("peer")
+    yield outcome(agent.send_notif, "nobody", b"x")
+
+    # A write, a read, and a notification on its own.
+    yield own.result(own.post([1, 3], "WRITE", b"written"))
+    yield pair.ask("notifications")
+    yield pair.landed()
+    yield own.result(own.post([5], "READ", b"read"))
+    yield pair.ask("notifications")
+    yield bool(pair.ours[5].any())
+    yield agent.send_notif("peer", b"alone")
+    yield pair.ask("notifications")
+
+    # A page outside the pool, no page, and a transfer that was never posted.
+    yield outcome(own.handle, [PAGES])
+    yield outcome(own.handle, [])
+    yield outcome(agent.check_xfer_state, own.handle([1]))
+
+    # Prepared lists: an index beyond the end, no index, unequal counts, and unequal sizes.
     local = agent.prep_xfer_dlist("NIXL_INIT_AGENT", own.descriptors(own.address, range(4)))
     strided = agent.prep_xfer_dlist(
         "peer", np.array([[own.remote, PAGE, 0, 8 * PAGE, 4]], np.uint64), "DRAM"
     )
     short = agent.prep_xfer_dlist("peer", own.descriptors(own.remote, range(4), 8))
-    for ours, remote, theirs in (
-        ([0], strided, [4]),
-        ([], strided, []),
-        ([0, 1], strided, [0]),
-        ([0], short, [0]),
-    ):
-        yield outcome(agent.make_prepped_xfer, "WRITE", local, ours, remote, theirs)
-    agent.transfer(handle := agent.make_prepped_xfer("WRITE", local, [0], strided, [2]))
-    yield (
-        own.result(handle),
-        pair.landed(),
-        outcome(agent.prep_xfer_dlist, "peer", own.descriptors(8, [0])),
-    )
-    yield [outcome(agent.remove_remote_agent, "peer") for _ in "ab"], outcome(own.handle, [1])
+    yield outcome(agent.make_prepped_xfer, "WRITE", local, [0], strided, [4])
+    yield outcome(agent.make_prepped_xfer, "WRITE", local, [], strided, [])
+    yield outcome(agent.make_prepped_xfer, "WRITE", local, [0, 1], strided, [0])
+    yield outcome(agent.make_prepped_xfer, "WRITE", local, [0], short, [0])
+
+    # A valid strided write, and a list of unregistered memory.
+    handle = agent.make_prepped_xfer("WRITE", local, [0], strided, [2])
+    agent.transfer(handle)
+    yield own.result(handle)
+    yield pair.landed()
+    yield outcome(agent.prep_xfer_dlist, "peer", own.descriptors(8, [0]))
+
+    # The peer is removed twice, and then used.
+    yield outcome(agent.remove_remote_agent, "peer")
+    yield outcome(agent.remove_remote_agent, "peer")
+    yield outcome(own.handle, [1])
     yield outcome(agent.make_prepped_xfer, "WRITE", local, [0], strided, [2])
 
 
 def mooncake_calls(pair):
-    own, engine = pair.own, pair.own.engine
-    yield engine.batch_transfer_sync_write(*own.batch([1, 3])), pair.landed()
-    yield engine.batch_transfer_sync_read(*own.batch([5])), bool(pair.ours[5].any())
-    yield engine.send_probe(own.peer), engine.send_probe("127.0.0.1:1") < 0
-    yield engine.batch_transfer_sync_write("127.0.0.1:1", *own.batch([1])[1:])
-    yield (
-        engine.batch_transfer_sync_write(*own.batch([])),
-        engine.batch_transfer_sync_write(*own.batch([1])[:3], []),
-    )
-    yield (
-        engine.register_memory(own.address, PAGE),
-        engine.batch_register_memory([own.address], [PAGE]),
-    )
-    yield engine.transfer_sync_write(own.peer, own.address, own.remote + PAGES * PAGE, PAGE)
+    own = pair.own
+    engine = own.engine
+    yield engine.batch_transfer_sync_write(*own.batch([1, 3]))
+    yield pair.landed()
+    yield engine.batch_transfer_sync_read(*own.batch([5]))
+    yield bool(pair.ours[5].any())
+    yield engine.send_probe(own.peer)
+
+    # A peer that does not exist.
+    peer, local, remote, lengths = own.batch([1])
+    yield engine.send_probe("127.0.0.1:1") < 0
+    yield engine.batch_transfer_sync_write("127.0.0.1:1", local, remote, lengths)
+
+    # An empty batch, and one without lengths.
+    yield engine.batch_transfer_sync_write(peer, [], [], [])
+    yield engine.batch_transfer_sync_write(peer, local, remote, [])
+
+    # Memory that is registered already, and a write beyond the peer's pool.
+    yield engine.register_memory(own.address, PAGE)
+    yield engine.batch_register_memory([own.address], [PAGE])
+    yield engine.transfer_sync_write(peer, own.address, own.remote + PAGES * PAGE, PAGE)
 
 
 def a_released_handle_still_lands(pair):
@@ -262,18 +289,17 @@ def a_released_handle_still_lands(pair):
     with pair.link("transfer_slow", 1):
         handle = pair.own.post([1])
         time.sleep(0.2)
-        yield (
-            agent.check_xfer_state(handle),
-            outcome(agent.transfer, handle),
-            agent.release_xfer_handle(handle),
-        )
+        yield agent.check_xfer_state(handle)
+        yield outcome(agent.transfer, handle)
+        yield agent.release_xfer_handle(handle)
         yield pair.landed()
     yield eventually(pair.landed, [])
 
 
 def a_call_blocks_fails_and_lands_later(pair):
     with pair.link("transfer_slow", 8):
-        yield pair.own.engine.batch_transfer_sync_write(*pair.own.batch([1])), pair.landed()
+        yield pair.own.engine.batch_transfer_sync_write(*pair.own.batch([1]))
+        yield pair.landed()
     yield eventually(pair.landed, [])
 
 
@@ -282,23 +308,27 @@ def a_stalled_transfer_reads_its_source_late(pair):
         handle = pair.own.post(range(1, PAGES))
         time.sleep(0.2)
         pair.ours[:] = 2
-    yield pair.own.succeeds(handle), int(pair.theirs.max())
+    yield pair.own.succeeds(handle)
+    yield int(pair.theirs.max())
 
 
 def a_broken_link_fails_a_transfer(pair):
     with pair.link("transfer_fail", 0):
-        yield pair.own.succeeds(pair.own.post([1])), pair.landed()
+        yield pair.own.succeeds(pair.own.post([1]))
+        yield pair.landed()
 
 
 def a_transfer_completes_in_part(pair):
     with pair.link("transfer_partial", 0.1):
-        yield pair.own.succeeds(pair.own.post(range(1, PAGES))), 0 < len(pair.landed()) < PAGES - 1
+        yield pair.own.succeeds(pair.own.post(range(1, PAGES)))
+        yield 0 < len(pair.landed()) < PAGES - 1
 
 
 def a_dead_peer_receives_nothing(pair):
     pair.kill()
     time.sleep(0.2)
-    yield pair.own.succeeds(pair.own.post([1])), pair.landed()
+    yield pair.own.succeeds(pair.own.post([1]))
+    yield pair.landed()
 
 
 def a_dead_peer_is_a_disconnect(pair):
@@ -306,29 +336,32 @@ def a_dead_peer_is_a_disconnect(pair):
     with pair.link("transfer_slow", 1):
         handle = pair.own.post([1])
         pair.kill()
-    yield (
-        pair.own.result(handle),
-        agent.check_remote_metadata("peer"),
-        outcome(agent.send_notif, "peer", b"x"),
-    )
+    yield pair.own.result(handle)
+    yield agent.check_remote_metadata("peer")
+    yield outcome(agent.send_notif, "peer", b"x")
 
 
 def a_broken_link_is_a_disconnect(pair):
+    own = pair.own
     with pair.link("transfer_fail", 0.1):
-        yield pair.own.result(pair.own.post([1])), pair.own.agent.check_remote_metadata("peer")
-    pair.own.meet(pair.ask("card"))
-    yield (
-        outcome(pair.own.agent.transfer, pair.own.handle([2])),
-        pair.own.agent.remove_remote_agent("peer"),
-    )
-    pair.own.meet(pair.ask("card"))
-    yield pair.own.result(pair.own.post([3])), pair.landed()
+        yield own.result(own.post([1]))
+        yield own.agent.check_remote_metadata("peer")
+
+    # The peer is added again without being removed first.
+    own.add_peer(pair.ask("metadata"))
+    yield outcome(own.agent.transfer, own.handle([2]))
+
+    yield own.agent.remove_remote_agent("peer")
+    own.add_peer(pair.ask("metadata"))
+    yield own.result(own.post([3]))
+    yield pair.landed()
 
 
 def a_failed_write_lands_later(pair):
-    pair.own.succeeds(pair.own.post([0] * PAGES))  # the socket's buffer grows
+    pair.own.succeeds(pair.own.post([0] * PAGES))  # This makes the socket's buffer grow.
     with pair.fails_unread(lambda: pair.own.post([1])) as handle:
-        yield pair.own.result(handle), pair.landed()
+        yield pair.own.result(handle)
+        yield pair.landed()
     yield eventually(lambda: bool(pair.theirs[1].any()))
 
 
@@ -340,10 +373,12 @@ def on_real_library(library, story):
 def on_stand_in(library, story):
     modules.install()
     patches.install()
-    kernel, results = Kernel(), []
-    VirtualPair.cluster = type(
-        "Bare", (EngineCluster,), dict.fromkeys(EngineCluster.__abstractmethods__)
-    )(Case(), kernel)
+    kernel = Kernel()
+    results = []
+    # The stories need only a cluster's fabric and memory, so its abstract methods stay empty.
+    no_engine = dict.fromkeys(EngineCluster.__abstractmethods__)
+    bare_cluster = type("BareCluster", (EngineCluster,), no_engine)
+    VirtualPair.cluster = bare_cluster(Case(), kernel)
     kernel.start("P0", lambda: results.extend(story(VirtualPair(library))))
     while not kernel["P0"].main.is_done:
         kernel.advance(0.01)
@@ -372,37 +407,54 @@ STORIES = {
     ("library", "story"), [(library, each) for library in STORIES for each in STORIES[library]]
 )
 def test_the_stand_in_gives_the_results_of_the_real_library(library, story, monkeypatch):
-    monkeypatch.setenv(
-        "MC_TRANSFER_TIMEOUT", "5" if story is a_call_blocks_fails_and_lands_later else "30"
-    )
-    virtual, real = (
-        list(isolated(partial(run, library, story))) for run in (on_stand_in, on_real_library)
-    )
-    assert virtual == real != []
+    timeout_s = "5" if story is a_call_blocks_fails_and_lands_later else "30"
+    monkeypatch.setenv("MC_TRANSFER_TIMEOUT", timeout_s)
+    virtual = list(isolated(partial(on_stand_in, library, story)))
+    real = list(isolated(partial(on_real_library, library, story)))
+    assert real != []
+    assert virtual == real
 
 
-def store_calls(_):
-    """Puts and gets in parts: of new, existing and missing keys, with other sizes, and after a
-    reset.
-    """
-    store, pool = (
-        import_module("mooncake.store").MooncakeDistributedStore(),
-        np.zeros(1 << 26, np.uint8),
-    )
-    pool[:256], at = np.arange(256), pool.ctypes.data
-    put, get = store.batch_put_from_multi_buffers, store.batch_get_into_multi_buffers
+def store_calls():
+    """Yield the results of puts and gets whose values consist of several buffers."""
+    store = import_module("mooncake.store").MooncakeDistributedStore()
+    pool = np.zeros(1 << 26, np.uint8)
+    pool[:256] = np.arange(256)
+    at = pool.ctypes.data
+    put = store.batch_put_from_multi_buffers
+    get = store.batch_get_into_multi_buffers
     yield store.setup("127.0.0.1", "P2PHANDSHAKE", 1 << 24, 1 << 24, "tcp", "", "127.0.0.1:50051")
     yield store.register_buffer(at, pool.nbytes)
-    yield put(["a", "b"], [[at + 8, at], [at + 16]], [[4, 4], [8]]), put(["a"], [[at + 100]], [[8]])
+
+    # New keys, and one that exists.
+    yield put(["a", "b"], [[at + 8, at], [at + 16]], [[4, 4], [8]])
+    yield put(["a"], [[at + 100]], [[8]])
     yield store.batch_is_exist(["a", "c"])
+
+    # Gets in other parts, of a missing key, and into buffers that are too small and too large.
     yield get(["a", "c", "b"], [[at + 300, at + 304], [at + 310], [at + 320]], [[2, 6], [8], [4]])
-    yield get(["b"], [[at + 330]], [[12]]), pool[300:342].tolist()
-    yield store.remove_all(), store.remove_all(force=True), store.batch_is_exist(["a"])
-    yield put(["leased", "idle"], [[at], [at]], [[8], [8]]), store.batch_is_exist(["leased"])
+    yield get(["b"], [[at + 330]], [[12]])
+    yield pool[300:342].tolist()
+
+    yield store.remove_all()
+    yield store.remove_all(force=True)
+    yield store.batch_is_exist(["a"])
+
+    # A value that is larger than the store starts an eviction. A lookup has leased one key.
+    yield put(["leased", "idle"], [[at], [at]], [[8], [8]])
+    yield store.batch_is_exist(["leased"])
     yield put(["large"], [[at + (n << 20) for n in range(32)]], [[1 << 20] * 32])
-    time.sleep(2)  # the master evicts every 10 ms; polling for that would lease the object
+    time.sleep(2)  # The master evicts every 10 ms. Polling for that would lease the object.
     yield store.batch_is_exist(["large", "leased", "idle"])
-    yield store.unregister_buffer(at), store.unregister_buffer(at), store.close()
+
+    yield store.unregister_buffer(at)
+    yield store.unregister_buffer(at)
+    yield store.close()
+
+
+def is_master_listening():
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", 50051)) == 0
 
 
 @pytest.mark.engines
@@ -412,21 +464,18 @@ def test_the_stand_in_for_the_store_gives_the_results_of_a_real_master():
         program = Path(import_module("mooncake").__file__).with_name("mooncake_master")
         with subprocess.Popen([program, "--rpc_address=127.0.0.1", "--rpc_port=50051"]) as master:
             try:
-                eventually(
-                    lambda: (
-                        outcome(lambda: socket.create_connection(("127.0.0.1", 50051)).close())
-                        is None
-                    )
-                )
-                return list(store_calls(None))
+                eventually(is_master_listening)
+                return list(store_calls())
             finally:
                 master.kill()
 
     def story(pair):
         modules.provide({"mooncake.store": mooncake_store})
-        return store_calls(pair)
+        return store_calls()
 
-    assert list(isolated(partial(on_stand_in, Mooncake, story))) == list(isolated(on_real_store))
+    virtual = list(isolated(partial(on_stand_in, Mooncake, story)))
+    real = list(isolated(on_real_store))
+    assert virtual == real
 
 
 def nixl_differences():
@@ -444,11 +493,11 @@ def nixl_differences():
 
 def mooncake_differences():
     """Yield the calls that Mooncake's bindings lack, or whose failure has another type there."""
+    real_engine = import_module("mooncake.engine").TransferEngine
+    real_store = import_module("mooncake.store").MooncakeDistributedStore
     classes = {
-        mooncake.TransferEngine: import_module("mooncake.engine").TransferEngine,
-        mooncake_store.MooncakeDistributedStore: import_module(
-            "mooncake.store"
-        ).MooncakeDistributedStore,
+        mooncake.TransferEngine: real_engine,
+        mooncake_store.MooncakeDistributedStore: real_store,
     }
     for stand_in, real in classes.items():
         for name, behavior in interface.INTERFACES[stand_in].items():

@@ -1,8 +1,7 @@
-"""Our transports against the suite that we give to others, and the suite against transports that
-lie.
+"""Our transports pass the public conformance suite, and faulty transports fail it.
 
-A check that has never refused anything may be asleep: each mutant below breaks one promise, and the
-check named beside it must say so.
+A check that has never failed may check nothing. So each faulty transport below breaks one promise,
+and the check that is listed with it must report that.
 """
 
 from __future__ import annotations
@@ -91,9 +90,7 @@ class TestMemoryPlacedByItsOwner(OnFabric):
 
 
 class AbortComesLate(MemoryTransport):
-    """Honest: its first write is over just before it is aborted, as when who aborts had to wait for
-    a core.
-    """
+    """A correct transport whose first write ends just before its abort, as on a busy machine."""
 
     def abort(self, handle: int) -> None:
         if handle == 1:
@@ -101,17 +98,21 @@ class AbortComesLate(MemoryTransport):
         super().abort(handle)
 
 
-def test_a_write_that_ends_just_after_it_was_caught_is_held_against_nobody() -> None:
-    suite = type("Suite", (OnFabric,), {"kind": AbortComesLate})()
+def suite_for(kind: type[MemoryTransport], **settings: Any) -> OnFabric:
+    return type("Suite", (OnFabric,), {"kind": kind, **settings})()
+
+
+def test_a_write_that_ends_just_before_its_abort_fails_no_check() -> None:
+    suite = suite_for(AbortComesLate)
     suite.test_the_end_of_one_attempt_says_nothing_of_another()
     assert not suite.fabric.under_way
 
 
-# --- transports that lie --------------------------------------------------------------------------
+# --- faulty transports ----------------------------------------------------------------------------
 
 
 class DrainedTooSoon(MemoryTransport):
-    """Takes its own abort for a proof: it says drained, and writes on."""
+    """Reports an aborted write as drained at once, and keeps writing."""
 
     def abort(self, handle: int) -> None:
         write = self.writes._writes[handle]
@@ -121,15 +122,15 @@ class DrainedTooSoon(MemoryTransport):
 
 
 class DoneTooSoon(MemoryTransport):
-    """Says done when the engine has taken the write, not when it has performed it."""
+    """Reports done when the engine has taken the write, not when it has performed it."""
 
     def poll(self, handle: int) -> Progress:
         progress = super().poll(handle)
         return DONE if progress.state == "pending" else progress
 
 
-class FenceInWordsOnly(MemoryTransport):
-    """Says that revoking has fenced, and fences nothing."""
+class RevokesNothing(MemoryTransport):
+    """Reports that revoking has fenced, and fences nothing."""
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, **named: Any) -> None:
         super().__init__(node, epoch, wake, on_death, **{**named, "one_sided": False})
@@ -138,7 +139,7 @@ class FenceInWordsOnly(MemoryTransport):
         return True
 
 
-class FenceOfAnotherPower(MemoryTransport):
+class OneSidedClaimsToFence(MemoryTransport):
     """One-sided, and still claims that the owner can fence."""
 
     def revoke(self, incarnation: Incarnation) -> bool:
@@ -146,7 +147,7 @@ class FenceOfAnotherPower(MemoryTransport):
         return True
 
 
-class OneTooFar(MemoryTransport):
+class WritesTooFar(MemoryTransport):
     """Writes eight bytes more than it was asked to."""
 
     def post(self, peer: Peer, copies: Copies, tag: Tag) -> int:
@@ -155,7 +156,7 @@ class OneTooFar(MemoryTransport):
         return super().post(peer, copies._replace(nbytes=copies.nbytes + longer), tag)
 
 
-class Clipper(MemoryTransport):
+class SkipsBadRanges(MemoryTransport):
     """Silently leaves out the ranges that do not fit, and reports success."""
 
     def post(self, peer: Peer, copies: Copies, tag: Tag) -> int:
@@ -163,47 +164,50 @@ class Clipper(MemoryTransport):
         return super().post(peer, Copies(*(column[good] for column in copies)), tag)
 
 
-class Sloppy(MemoryTransport):
+class LosesLastRange(MemoryTransport):
     """Loses the last range of every write."""
 
     def post(self, peer: Peer, copies: Copies, tag: Tag) -> int:
         return super().post(peer, Copies(*(column[:-1] for column in copies)), tag)
 
 
-class Silent(MemoryTransport):
+class NeverWakes(MemoryTransport):
     """Never calls wake."""
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, **named: Any) -> None:
         super().__init__(node, epoch, lambda: None, on_death, **named)
 
 
-class TimelessPeer(MemoryTransport):
-    """Addresses a peer by its name alone: a write for an older life lands in the newer one."""
+class IgnoresEpoch(MemoryTransport):
+    """Addresses a peer by its name alone: a write for an old epoch lands in the new one."""
 
     def post(self, peer: Peer, copies: Copies, tag: Tag) -> int:
-        life = self.fabric._running.get(peer.node)
-        return super().post(peer if life is None else peer._replace(epoch=life.epoch), copies, tag)
+        newest = self.fabric._running.get(peer.node)
+        if newest is not None:
+            peer = peer._replace(epoch=newest.epoch)
+        return super().post(peer, copies, tag)
 
 
-class Forgiving(MemoryTransport):
+class ForgetsFailure(MemoryTransport):
     """Turns a failure into a success when the same room is tried again."""
 
     def poll(self, handle: int) -> Progress:
         progress = super().poll(handle)
-        return (
-            DONE if progress.state == "failed" and handle < self.writes._last_handle else progress
-        )
+        has_later_write = handle < self.writes._last_handle
+        if progress.state == "failed" and has_later_write:
+            return DONE
+        return progress
 
 
 class NeverDrains(MemoryTransport):
-    """Forgets to say when an aborted write has drained: its pages would be held for ever."""
+    """Never reports that an aborted write has drained, so its pages would be held for ever."""
 
     def poll(self, handle: int) -> Progress:
         progress = super().poll(handle)
         return progress._replace(drained=False) if progress.state == "failed" else progress
 
 
-class AnyDescriptor(MemoryTransport):
+class AcceptsAnyDescriptor(MemoryTransport):
     """Takes whatever it is given for a descriptor."""
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> Peer:
@@ -219,7 +223,7 @@ class StaysPending(MemoryTransport):
 
 
 class ClosesUnseen(MemoryTransport):
-    """Its end is kept from the owners that it has written to."""
+    """Closes without notifying the owners that it has written to."""
 
     def close(self) -> None:
         self.connected.clear()
@@ -227,65 +231,86 @@ class ClosesUnseen(MemoryTransport):
 
 
 class InvitesNobody(MemoryTransport):
+    """Lacks a method that endpoints need."""
+
     def invite(self, node, incarnation):
         raise NotImplementedError
 
 
 class LetsGoForGood(MemoryTransport):
+    """Closes altogether when it should let go of one peer."""
+
     def let_go(self, node):
         self.close()
 
 
 class FencesNobody(MemoryTransport):
+    """Reports a writer as fenced, and still places its bytes."""
+
     def fence(self, node, epoch):
         return True
 
 
-@pytest.mark.parametrize(("wrong", "ignored"), [("pages", "accept"), ("writer", "invite")])
-def test_an_owner_that_places_anything_is_caught(wrong, ignored):
-    careless = type("Careless", (MemoryTransport,), {ignored: lambda self, *given: self.descriptor})
-    suite = type("Suite", (OnFabric,), {"kind": careless, "one_sided": False})()
+class IgnoresPublishedPages(MemoryTransport):
+    """Does not record which pages were published."""
+
+    def accept(self, *given):
+        return self.descriptor
+
+
+class IgnoresInvitedWriter(MemoryTransport):
+    """Does not record which writer was invited."""
+
+    def invite(self, *given):
+        return self.descriptor
+
+
+@pytest.mark.parametrize(
+    ("faulty", "wrong"), [(IgnoresPublishedPages, "pages"), (IgnoresInvitedWriter, "writer")]
+)
+def test_an_owner_that_places_anything_is_caught(faulty, wrong):
+    suite = suite_for(faulty, one_sided=False)
     with pytest.raises(AssertionError, match="must be refused"):
         suite.test_an_owner_places_only_what_it_has_published_to_that_writer(wrong)
 
 
-LIARS = [
+FAULTY = [
     (InvitesNobody, "test_two_endpoints_serve_a_request", "must serve a request|must end"),
     (LetsGoForGood, "test_an_invited_writer_is_served_again_after_it_has_let_go", "must complete"),
     (FencesNobody, "test_a_fenced_writer_places_nothing", "fence reported"),
     (DrainedTooSoon, "test_an_aborted_write_drains_and_is_quiet", "no byte may change after"),
     (DoneTooSoon, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "wrong or missing"),
     (
-        FenceInWordsOnly,
+        RevokesNothing,
         "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so",
         "revoke reported",
     ),
     (
-        FenceInWordsOnly,
+        RevokesNothing,
         "test_a_write_for_revoked_pages_places_nothing",
         "a write to revoked pages must fail",
     ),
     (
-        FenceOfAnotherPower,
+        OneSidedClaimsToFence,
         "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so",
         "cannot fence",
     ),
-    (OneTooFar, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "outside them"),
-    (Clipper, "test_a_range_outside_the_regions_is_refused", "rejected with a reason"),
-    (Sloppy, "test_ranges_of_any_length_arrive", "wrong or missing"),
-    (Silent, "test_wake_is_called_when_a_write_ends", "wake must be called"),
+    (WritesTooFar, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "outside them"),
+    (SkipsBadRanges, "test_a_range_outside_the_regions_is_refused", "rejected with a reason"),
+    (LosesLastRange, "test_ranges_of_any_length_arrive", "wrong or missing"),
+    (NeverWakes, "test_wake_is_called_when_a_write_ends", "wake must be called"),
     (
-        TimelessPeer,
+        IgnoresEpoch,
         "test_a_write_for_an_older_life_never_enters_a_newer_one",
         "a write to an old epoch",
     ),
-    (Forgiving, "test_the_end_of_one_attempt_says_nothing_of_another", "must stay failed"),
+    (ForgetsFailure, "test_the_end_of_one_attempt_says_nothing_of_another", "must stay failed"),
     (
         NeverDrains,
         "test_an_aborted_write_drains_and_is_quiet",
         "must settle while both sides are running",
     ),
-    (AnyDescriptor, "test_a_descriptor_of_something_else_is_refused", "TransportError"),
+    (AcceptsAnyDescriptor, "test_a_descriptor_of_something_else_is_refused", "TransportError"),
     (
         ClosesUnseen,
         "test_a_closed_writer_is_reported_as_over",
@@ -295,17 +320,17 @@ LIARS = [
 ]
 
 
-@pytest.mark.parametrize(("liar", "check", "words"), LIARS)
-def test_a_transport_that_lies_is_caught(
-    liar: type[MemoryTransport], check: str, words: str
+@pytest.mark.parametrize(("faulty", "check", "message"), FAULTY)
+def test_a_faulty_transport_is_caught(
+    faulty: type[MemoryTransport], check: str, message: str
 ) -> None:
-    suite = type("Suite", (OnFabric,), {"kind": liar, "limit_s": 0.5})()
-    with pytest.raises(AssertionError, match=words):
+    suite = suite_for(faulty, limit_s=0.5)
+    with pytest.raises(AssertionError, match=message):
         getattr(suite, check)()
 
 
-@pytest.mark.parametrize("check", sorted({check for _, check, _ in LIARS}))
-def test_the_same_checks_pass_without_the_lie(check: str) -> None:
+@pytest.mark.parametrize("check", sorted({check for _, check, _ in FAULTY}))
+def test_the_same_checks_pass_without_the_fault(check: str) -> None:
     suite = OnFabric()
     getattr(suite, check)()
     assert not suite.fabric.under_way

@@ -46,8 +46,9 @@ def play(deployment, histories):
             # Otherwise prefill's thread may or may not run between a cancel and the next admit.
             with clock.blocking(engines.prefills[0]):
                 for room, ticks in schedules.items():
-                    for step in (step for step in ticks if ticks[step] == tick):
-                        engines.take(step, room)
+                    for step, due_tick in ticks.items():
+                        if due_tick == tick:
+                            engines.take(step, room)
                     if tick == last_ticks[room]:
                         outcomes[room] = engines.outcome(room)
             engines.serve()
@@ -84,9 +85,9 @@ class Engines:
                 prefill.pool.put(0, "k", attempt, np.full(layout.page_bytes, 1 + attempt, np.uint8))
             prefill.wait_registered(LIMIT_S)
             self.prefills.append(prefill)
-        self.decode, self.spare, self.draining = (
-            stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS))) for _ in range(3)
-        )
+        self.decode = stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS)))
+        self.spare = stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS)))
+        self.draining = stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS)))
         self.draining.drain(LIMIT_S)
         # A rank learns from its first request how its engine works. Without this one, an outcome
         # would depend on the other histories.

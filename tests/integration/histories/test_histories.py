@@ -4,6 +4,7 @@
 """
 
 import csv
+import functools
 import random
 from itertools import takewhile
 from pathlib import Path
@@ -37,7 +38,9 @@ ALWAYS_PLAYED = [
 each_deployment = pytest.mark.parametrize("deployment", DEPLOYMENTS, ids="/".join)
 
 
+@functools.cache
 def read(path, deployment):
+    """Return a file's outcome of each history that the deployment allows."""
     with path.open(encoding="utf-8") as lines:
         rows = {tuple(row["history"].split()): row for row in csv.DictReader(lines)}
     assert list(rows) == histories(), f"run record_histories.py for {path.name}"
@@ -76,9 +79,8 @@ def test_a_sample_has_its_pinned_outcomes(deployment, count):
     pinned = read(HERE / "pinned.csv", deployment)
     repeatable = [history for history in pinned if not deployment.has_race(history)]
     random.Random("/".join(deployment)).shuffle(repeatable)
-    sample = repeatable[:count] + [
-        history for history in repeatable if " ".join(history) in ALWAYS_PLAYED
-    ]
+    always_played = [history for history in repeatable if " ".join(history) in ALWAYS_PLAYED]
+    sample = repeatable[:count] + always_played
     outcomes = dict(zip(sample, play(deployment, sample), strict=True))
     assert outcomes == {history: pinned[history] for history in sample}
 
@@ -103,9 +105,11 @@ def first_new_leg(history):
 
 @each_deployment
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
-def test_a_release_that_does_better_does_worse_if_the_same_leg_is_the_other_requests(
-    deployment, release
-):
+def test_each_loss_against_a_release_is_the_price_of_a_gain(deployment, release):
+    """A new decode leg may be a failover or a second request, and both look the same.
+
+    So where a release does better for one, it must do worse for the other.
+    """
     today = read(HERE / "pinned.csv", deployment)
     then = read(HERE / "released" / f"{release}.csv", deployment)
     repeatable = [history for history in today if not deployment.has_race(history)]
@@ -120,11 +124,31 @@ def test_a_release_that_does_better_does_worse_if_the_same_leg_is_the_other_requ
 
 
 @each_deployment
-def test_a_number_or_a_digest_prevents_wrong_kv_and_lets_a_failover_succeed(deployment):
+def test_wrong_kv_is_possible_exactly_without_a_number_or_a_digest(deployment):
     pinned = read(HERE / "pinned.csv", deployment)
-    has_identity = deployment.identity != "neither"
-    assert any("w" in outcome for outcome in pinned.values()) != has_identity
-    is_certain = has_identity or deployment.routing == "prefill-first"
-    assert pinned["prefill", "drain", "failover"] == ("ss--" if is_certain else "sa--")
+    with_wrong_kv = [history for history, outcome in pinned.items() if "w" in outcome]
+    if deployment.identity == "neither":
+        assert with_wrong_kv != []
+    else:
+        assert with_wrong_kv == []
+
+
+@each_deployment
+def test_a_failover_after_a_drain_succeeds_unless_its_room_is_ambiguous(deployment):
+    outcome = read(HERE / "pinned.csv", deployment)["prefill", "drain", "failover"]
+    if deployment.identity == "neither" and deployment.routing != "prefill-first":
+        assert outcome == "sa--"
+    else:
+        assert outcome == "ss--"
+
+
+@each_deployment
+def test_a_failover_after_the_timeout_fails_on_both_sides_with_the_drain_as_its_cause(deployment):
+    pinned = read(HERE / "pinned.csv", deployment)
     assert pinned["prefill", "drain", "timeout", "failover"] == "dd--"
+
+
+@each_deployment
+def test_a_second_attempt_succeeds_once_the_drained_one_is_cancelled(deployment):
+    pinned = read(HERE / "pinned.csv", deployment)
     assert pinned["prefill", "drain", "cancel", "prefill2", "decode2"].endswith("ss")
