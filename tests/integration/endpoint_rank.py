@@ -1,6 +1,4 @@
-"""One endpoint in a worker process, which a test takes through a request step by step, and the
-decode side of those steps.
-"""
+"""An endpoint in a worker process that a test drives, and decode's side of a request."""
 
 from __future__ import annotations
 
@@ -22,7 +20,11 @@ PAGES = 64
 LAYOUT = Layout((0,), pages=64, page_tokens=16, heads=8, head_dim=256, dtype="bfloat16", rows=4)
 """Pages of 64 KiB in two planes: 8 MiB, more than one frame of tcp and one piece of shm."""
 
-PREFILLS, UNTOUCHED = 0xAB, 0x11
+POOL_BYTES = PAGES * LAYOUT.page_bytes * 2
+
+WRITTEN = 0xAB
+"""The value of every byte in prefill's pool."""
+UNTOUCHED = 0x11
 LIMIT_S = 60.0
 ALL = range(PAGES)
 NUMBERS = {
@@ -35,14 +37,14 @@ NUMBERS = {
 
 
 def fill(pool: Any, pages: range, value: int) -> None:
-    """Every byte of these pages."""
+    """Set every byte of these pages."""
     for page in pages:
         for layer, part in LAYOUT.planes:
             pool.get(layer, part, page)[:] = value
 
 
 def count(pool: Any, pages: range, value: int) -> int:
-    """How many bytes of these pages have this value."""
+    """Count the bytes of these pages that have this value."""
     return sum(
         int((pool.get(*plane, page) == value).sum()) for page in pages for plane in LAYOUT.planes
     )
@@ -54,19 +56,21 @@ class Rank:
     def __init__(self, report: Report, role: str, address: str, settings: dict[str, Any]) -> None:
         self.address = address
         self.transfers: dict[int, Any] = {}
-        if "options" in settings:  # it is slow
+        if "options" in settings:  # The only option sets the speed of a slowed transport.
             settings["transport"] = SLOW[settings.get("transport", "shm")]
         if role == "prefill":
             self.endpoint: Any = PrefillEndpoint(Settings(LAYOUT, bootstrap=address, **settings))
             self.endpoint.wait_registered(LIMIT_S)
-            fill(self.endpoint.pool, range(PAGES), PREFILLS)
+            fill(self.endpoint.pool, range(PAGES), WRITTEN)
         else:
             self.endpoint = DecodeEndpoint(Settings(LAYOUT, name="D", **settings))
         report("ready")
 
     def admit(self, room: int) -> None:
-        to = (room,) if isinstance(self.endpoint, PrefillEndpoint) else (room, self.address)
-        self.transfers[room] = self.endpoint.admit(*to)
+        if isinstance(self.endpoint, PrefillEndpoint):
+            self.transfers[room] = self.endpoint.admit(room)
+        else:
+            self.transfers[room] = self.endpoint.admit(room, self.address)
 
     def await_pages(self, room: int) -> int:
         return int(self.transfers[room].wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S))
@@ -82,7 +86,7 @@ class Rank:
         return int(reached)
 
     def end(self, room: int) -> dict[str, Any]:
-        """How it ended, once its pages are free."""
+        """Release a transfer once it has ended, wait for its pages, and return the result."""
         transfer = self.transfers.pop(room)
         poll = transfer.wait(timeout_s=LIMIT_S)
         transfer.release()
@@ -101,7 +105,7 @@ class Rank:
 
 
 def start_rank(role: str, address: str, **settings: Any) -> Worker:
-    """A ``Rank`` in another process. A prefill has registered when this returns."""
+    """Start a ``Rank`` in another process. A prefill has registered when this returns."""
     worker = Worker(role, limit_s=LIMIT_S)
     worker.start(Rank, role, address, {"numbers": NUMBERS, **settings})
     try:
@@ -113,23 +117,27 @@ def start_rank(role: str, address: str, **settings: Any) -> Worker:
 
 
 def published(decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:
+    """Admit a request on decode, and publish the whole pool for it."""
     transfer = decode.admit(room, server.address)
-    assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
-        transfer.failure
-    )
+    reached = transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+    assert reached == KVPoll.WaitingForInput, transfer.failure
     transfer.publish(list(ALL))
     return transfer
 
 
-def served(child: Worker, decode: DecodeEndpoint, server: BootstrapServer, room: int) -> None:
+def assert_served(
+    child: Worker, decode: DecodeEndpoint, server: BootstrapServer, room: int
+) -> None:
+    """Run one request from the prefill in ``child``, and check every byte and both results."""
     fill(decode.pool, ALL, UNTOUCHED)
     child.call("admit", room)
     transfer = published(decode, server, room)
     child.call("send", room)
     assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Success, transfer.failure
-    assert count(decode.pool, ALL, PREFILLS) == PAGES * LAYOUT.page_bytes * 2
-    said = transfer.aux()
-    assert said is not None and said.first_token == room
+    assert count(decode.pool, ALL, WRITTEN) == POOL_BYTES
+    aux = transfer.aux()
+    assert aux is not None
+    assert aux.first_token == room
     transfer.release()
     assert transfer.wait_pages_free(LIMIT_S)
     assert child.call("end", room) == {

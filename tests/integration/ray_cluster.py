@@ -1,5 +1,6 @@
-"""Runs campaigns on a real two-node Ray cluster and prints what happened as JSON. Start it in a
-network namespace.
+"""Runs a campaign on a real two-node Ray cluster, and prints the results as JSON.
+
+Start it in a network namespace.
 """
 
 import json
@@ -32,35 +33,26 @@ SEEDS = 8
 
 
 def workers(count):
-    """(node, pid) of the workers that have been inside a seed, once there are so many."""
+    """Wait until this many workers have begun a seed, and return the node and pid of each."""
     until(
         lambda: len(list(Path().glob("*.running"))) >= count,
         f"{count} workers run a seed",
         limit_s=120,
     )
-    found = Path().glob("*.running")
-    return {(path.name.split(".")[0], int(path.name.split(".")[1])) for path in found}
+    names = [path.stem.split(".") for path in Path().glob("*.running")]
+    return {(node, int(pid)) for node, pid in names}
 
 
 def campaign(cluster, second):
     """One worker is killed in the middle of a seed, and then the whole second node."""
-    words = [
-        "run",
-        "happy",
-        "--swarm",
-        "--check",
-        "spy.py",
-        "--seeds",
-        str(SEEDS),
-        "--backend",
-        "ray",
-        "--json",
-    ]
+    words = ["run", "happy", "--swarm", "--check", "spy.py", "--seeds", str(SEEDS)]
+    words += ["--backend", "ray", "--json"]
     with processes.Process(
         processes.kvpoll(*words), variables={"RAY_ADDRESS": cluster.address}
     ) as driver:
         first = workers(2)
-        os.kill(next(pid for node, pid in first if node != second.node_id), signal.SIGKILL)
+        on_head_node = next(pid for node, pid in first if node != second.node_id)
+        os.kill(on_head_node, signal.SIGKILL)
         workers(3)
         cluster.remove_node(second, allow_graceful=False)
         Path("go").touch()

@@ -18,37 +18,60 @@ from kvpoll.spec.vocabulary import Incarnation
 
 SOURCE = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64)
 TARGET = replace(SOURCE, tp_rank=1, tp_size=2)
+MOVED_PAGES = 1500
+PLANES = 4
+
+
+def by_head(pool):
+    """Return a pool's bytes, indexed by plane, page, token and head."""
+    return bytes_of(pool.regions()[0]).reshape(PLANES, SOURCE.pages, 16, -1, 128)
+
+
+def record_ranges(agent):
+    """Return a list that gets the number of ranges of each part that the agent starts."""
+    counts = []
+    start = agent.start
+
+    def recording_start(body, part, *rest):
+        counts.append(len(part.own.addresses()))
+        return start(body, part, *rest)
+
+    agent.start = recording_start
+    return counts
 
 
 def write_one_head(name, reads, results):
-    """In a process of its own, since NIXL can crash at exit. Sends whether the bytes are right, and
-    the ranges.
+    """Transfer one of two heads. Sends the progress, whether the bytes are right, and the ranges.
+
+    This runs in a process of its own, since NIXL can crash at exit.
     """
-    pools = [KVPool.on_host(layout) for layout in (SOURCE, TARGET)]
-    source, target = (
-        bytes_of(pool.regions()[0]).reshape(4, SOURCE.pages, 16, -1, 128) for pool in pools
-    )
+    source_pool = KVPool.on_host(SOURCE)
+    target_pool = KVPool.on_host(TARGET)
+    source = by_head(source_pool)
+    target = by_head(target_pool)
     draw = np.random.default_rng(0)
     source[:] = draw.integers(1, 256, source.shape, np.uint8)
-    ours, theirs = (draw.permutation(SOURCE.pages)[:1500] for _ in range(2))
-    writer, owner = (make(name, node, 0, int, print, reads=reads) for node in ("P", "D"))
-    writer.register(pools[0].regions())
-    descriptor, room = owner.register(pools[1].regions()), Incarnation(1, 0, 0)
+    source_pages = draw.permutation(SOURCE.pages)[:MOVED_PAGES]
+    target_pages = draw.permutation(SOURCE.pages)[:MOVED_PAGES]
+
+    writer = make(name, "P", 0, lambda: None, print, reads=reads)
+    owner = make(name, "D", 0, lambda: None, print, reads=reads)
+    writer.register(source_pool.regions())
+    descriptor = owner.register(target_pool.regions())
+    room = Incarnation(1, 0, 0)
     if reads:
-        # which lets UCX emulate reads over TCP; nobody vanishes here
+        # This lets UCX emulate reads over TCP, which is safe because no peer dies here.
         owner.reading_agent = owner.agents.get
         descriptor = owner.invite_offers("P", room)
-        owner.accept(room, Published(TARGET, theirs, 0))
-    agent = (owner if reads else writer).agent
-    ranges, start = [], agent.start
-    agent.start = lambda body, part, *how: (
-        ranges.append(len(part.own.addresses())) or start(body, part, *how)
-    )
+        owner.accept(room, Published(TARGET, target_pages, 0))
+    ranges = record_ranges(owner.agent if reads else writer.agent)
+
     peer = writer.connect(descriptor, "D", 0)
-    handle = writer.post(peer, Copier(SOURCE, TARGET).plan(ours, theirs), Tag(room, 1))
+    plan = Copier(SOURCE, TARGET).plan(source_pages, target_pages)
+    handle = writer.post(peer, plan, Tag(room, 1))
     until(lambda: writer.poll(handle).state != "pending")
     expected = np.zeros_like(target)
-    expected[:, theirs] = source[:, ours, :, 1:]
+    expected[:, target_pages] = source[:, source_pages, :, 1:]
     results.send((writer.poll(handle), np.array_equal(target, expected), sum(ranges)))
     os._exit(0)
 
@@ -65,4 +88,6 @@ def test_slices_go_as_whole_pages(name, reads):
     theirs.close()
     progress, is_right, ranges = results.recv()
     process.join()
-    assert progress == DONE and is_right and 0 < ranges <= 4 * 1500, "96,000 slices"
+    assert progress == DONE
+    assert is_right
+    assert 0 < ranges <= PLANES * MOVED_PAGES, "without staging there would be 96,000 slices"

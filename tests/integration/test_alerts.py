@@ -22,16 +22,21 @@ RULES = ROOT / "examples" / "prometheus-alerts.yml"
 )
 def test_promtool_accepts_the_rules_and_sees_the_expected_alerts(words):
     done = subprocess.run(["promtool", *words], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0 and "SUCCESS" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "SUCCESS" in done.stdout
 
 
-def test_the_rules_use_metrics_that_engines_export_and_documented_causes():
+def test_the_rules_use_only_metrics_that_engines_export():
     with Stage() as stage:
         samples = snapshot(stage.decode.metrics, "D")
-    exported = {name + "_total" * (kind == "counter") for kind, name, *_ in samples}
-    text, manual = RULES.read_text(), (ROOT / "docs" / "troubleshooting.md").read_text()
-    assert set(re.findall(r"kvpoll_\w+", text)) <= exported
-    causes = {
-        cause for each in re.findall(r'cause[=!]~"([^"]+)"', text) for cause in each.split("|")
-    }
-    assert {cause for cause in causes if f"| `{cause}` |" not in manual} == {"ok"}
+    exported = {f"{name}_total" if kind == "counter" else name for kind, name, *_ in samples}
+    used = set(re.findall(r"kvpoll_\w+", RULES.read_text()))
+    assert used <= exported
+
+
+def test_the_rules_name_only_documented_failure_causes():
+    manual = (ROOT / "docs" / "troubleshooting.md").read_text()
+    patterns = re.findall(r'cause[=!]~"([^"]+)"', RULES.read_text())
+    causes = {cause for pattern in patterns for cause in pattern.split("|")}
+    undocumented = {cause for cause in causes if f"| `{cause}` |" not in manual}
+    assert undocumented == {"ok"}

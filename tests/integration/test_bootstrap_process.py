@@ -1,6 +1,4 @@
-"""A bootstrap server in a process of its own: late, stopped, killed, and restarted without its
-memory (C1, C5).
-"""
+"""A bootstrap server in its own process that starts late, is paused, or restarts (C1, C5)."""
 
 from __future__ import annotations
 
@@ -33,38 +31,38 @@ def rank(tp: int) -> RankInfo:
 
 @contextmanager
 def serving(port: int) -> Iterator[tuple[processes.Process, int]]:
-    """The process, which listens, and the epoch that it announced."""
+    """Start a server. Yields its process and its epoch once it listens."""
     with processes.Process(
         processes.kvpoll("serve", "--port", port, "--json", "--open"), forked=True
     ) as process:
         yield process, json.loads(process.read_line())["epoch"]
 
 
-def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None:
+def test_a_rank_can_register_with_a_late_server_and_again_after_its_restart() -> None:
     port = free_port()
     client = Client(f"127.0.0.1:{port}", PROFILE)
-    assert client.register(rank(0)) == Reply("refused"), (
-        "sglang#25125: the rank is up before its server"
-    )
-    with serving(port) as (process, first):
-        assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, first)
-        assert client.topology().body.server_epoch == first
+    # sglang#25125: the rank is up before its server.
+    assert client.register(rank(0)) == Reply("refused")
+
+    with serving(port) as (process, first_epoch):
+        assert client.register(rank(0)) == Reply(200, first_epoch)
+        assert client.register(rank(1)) == Reply(200, first_epoch)
+        assert client.topology().body.server_epoch == first_epoch
         process.kill()
         assert client.health() == Reply("refused")
-    with serving(port) as (_, second):
-        assert second > first
-        assert client.health() == Reply(200, second), (
-            "health alone says 200; the epoch says that it is another life"
-        )
+
+    with serving(port) as (_, second_epoch):
+        assert second_epoch > first_epoch
+        # The status is 200 as before. Only the epoch shows that the registrations are gone.
+        assert client.health() == Reply(200, second_epoch)
         assert client.topology().status == 503
-        assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, second)
+        assert client.register(rank(0)) == Reply(200, second_epoch)
+        assert client.register(rank(1)) == Reply(200, second_epoch)
         assert client.topology().status == 200
 
 
-def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once() -> None:
-    """C1: the answer came too late, the rank tries again, and SGLang's server would now be ready
-    with one rank.
-    """
+def test_a_registration_that_timed_out_and_was_repeated_counts_once() -> None:
+    """C1: SGLang's server counts both, and is then ready with one of two ranks."""
     port = free_port()
     hurried = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": 0.5}))
     patient = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": WAIT_S}))
@@ -76,12 +74,13 @@ def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once()
         assert patient.topology().status == 503
         assert patient.register(rank(1)).status == 200
         assert patient.endpoint(0, 0, 0, 0) == Reply(200, Endpoint("127.0.0.1", 30000, 1))
+
         assert process.poll() is None
         process.send_signal(signal.SIGTERM)
         assert process.wait(WAIT_S) == 0
 
 
-def test_a_client_that_is_idle_does_not_hold_up_the_end() -> None:
+def test_an_unfinished_request_does_not_delay_the_shutdown() -> None:
     port = free_port()
     with (
         serving(port) as (process, _),
@@ -93,6 +92,4 @@ def test_a_client_that_is_idle_does_not_hold_up_the_end() -> None:
         began_s = time.monotonic()
         process.send_signal(signal.SIGTERM)
         assert process.wait(WAIT_S) == 0
-        assert time.monotonic() - began_s < WAIT_S / 2, (
-            "bounded, and far below any client's patience"
-        )
+        assert time.monotonic() - began_s < WAIT_S / 2

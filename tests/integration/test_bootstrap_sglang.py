@@ -1,6 +1,4 @@
-"""SGLang 0.5.23's real clients against our bootstrap server, and our client against SGLang's real
-server.
-"""
+"""SGLang 0.5.23's clients work with our bootstrap server, and our client with SGLang's server."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ pytestmark = pytest.mark.engines
 
 
 def environment() -> dict[str, str]:
-    """The scripts find each other and ``support.engine_on_cpu``."""
+    """Return an environment in which the scripts find each other and ``support.engine_on_cpu``."""
     path = os.pathsep.join((str(SCRIPTS), str(HERE.parent)))
     return {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
 
@@ -40,7 +38,7 @@ def environment() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def real_servers() -> Iterator[dict[str, int]]:
     """Ports of SGLang's own servers, one for each test below, in a process of their own."""
-    names = ("client", "reference", "sglang-0.5.23", "pipeline")
+    names = ("client", "dp_ranks", "epochs", "reference", "sglang-0.5.23", "pipeline")
     with processes.Process(
         processes.python(SCRIPTS / "real_server.py", len(names)), env=environment()
     ) as process:
@@ -66,15 +64,15 @@ def rank(tp: int, **fields: Any) -> RankInfo:
 def seen() -> Any:
     """What SGLang's classes saw of our servers."""
     with ours() as first, ours() as second:
-        told = processes.run(
+        done = processes.run(
             processes.python(SCRIPTS / "real_clients.py", first.port, second.port),
             env=environment(),
         )
-    return json.loads(told.stdout.splitlines()[-1])
+    return json.loads(done.stdout.splitlines()[-1])
 
 
 def test_sglangs_decode_learns_the_topology_from_our_server(seen: Any) -> None:
-    """All that it was told, and the mapping that it computed from it."""
+    """This covers every field that it received, and the mapping that it computed from them."""
     info = seen["info"]
     assert info.pop("prefill_http_port") > 0
     assert info == {
@@ -125,18 +123,19 @@ def test_sglangs_retry_does_not_make_our_server_ready(seen: Any) -> None:
 def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(
     real_servers: dict[str, int],
 ) -> None:
-    address, layout = f"127.0.0.1:{real_servers['pipeline']}", Layout((0, 1, 2), 4, 16, 1, 8)
+    address = f"127.0.0.1:{real_servers['pipeline']}"
+    layout = Layout((0, 1, 2), 4, 16, 1, 8)
     client = Client(address, PROTOCOL.profile("reference"))
     for stage in range(2):
-        assert client.register(
-            rank(0, attn_tp_size=1, pp_size=2, pp_rank=stage, layers=(stage,))
-        ) == Reply(200, None)
+        info = rank(0, attn_tp_size=1, pp_size=2, pp_rank=stage, layers=(stage,))
+        assert client.register(info) == Reply(200, None)
     with DecodeEndpoint(Settings(layout)) as decode:
         transfer = decode.admit(5, address)
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert "use `kvpoll serve`" in str(transfer.failure) and 'skip_checks to ["layers"]' in str(
-            transfer.failure
-        )
+        assert "use `kvpoll serve`" in transfer.failure
+        assert 'skip_checks to ["layers"]' in transfer.failure
+
+    # The setting that the error recommends lets the pipeline pass.
     with DecodeEndpoint(Settings(layout, skip_checks=["layers"])) as decode, ExitStack() as stages:
         for pp, layers in enumerate([(0,), (1, 2)]):
             own = replace(layout, layers=layers)
@@ -145,31 +144,47 @@ def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(
         decode.check(address)
 
 
-def test_our_client_works_against_sglangs_server(real_servers: dict[str, int]) -> None:
-    """And its server shows what ours is for: no life of a rank, no goodbye, no epoch, and a count
-    of PUTs.
-    """
-    client = Client(f"127.0.0.1:{real_servers['client']}", PROTOCOL.profile("reference"))
-    assert client.health() == Reply(200, None)
-    assert client.topology() == Reply(
-        503, "Prefill server not fully registered yet (0 workers registered)."
-    )
-    assert client.register(
-        rank(0, process_epoch=3, rank_name="P0/tp0", prefill_http_port=30080)
-    ) == Reply(200, None)
+def client_of(port: int) -> Client:
+    return Client(f"127.0.0.1:{port}", PROTOCOL.profile("reference"))
+
+
+def register_both_ranks(client: Client) -> None:
+    first = rank(0, process_epoch=3, rank_name="P0/tp0", prefill_http_port=30080)
+    assert client.register(first) == Reply(200, None)
     assert client.register(rank(1, process_epoch=3)) == Reply(200, None)
-    assert client.topology() == Reply(
-        200, Topology(2, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080)
-    )
+
+
+def test_our_client_registers_and_finds_ranks_at_sglangs_server(
+    real_servers: dict[str, int],
+) -> None:
+    """Its replies have no epoch, neither the server's nor a rank's."""
+    client = client_of(real_servers["client"])
+    assert client.health() == Reply(200, None)
+    not_ready = "Prefill server not fully registered yet (0 workers registered)."
+    assert client.topology() == Reply(503, not_ready)
+
+    register_both_ranks(client)
+    topology = Topology(2, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080)
+    assert client.topology() == Reply(200, topology)
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 30001))
     missing = "Bootstrap info not found for dp_rank=0 cp_rank=0 tp_rank=2 pp_rank=0"
     assert client.endpoint(0, 0, 2, 0) == Reply(404, missing)
+
+
+def test_sglangs_server_stores_a_dp_rank_by_room_alone(real_servers: dict[str, int]) -> None:
+    client = client_of(real_servers["dp_ranks"])
+    register_both_ranks(client)
     assert client.register_dp_rank((7, 0), 1) == Reply(200, None)
-    assert client.query_dp_ranks([(7, 0), (8, 0)]) == Reply(200, {7: 1}), "it files by room"
+    assert client.query_dp_ranks([(7, 0), (8, 0)]) == Reply(200, {7: 1})
+
+
+def test_sglangs_server_cannot_unregister_a_rank_and_lets_an_older_epoch_replace_it(
+    real_servers: dict[str, int],
+) -> None:
+    client = client_of(real_servers["epochs"])
+    register_both_ranks(client)
     assert client.unregister(Coordinate(0, 0, 1, 0), 3) == Reply(405, "Method not allowed")
-    assert client.register(rank(1, process_epoch=2, rank_port=31001)).status == 200, (
-        "an older life replaces"
-    )
+    assert client.register(rank(1, process_epoch=2, rank_port=31001)).status == 200
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 31001))
 
 
@@ -197,8 +212,8 @@ CALLS: list[tuple[str, str, dict[str, Any]]] = [
 ]
 
 
-def said(port: int) -> list[tuple[int, Any]]:
-    """Statuses, with the bodies of those that succeeded."""
+def answers_of(port: int) -> list[tuple[int, Any]]:
+    """Make all ``CALLS``. Returns their statuses, with the bodies of those that succeeded."""
     answers = [
         requests.request(method, f"http://127.0.0.1:{port}{path}", timeout=30, **options)
         for method, path, options in CALLS
@@ -207,18 +222,16 @@ def said(port: int) -> list[tuple[int, Any]]:
 
 
 def _body(answer: requests.Response) -> Any:
-    return (
-        answer.json()
-        if answer.headers["Content-Type"].startswith("application/json")
-        else answer.text
-    )
+    if answer.headers["Content-Type"].startswith("application/json"):
+        return answer.json()
+    return answer.text
 
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
 def test_both_servers_answer_the_same_calls_with_the_same_bodies(
     real_servers: dict[str, int], profile: str
 ) -> None:
-    theirs = said(real_servers[profile])
+    theirs = answers_of(real_servers[profile])
     with ours(profile) as target:
-        assert said(target.port) == theirs
+        assert answers_of(target.port) == theirs
     assert [status for status, _ in theirs].count(200) == 10

@@ -1,8 +1,7 @@
-"""The suite that every transport must pass (``kvpoll.testing``), for those that
-``tests/integration/conformance`` does not have.
+"""The real Mooncake and NIXL pass the conformance suite of ``kvpoll.testing``.
 
-``cuda_ipc`` is in ``tests/system/gpu``. Of Mooncake and NIXL the real ones are asked, Mooncake in a
-network namespace of its own.
+Mooncake runs in a network namespace of its own. ``cuda_ipc`` is tested in ``tests/system/gpu``, and
+the other transports in ``tests/integration/conformance``.
 """
 
 from __future__ import annotations
@@ -29,18 +28,9 @@ def test_the_real_engine_conforms(name: str) -> None:
         UCX_NET_DEVICES="lo",
         UCX_TLS="tcp",
     ) as stage:
-        told = subprocess.run(
-            [
-                *stage.command,
-                "-m",
-                "pytest",
-                "-rfEs",
-                "-p",
-                "no:cacheprovider",
-                "-k",
-                f"Test{name}",
-                str(SUITE),
-            ],
+        options = ["-rfEs", "-p", "no:cacheprovider", "-k", f"Test{name}"]
+        done = subprocess.run(
+            [*stage.command, "-m", "pytest", *options, str(SUITE)],
             env=stage.environment,
             capture_output=True,
             text=True,
@@ -48,6 +38,7 @@ def test_the_real_engine_conforms(name: str) -> None:
             check=False,
             cwd=SOURCE.parent,
         )
-    assert told.returncode == 0, told.stdout[-6000:]
-    passed = re.search(r"(\d+) passed", told.stdout)
-    assert passed and int(passed[1]) >= 15, told.stdout[-3000:]
+    assert done.returncode == 0, done.stdout[-6000:]
+    passed = re.search(r"(\d+) passed", done.stdout)
+    assert passed, done.stdout[-3000:]
+    assert int(passed[1]) >= 15, done.stdout[-3000:]

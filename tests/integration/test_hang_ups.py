@@ -1,12 +1,11 @@
-"""A killed peer is found between two heartbeats. They are an hour apart here, so they cannot be
-what finds it.
+"""A killed peer is detected by its closed connection. Heartbeats are an hour apart here.
 
-A plane may miss whose connection a first message came on, so each test starts with a request that
-only warms it up.
+A plane may not learn which connection a peer's first message came on, so each test starts with a
+warm-up request.
 """
 
 import pytest
-from integration.endpoint_rank import ALL, LAYOUT, LIMIT_S, published, served, start_rank
+from integration.endpoint_rank import ALL, LAYOUT, LIMIT_S, assert_served, published, start_rank
 from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
 
@@ -39,7 +38,7 @@ def cause_after_kill(child, transfer):
 @pytest.mark.parametrize("child", ["prefill"], indirect=True)
 def test_decode_finds_a_killed_prefill(server, child):
     with DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode:
-        served(child, decode, server, 1)
+        assert_served(child, decode, server, 1)
         child.call("admit", 2)
         assert cause_after_kill(child, published(decode, server, 2)) == "prefill_lost"
 
@@ -51,6 +50,7 @@ def test_prefill_finds_a_killed_decode(server, child):
         child.call("admit", 1)
         child.call("publish", 1)
         assert child.call("end", 1)["free"]
+
         transfer = prefill.admit(2)
         child.call("admit", 2)
         child.call("publish", 2)
@@ -63,16 +63,26 @@ def test_a_live_peer_that_closes_its_connection_is_not_lost(server):
         PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill,
         DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode,
     ):
-        plane, hung_up = prefill.host.plane, []
-        noticed = plane.on_hang_up
-        plane.on_hang_up = lambda address: (noticed(address), hung_up.append(prefill.host.now))
+        plane = prefill.host.plane
+        handle_hang_up = plane.on_hang_up
+        hung_up_at_s = []
+
+        def record_hang_up(address):
+            handle_hang_up(address)
+            hung_up_at_s.append(prefill.host.now)
+
+        plane.on_hang_up = record_hang_up
         first = published(decode, server, 1)
         first.release()
         assert first.wait_pages_free(LIMIT_S)
-        sender, receiver = prefill.admit(2), published(decode, server, 2)
+        sender = prefill.admit(2)
+        receiver = published(decode, server, 2)
         assert sender.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+
         decode.do(decode.host.plane.retire, plane.endpoint)
-        until(lambda: hung_up and prefill.host.loop.has_reached(hung_up[0] + 1), "the retries")
+        until(lambda: hung_up_at_s, "the hang-up")
+        until(lambda: prefill.host.loop.has_reached(hung_up_at_s[0] + 1), "the retries")
+
         sender.send(list(ALL), last=True)
         assert receiver.wait(timeout_s=LIMIT_S) == KVPoll.Success, receiver.failure
         assert "peer_suspected" not in prefill.host.marks

@@ -1,6 +1,4 @@
-"""Host names work with IPv4 records, IPv6 records or both, whichever family a process
-listens in.
-"""
+"""Host names work with IPv4 records, IPv6 records or both, in either family of the listener."""
 
 import subprocess
 import sys
@@ -33,19 +31,12 @@ def test_names_in_every_address_family(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts"
     hosts.write_text(HOSTS)
     enter = ["unshare", "-rmn", "sh", "-ec", ENTER, str(hosts)]
-    if (tried := subprocess.run([*enter, "true"], capture_output=True, text=True)).returncode:
+    tried = subprocess.run([*enter, "true"], capture_output=True, text=True)
+    if tried.returncode != 0:
         pytest.skip(f"no network and mount namespace with IPv6: {tried.stderr.strip()}")
     cases = Path(__file__).with_name("host_name_cases.py")
-    command = [
-        *enter,
-        sys.executable,
-        "-P",
-        "-m",
-        "pytest",
-        "-p",
-        "no:cacheprovider",
-        "--tb=short",
-        str(cases),
-    ]
+    command = [*enter, sys.executable, "-P", "-m", "pytest"]
+    command += ["-p", "no:cacheprovider", "--tb=short", str(cases)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0 and "24 passed" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "24 passed" in done.stdout

@@ -43,18 +43,29 @@ def site(tmp_path):
     return tmp_path
 
 
-def test_an_entry_point_adds_a_name_and_a_bad_one_harms_no_other(site, monkeypatch):
+def test_an_entry_point_adds_a_name(site, monkeypatch):
     monkeypatch.syspath_prepend(site)
     assert transports.installed_names() == (*transports.NAMES, "broken", "mine", "misnamed")
     assert transports.properties_of("mine").note == "from another package"
+
+
+def test_an_entry_point_cannot_replace_a_built_in_transport(site, monkeypatch):
+    monkeypatch.syspath_prepend(site)
     assert not transports.properties_of("tcp").registers_memory
-    for name, error in [
+
+
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [
         ("broken", "missing_module.*reinstall"),
         ("misnamed", "has the name 'mine'"),
         ("mien", "did you mean 'mine'"),
-    ]:
-        with pytest.raises(BadInput, match=error):
-            transports.properties_of(name)
+    ],
+)
+def test_a_name_that_cannot_be_loaded_is_explained(site, monkeypatch, name, error):
+    monkeypatch.syspath_prepend(site)
+    with pytest.raises(BadInput, match=error):
+        transports.properties_of(name)
 
 
 def test_doctor_gets_a_test_pattern_from_a_peer_that_uses_it(site, monkeypatch, capsys):
@@ -65,14 +76,19 @@ def test_doctor_gets_a_test_pattern_from_a_peer_that_uses_it(site, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_doctor_and_the_conformance_suite_take_its_name(site):
+def test_doctor_reports_whether_it_is_usable(site):
     variables = {"PYTHONPATH": str(site)}
     doctor = processes.kvpoll("doctor", "mine", "broken", "--json")
     answer = json.loads(processes.run(doctor, variables=variables, status=1).stdout)
     mine, broken = answer["findings"]
     assert mine == {"name": "mine", "usable": True, "note": "from another package"}
-    assert not broken["usable"] and "missing_module" in broken["note"]
+    assert not broken["usable"]
+    assert "missing_module" in broken["note"]
 
+
+@pytest.mark.slow
+def test_the_conformance_suite_takes_its_name(site):
+    variables = {"PYTHONPATH": str(site)}
     (site / "test_mine.py").write_text(SUITE)
     suite = processes.python("-m", "pytest", "-k", "byte_by_byte or endpoints")
     assert " passed" in processes.run(suite, cwd=site, variables=variables).stdout

@@ -1,5 +1,6 @@
-"""Campaigns on real Ray clusters. Each runs in a network namespace that has only loopback, with
-usage statistics off.
+"""Campaigns on real Ray clusters.
+
+Each runs in a network namespace that has only loopback, with usage statistics off.
 """
 
 import json
@@ -14,7 +15,7 @@ from support import processes
 from kvpoll.cli import main
 
 ALONE = ["unshare", "-rn", "sh", "-ec", 'ip link set lo up; exec "$@"', "-"]
-TIMED = dict.fromkeys(("wall_s", "events_per_s", "simulated_per_real"))
+TIMINGS = ("wall_s", "events_per_s", "simulated_per_real")
 
 PRIVATE = """
 import subprocess
@@ -31,6 +32,10 @@ with ray_campaign.connected(1):
     except BadInput as error:
         print(error)
 """
+
+
+def without_timings(records):
+    return [{key: each[key] for key in each if key not in TIMINGS} for each in records]
 
 
 def python_alone(*words, cwd, **environment):
@@ -54,19 +59,34 @@ def python_alone(*words, cwd, **environment):
 @pytest.mark.long
 def test_two_nodes_give_the_local_results_although_a_worker_and_a_node_are_killed(tmp_path):
     program = Path(__file__).with_name("ray_cluster.py")
-    found = json.loads(
-        python_alone(program, cwd=tmp_path, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0").splitlines()[-1]
-    )
-    assert found["nodes"] == 2 and len(found["local"]) == 8
-    assert [each | TIMED for each in found["ray"]] == [each | TIMED for each in found["local"]]
+    printed = python_alone(program, cwd=tmp_path, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
+    found = json.loads(printed.splitlines()[-1])
+    assert found["nodes"] == 2
+    assert len(found["local"]) == 8
+    assert without_timings(found["ray"]) == without_timings(found["local"])
+
+
+@pytest.fixture(scope="module")
+def private_output(tmp_path_factory):
+    """What ``PRIVATE`` prints. It runs once, because Ray takes seconds to start."""
+    return python_alone("-c", PRIVATE, cwd=tmp_path_factory.mktemp("private"))
 
 
 @pytest.mark.slow
-def test_a_private_cluster_listens_on_loopback_only_and_refuses_another_simulator(tmp_path):
-    printed = python_alone("-c", PRIVATE, cwd=tmp_path)
-    assert "['holds', 'holds']" in printed and "a Ray node has another version of kvpoll" in printed
-    hosts = set(re.findall(r"^LISTEN +\d+ +\d+ +(\S+):\d+", printed, re.MULTILINE))
-    assert hosts and hosts <= {"127.0.0.1", "[::ffff:127.0.0.1]", "[::1]"}
+def test_a_private_cluster_runs_the_seeds(private_output):
+    assert "['holds', 'holds']" in private_output
+
+
+@pytest.mark.slow
+def test_a_private_cluster_listens_on_loopback_only(private_output):
+    hosts = set(re.findall(r"^LISTEN +\d+ +\d+ +(\S+):\d+", private_output, re.MULTILINE))
+    assert hosts
+    assert hosts <= {"127.0.0.1", "[::ffff:127.0.0.1]", "[::1]"}
+
+
+@pytest.mark.slow
+def test_a_node_with_another_simulator_is_refused(private_output):
+    assert "a Ray node has another version of kvpoll" in private_output
 
 
 def test_without_ray_the_error_names_the_extra(monkeypatch, capsys):

@@ -1,11 +1,9 @@
-"""What the unmodified SGLang 0.5.23 does in the situations of candidates C1, C2, C3, C4 and C7
-(reports/pages/candidates.toml).
+"""What the unmodified SGLang 0.5.23 does in the situations of candidates C1, C2, C3, C4 and C7.
 
-Each script in ``sglang_witness/`` runs in a process of its own and prints one line of JSON: what it
-saw.
+Each script in ``sglang_witness/`` runs in its own process, and prints its observations as JSON.
 
-A test that fails may mean that SGLang was mended: then the verdict in candidates.toml wants a new
-date.
+If a test fails, SGLang may have been fixed. Then update the verdict and its date in
+reports/pages/candidates.toml.
 """
 
 from __future__ import annotations
@@ -43,10 +41,10 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def seen(script: str) -> dict[str, Any]:
-    """What a witness saw."""
-    told = run(str(WITNESSES / script))
-    assert told.returncode == 0, told.stderr[-4000:]
-    line = json.loads(told.stdout.splitlines()[-1])
+    """Run a script, and return its observations."""
+    done = run(str(WITNESSES / script))
+    assert done.returncode == 0, done.stderr[-4000:]
+    line = json.loads(done.stdout.splitlines()[-1])
     assert line["candidate"] == script[:2].upper()
     return line["seen"]
 
@@ -61,7 +59,8 @@ def test_c1_a_repeated_put_makes_an_engine_ready_with_a_rank_missing() -> None:
         "rank_1": 404,
         "request": "Failed",
     }
-    assert "Could not fetch bootstrap info" in reason and "target_tp_rank: 1" in reason
+    assert "Could not fetch bootstrap info" in reason
+    assert "target_tp_rank: 1" in reason
 
 
 def test_c2_a_worker_overwrites_failed_and_revives_a_cleared_room() -> None:
@@ -76,19 +75,21 @@ def test_c2_a_worker_overwrites_failed_and_revives_a_cleared_room() -> None:
 
 
 def test_c3_room_zero_and_a_lost_metadata_write_wait_without_a_timer() -> None:
-    """``never_sent`` shows that the timer is alive, ``common`` that the gate opens."""
+    """``never_sent`` shows that the timer works, ``common`` that the gate opens."""
     answer = seen("c3_room_zero.py")
-    assert answer["waited_s"] > 2 * answer["timeout_s"] > 0
+    assert answer["timeout_s"] > 0
+    assert answer["waited_s"] > 2 * answer["timeout_s"]
     assert answer["handed_on"] == ["common"]
     assert answer["failed"] == ["never_sent"]
     assert answer["kept"] == {"room_zero": "Success", "metadata_lost": "Success"}
     assert answer["kept_after_clients_abort"] == ["metadata_lost"]
 
 
-def test_c4_cleanup_of_a_node_drops_the_endpoints_of_every_address_that_it_begins() -> None:
+def test_c4_cleanup_of_a_node_drops_the_endpoints_of_every_address_with_its_prefix() -> None:
     answer = seen("c4_prefix_cleanup.py")
     key = f"{answer['healthy']}_0_0_0"
-    assert answer["healthy"].startswith(answer["lost"]) and answer["healthy"] != answer["lost"]
+    assert answer["healthy"].startswith(answer["lost"])
+    assert answer["healthy"] != answer["lost"]
     assert answer["quiet"] == {
         "unrelated_address": {"dropped": [], "kept": [key]},
         "prefix_address": {"dropped": [key], "kept": []},
@@ -100,8 +101,11 @@ def test_c4_cleanup_of_a_node_drops_the_endpoints_of_every_address_that_it_begin
         "sending_healthy": "Failed",
         "reason": "send_metadata to prefill ENDPOINT failed",
     }
-    waits = {"prefill": "WaitingForInput", "decode": "WaitingForInput"}
-    assert answer["registering"] == {"prefill_worker_died": True, **waits}
+    assert answer["registering"] == {
+        "prefill_worker_died": True,
+        "prefill": "WaitingForInput",
+        "decode": "WaitingForInput",
+    }
 
 
 def test_c7_a_decision_fails_the_wrong_request_and_an_empty_stage_leaves_a_list_unread() -> None:

@@ -1,4 +1,4 @@
-"""SGLang 0.5.23's own rank mapping and head slices, held against ours.
+"""Our rank mapping and head slices agree with those of SGLang 0.5.23.
 
 The scripts in ``sglang_mapping/`` run in a process of their own and answer a list of questions with
 a line of JSON.
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.engines
 
 
 def run(*arguments: str, questions: object = None) -> subprocess.CompletedProcess[str]:
-    """One process with SGLang's classes, and the questions on its standard input."""
+    """Run a script with the questions on its standard input."""
     environment = {**os.environ, "PYTHONPATH": str(TESTS), "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run(
         [sys.executable, *arguments],
@@ -47,20 +47,20 @@ def run(*arguments: str, questions: object = None) -> subprocess.CompletedProces
 
 
 def answers(script: str, questions: list[dict[str, Any]], *arguments: str) -> list[Any]:
-    told = run(str(SCRIPTS / script), *arguments, questions=questions)
-    assert told.returncode == 0, told.stderr[-4000:]
-    found = json.loads(told.stdout.splitlines()[-1])
+    done = run(str(SCRIPTS / script), *arguments, questions=questions)
+    assert done.returncode == 0, done.stderr[-4000:]
+    found = json.loads(done.stdout.splitlines()[-1])
     assert len(found) == len(questions)
     return found
 
 
 def stages(question: dict[str, Any]) -> list[int]:
-    """All of prefill's, the last one first."""
+    """Return prefill's pipeline stages, the last one first."""
     return [*reversed(range(question["prefill"].get("pp", 1)))]
 
 
 def pinned(topology: dict[str, Any]) -> dict[str, Any]:
-    """What the table says SGLang answers."""
+    """Return SGLang's answer according to the table."""
     return {
         "tp_ranks": topology["tp_ranks"],
         "cp_ranks": [0],
@@ -72,9 +72,10 @@ def pinned(topology: dict[str, Any]) -> dict[str, Any]:
 
 
 def ours(question: dict[str, Any]) -> dict[str, Any]:
-    sizes = Sizes(**question["prefill"]), Sizes(**question["decode"])
+    prefill = Sizes(**question["prefill"])
+    decode = Sizes(**question["decode"])
     try:
-        mapping = map_ranks(*sizes, question["rank"], question.get("mla", False))
+        mapping = map_ranks(prefill, decode, question["rank"], question.get("mla", False))
     except ValueError:
         return {"refused": True}
     tp_ranks, destinations, responses, dummies = mapping[:4]
@@ -91,15 +92,12 @@ def ours(question: dict[str, Any]) -> dict[str, Any]:
 def test_the_table_is_what_real_decode_managers_answer() -> None:
     """Each of the managers is constructed for real, with that topology's sizes."""
     found = answers("resolve.py", TOPOLOGIES, "construct")
-    assert {each["name"]: answer for each, answer in zip(TOPOLOGIES, found, strict=True)} == {
-        each["name"]: pinned(each) for each in TOPOLOGIES
-    }
+    for topology, answer in zip(TOPOLOGIES, found, strict=True):
+        assert answer == pinned(topology), topology["name"]
 
 
 def every_topology() -> list[dict[str, Any]]:
-    """All ranks of all decode engines for TP up to 16, and of prefill for CP and PP up to 4, with
-    MLA and without.
-    """
+    """Return every decode rank for TP up to 16, CP up to 4 and PP up to 3, with and without MLA."""
     questions = []
     widths = (1, 2, 4, 8, 16)
     for ptp, dtp, cp, pp, mla in product(widths, widths, (1, 2, 4), (1, 2, 3), (False, True)):
@@ -121,9 +119,7 @@ def test_every_rank_of_every_topology_is_mapped_or_refused_alike() -> None:
 
 
 def every_pair() -> list[list[int]]:
-    """Each prefill rank with each decode rank that contacts it, for TP up to 16 and up to 16 KV
-    heads.
-    """
+    """Return every pair of ranks that are in contact, for TP and KV heads up to 16."""
     questions = []
     for ptp, dtp, heads in product((1, 2, 4, 8, 16), (1, 2, 4, 8, 16), (1, 2, 4, 8, 16)):
         for rank in range(dtp):
@@ -133,9 +129,7 @@ def every_pair() -> list[list[int]]:
 
 
 def test_each_pair_of_ranks_shares_the_heads_that_sglang_slices() -> None:
-    """Ours differ in one thing only: copies of one head divide the tokens of a page, so that each
-    byte has one writer.
-    """
+    """Unlike in SGLang, copies of one head divide a page's tokens, so each byte has one writer."""
     questions = every_pair()
     page_tokens = 16
     for question, theirs in zip(questions, answers("slices.py", questions), strict=True):

@@ -1,6 +1,4 @@
-"""shm between real processes that fork: a child must not stand between its parent's death and the
-owner.
-"""
+"""Which other processes can get at an shm pool: neither a writer's child nor another user."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ WRITER = """
     from kvpoll.runtime.transports.shm import Hello, ShmTransport, allocate
     from kvpoll.spec.vocabulary import Incarnation
 
-    made = ShmTransport("prefill0", 1, lambda: None, lambda *life: None)
+    made = ShmTransport("prefill0", 1, lambda: None, lambda *instance: None)
     pool = allocate(1 << 16)
     made.register([pool])
     peer = made.connect(bytes.fromhex(sys.argv[1]), "decode0", 1)
@@ -46,7 +44,7 @@ class Owner:
     def __init__(self) -> None:
         self.deaths: list[tuple[str, int]] = []
         self.transport = ShmTransport(
-            "decode0", 1, lambda: None, lambda *life: self.deaths.append(life)
+            "decode0", 1, lambda: None, lambda *instance: self.deaths.append(instance)
         )
         self.pool = allocate(1 << 16)
         as_array(self.pool)[:] = 9
@@ -60,23 +58,31 @@ def owner() -> Iterator[Owner]:
     made.transport.close()
 
 
-def test_a_forked_child_of_a_killed_writer_hides_nothing_and_holds_no_pool(owner: Owner) -> None:
-    with processes.Process(
-        processes.python("-c", textwrap.dedent(WRITER), owner.descriptor.hex()), forked=True
-    ) as writer:
-        word, pools, child = writer.read_line().split()
-        assert word == "child" and int(pools) == 1, (
-            "the child maps its own pool, and nothing of the owner's"
-        )
-        assert not as_array(owner.pool).any()
-        writer.kill()
-        until(
-            lambda: owner.deaths == [("prefill0", 1)], "the death is seen although the child lives"
-        )
-        assert not processes.has_ended(int(child))
+@pytest.fixture
+def writer(owner: Owner) -> Iterator[processes.Process]:
+    """A process that writes zeros into the owner's pool and then forks. Its child prints a line."""
+    command = processes.python("-c", textwrap.dedent(WRITER), owner.descriptor.hex())
+    with processes.Process(command, forked=True) as process:
+        yield process
 
 
-STRANGER = """
+def test_a_writers_child_does_not_map_the_owners_pool(
+    owner: Owner, writer: processes.Process
+) -> None:
+    word, mapped_pools, _ = writer.read_line().split()
+    assert word == "child"
+    assert not as_array(owner.pool).any(), "the writer had mapped the pool, and has written to it"
+    assert int(mapped_pools) == 1, "the child maps only the writer's own pool"
+
+
+def test_a_writers_child_does_not_hide_its_death(owner: Owner, writer: processes.Process) -> None:
+    _, _, child_pid = writer.read_line().split()
+    writer.kill()
+    until(lambda: owner.deaths == [("prefill0", 1)], "the owner sees the writer's death")
+    assert not processes.has_ended(int(child_pid))
+
+
+OTHER_USER = """
     import os, socket, sys
     os.setuid(65534)
     raw = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -93,9 +99,8 @@ def test_another_user_is_refused_even_with_the_secret(owner: Owner) -> None:
     assert listener is not None
     hello = msgspec.msgpack.encode(Hello("prefill0", 1, listener.secret))
     address = listener.address.replace("\0", "@")
-    told = processes.run(processes.python("-c", textwrap.dedent(STRANGER), address, hello.hex()))
-    answer, files = told.stdout.split()
-    assert (
-        msgspec.msgpack.decode(bytes.fromhex(answer)) == ["the process belongs to another user", 0]
-        and files == "0"
-    )
+    done = processes.run(processes.python("-c", textwrap.dedent(OTHER_USER), address, hello.hex()))
+    answer, files = done.stdout.split()
+    refusal = msgspec.msgpack.decode(bytes.fromhex(answer))
+    assert refusal == ["the process belongs to another user", 0]
+    assert files == "0"

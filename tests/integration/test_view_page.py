@@ -19,6 +19,7 @@ expect = playwright.expect
 RELEASED = Path(__file__).parents[1] / "compat" / "fe572e7" / "files"
 MARKUP = "</script><img src=x onerror=alert(1)><!-- $data & \u2028 \u65e5\u672c"
 SELECTED = ".row[aria-selected=true] .label"
+STATE_COLOURS = ("F0E442", "D55E00", "56B4E9")
 
 pytestmark = pytest.mark.slow
 
@@ -33,26 +34,26 @@ def browser():
 
 @pytest.fixture
 def view(browser, tmp_path):
-    """Runs the command and opens its page. No page may raise, log an error, open a dialog or fetch
-    anything.
-    """
-    problems, contexts = [], []
+    """Runs the command and opens its page, which must not raise, log, open a dialog or fetch."""
+    problems = []
+    contexts = []
 
     def opened(*words, width=1280, scheme="light"):
         out = tmp_path / f"page{len(contexts)}.html"
         assert main(["view", *map(str, words), "--out", str(out)]) == 0
-        contexts.append(
-            browser.new_context(
-                viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True
-            )
+        context = browser.new_context(
+            viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True
         )
-        page = contexts[-1].new_page()
+        contexts.append(context)
+
+        def check_request(request):
+            if not request.url.startswith(out.as_uri()):
+                problems.append(request.url)
+
+        page = context.new_page()
         for event in ("pageerror", "console", "dialog"):
             page.on(event, lambda problem: problems.append(problem))
-        page.on(
-            "request",
-            lambda request: request.url.startswith(out.as_uri()) or problems.append(request.url),
-        )
+        page.on("request", check_request)
         page.goto(out.as_uri())
         page.wait_for_selector(".row, .empty")
         return page
@@ -73,7 +74,7 @@ def press(page, *keys):
 
 
 def pixels(pane, colour):
-    """How many pixels of the pane's lanes have this colour."""
+    """Count the pixels of this colour in the pane's lanes."""
     count = """(canvas, rgb) => {
         const copy = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d");
         copy.drawImage(canvas, 0, 0);
@@ -83,15 +84,15 @@ def pixels(pane, colour):
     return pane.locator("canvas").evaluate(count, list(bytes.fromhex(colour)))
 
 
-def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
-    page = view(
-        "sglang-24772",
-        "--profile",
-        "sglang-0.5.23+set-up-overwrites-failed",
-        "--compare",
-        "after-sglang-24772",
-    )
-    before, _ = panes(page)
+@pytest.fixture
+def race_page(view):
+    """A race under a defect, compared with its fix."""
+    profile = "sglang-0.5.23+set-up-overwrites-failed"
+    return view("sglang-24772", "--profile", profile, "--compare", "after-sglang-24772")
+
+
+def test_a_race_opens_at_its_violation(race_page):
+    before, _ = panes(race_page)
     expect(before.locator(".headline")).to_contain_text(
         "final state (S3) on D0: SetupFinished moved the room from Failed back"
     )
@@ -99,9 +100,13 @@ def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
     expect(before.locator(SELECTED)).to_be_in_viewport()
     expect(before.locator(".lane b")).to_have_text(["R", "B0", "P0", "D0"])
     expect(before.locator(".table-row")).to_contain_text("Added by defect set-up-overwrites-failed")
-    # the three states
-    assert min(pixels(before, "F0E442"), pixels(before, "D55E00"), pixels(before, "56B4E9")) > 50
+    for colour in STATE_COLOURS:
+        assert pixels(before, colour) > 50, colour
 
+
+def test_keys_step_through_a_race_and_a_reload_keeps_the_place(race_page):
+    page = race_page
+    before, _ = panes(page)
     press(page, "ArrowUp")
     expect(before.locator(".table-row code")).to_have_text(
         "SetupFinished: Failed -> WaitingForInput"
@@ -119,20 +124,22 @@ def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
     expect(before.locator(SELECTED)).to_contain_text("S10 violated")
 
 
-def test_two_profiles_stand_side_by_side_and_move_together(view):
-    page = view("sglang-24772", width=800, scheme="dark")
-    before, after = panes(page)
-    assert (
-        before.bounding_box()["x"] + before.bounding_box()["width"]
-        <= after.bounding_box()["x"]
-        < 410
-    )
+def test_two_profiles_fit_side_by_side_in_a_narrow_window(view):
+    page = view("sglang-24772", width=800)
+    left, right = [pane.bounding_box() for pane in panes(page)]
+    assert left["x"] + left["width"] <= right["x"]
+    assert right["x"] < 410
     assert page.evaluate("document.documentElement.scrollWidth") == 800
+
+
+def test_two_profiles_open_where_they_differ_and_move_together(view):
+    page = view("sglang-24772", width=800)
+    before, after = panes(page)
     expect(after.locator(".headline")).to_have_text(
         "No invariant is violated; 4 of 5 requests succeed."
     )
     expect(after.locator(".table-row.defect")).to_have_count(0)
-    expect(after.locator(SELECTED)).to_have_text("Cleared: Failed → Absent")  # where the runs part
+    expect(after.locator(SELECTED)).to_have_text("Cleared: Failed → Absent")
     expect(after.locator(".row[aria-selected=true] .only")).to_have_text("+")
 
     after.get_by_text("GET /route: refused").click()
@@ -143,21 +150,36 @@ def test_two_profiles_stand_side_by_side_and_move_together(view):
     page.uncheck("#compare")
     expect(before).to_be_hidden()
 
+
+def test_the_theme_follows_the_system_until_it_is_switched(view):
+    page = view("sglang-24772", width=800, scheme="dark")
     expect(page.locator("body")).to_have_css("background-color", "rgb(20, 24, 29)")
     page.click("#theme")
     expect(page.locator("body")).to_have_css("background-color", "rgb(255, 255, 255)")
 
 
-def test_filters_zoom_and_spacing(view):
-    page = view("sglang-24772", "--profile", "reference")
+@pytest.fixture
+def single_page(view):
+    """A run under one profile."""
+    return view("sglang-24772", "--profile", "reference")
+
+
+def sheet_height(page):
+    return page.locator(".sheet").bounding_box()["height"]
+
+
+def row_distances(page):
+    tops = page.locator(".row, .pause").evaluate_all("rows => rows.map(row => row.offsetTop)")
+    return {lower - upper for upper, lower in pairwise(sorted(tops))}
+
+
+def test_filters_select_requests_ranks_and_routine_events(single_page):
+    page = single_page
     expect(page.locator("#compare")).to_be_hidden()
 
-    def height():
-        return page.locator(".sheet").bounding_box()["height"]
-
-    one_request = height()
+    one_request = sheet_height(page)
     page.select_option("#request", label="all")
-    assert height() > 4 * one_request
+    assert sheet_height(page) > 4 * one_request
     page.select_option("#request", label="probe1")
     expect(page.locator(".caption")).to_contain_text("poll of probe1")
     expect(page.get_by_text("client gets an error")).to_have_count(0)
@@ -167,24 +189,27 @@ def test_filters_zoom_and_spacing(view):
     expect(page.locator(".lane b")).to_have_text(["R", "B0", "D0"])
     assert set(page.locator(".who").all_inner_texts()) <= {"R", "B0", "D0"}
     page.check("#ranks input[value=P0]")
-    hidden = height()
+
+    without_routine = sheet_height(page)
     page.check("#routine")
-    usual = height()
-    assert usual > hidden
+    assert sheet_height(page) > without_routine
+
+
+def test_zoom_and_spacing_set_the_distance_between_rows(single_page):
+    page = single_page
+    page.select_option("#request", label="probe1")
+    page.check("#routine")
+    usual = sheet_height(page)
 
     page.click("#zoom-in")
-    assert height() == pytest.approx(1.5 * usual, rel=0.05)
+    assert sheet_height(page) == pytest.approx(1.5 * usual, rel=0.05)
     page.click("#zoom-fit")
-    assert height() <= page.locator(".scroller").bounding_box()["height"]
-
-    def gaps():
-        tops = page.locator(".row, .pause").evaluate_all("rows => rows.map(row => row.offsetTop)")
-        return {after - before for before, after in pairwise(sorted(tops))}
+    assert sheet_height(page) <= page.locator(".scroller").bounding_box()["height"]
 
     page.select_option("#spacing", "time")
-    assert len(gaps()) > 1
+    assert len(row_distances(page)) > 1
     page.select_option("#spacing", "order")
-    assert gaps() == {20}
+    assert row_distances(page) == {20}
 
 
 def test_a_late_write_is_shown_with_both_requests(view):
@@ -209,9 +234,8 @@ def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view, tmp
     expect(page.get_by_text("PUT /route: refused").first).to_be_in_viewport()
     assert pixels(panes(page)[0], "F0E442") == 0  # no request's Bootstrapping bar
 
-    page.select_option(
-        "#request", label=page.locator("#request option", has_text="r338 ").inner_text()
-    )
+    request = page.locator("#request option", has_text="r338 ").inner_text()
+    page.select_option("#request", label=request)
     press(page, "Tab", "Home")
     # it has no state before it is admitted
     expect(page.locator(".lane .poll[title]")).to_have_count(0)
@@ -272,15 +296,14 @@ def test_a_finding_marks_the_release_that_causes_it(view):
     )
 
 
-def test_text_stays_text_and_a_truncated_trace_shows_what_it_has(view, tmp_path):
+def test_markup_stays_text_in_a_truncated_trace(view, tmp_path):
     header, *lines = (RELEASED / "endpoint-decode.jsonl").read_text().splitlines()
-    text = "\n".join([json.dumps({**json.loads(header), "title": MARKUP}), *lines[:12]])
+    header = json.dumps({**json.loads(header), "title": MARKUP})
+    text = "\n".join([header, *lines[:12]])
+    escaped = json.dumps(MARKUP)[1:-1]
+    text = text.replace('"decode0"', f'"{escaped}"').replace("GET /route", escaped)
     trace = tmp_path / "cut.jsonl"
-    trace.write_text(
-        text.replace('"decode0"', json.dumps(MARKUP)).replace(
-            "GET /route", json.dumps(MARKUP)[1:-1]
-        )[:-9]
-    )
+    trace.write_text(text[:-9])  # This ends in the middle of line 13.
     page = view(trace)
     assert page.locator("h1").text_content() == f"cut.jsonl: {MARKUP}"
     assert MARKUP in page.locator(".lane b").all_text_contents()
@@ -289,6 +312,10 @@ def test_text_stays_text_and_a_truncated_trace_shows_what_it_has(view, tmp_path)
     expect(page.locator(".notices")).to_contain_text("cut.jsonl:13")
     expect(page.locator("img")).to_have_count(0)
 
+
+def test_a_trace_without_events_gives_an_empty_page(view, tmp_path):
+    header, *_ = (RELEASED / "endpoint-decode.jsonl").read_text().splitlines()
+    trace = tmp_path / "empty.jsonl"
     trace.write_text(header + "\n")
     expect(view(trace).locator(".empty")).to_be_visible()
 
@@ -299,7 +326,8 @@ def test_a_hundred_thousand_events_keep_the_document_small(view):
     page.check("#routine")
     press(page, "End")
     number, total = re.search(r"event (\d+) of (\d+)", page.locator(".where").inner_text()).groups()
-    assert int(number) == int(total) > 100_000
+    assert int(total) > 100_000
+    assert int(number) == int(total)
     expect(page.locator(SELECTED)).to_be_in_viewport()
     for key in ("PageUp", "0", "Home"):
         press(page, key)

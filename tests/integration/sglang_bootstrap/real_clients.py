@@ -1,5 +1,4 @@
-"""SGLang's own prefill and decode classes against the two bootstrap servers whose ports are given.
-Nothing is forced.
+"""Runs SGLang's prefill and decode classes against two bootstrap servers, given by their ports.
 
 On the first server an engine of one rank registers, and one request is transferred from it to a
 decode rank that has found it there. On the second an engine of two tensor-parallel ranks registers
@@ -25,7 +24,7 @@ ROOM = 41
 
 
 def one_request(pair: Pair) -> dict[str, Any]:
-    """From registration to Success, with the bytes that arrived."""
+    """Transfer one page, and return both polls and whether exactly that page has arrived."""
     pair.prefill_memory.pages[0][3] = 7
     sender, receiver = pair.handshake(ROOM, 3)
     send(sender, 3)
@@ -48,13 +47,11 @@ def one_request(pair: Pair) -> dict[str, Any]:
 
 
 def dp_ranks(pair: Pair) -> Any:
-    """Filed by SGLang's sender, asked for by SGLang's receiver."""
+    """Register a DP rank with SGLang's sender, and look it up with its receiver."""
     sender = CommonKVSender.__new__(CommonKVSender)
-    sender.kv_mgr, sender.bootstrap_server_url, sender.bootstrap_room = (
-        pair.prefill,
-        pair.address,
-        ROOM,
-    )
+    sender.kv_mgr = pair.prefill
+    sender.bootstrap_server_url = pair.address
+    sender.bootstrap_room = ROOM
     pair.prefill.attn_dp_rank = 5
     sender._register_prefill_dp_rank()
     pair.prefill.attn_dp_rank = 0
@@ -62,12 +59,11 @@ def dp_ranks(pair: Pair) -> Any:
 
 
 def two_ranks(pair: Pair, port: int) -> dict[str, Any]:
-    """Whether decode takes the engine for ready after each registration, and what a receiver then
-    contacts.
-    """
+    """Return whether the engine is ready after each registration, and what a receiver contacts."""
     address = f"127.0.0.1:{port}"
     manager = pair.prefill
-    manager.bootstrap_port, manager.attn_tp_size = port, 2
+    manager.bootstrap_port = port
+    manager.attn_tp_size = 2
     ready = [pair.decode.try_ensure_parallel_info(address)]
     for tp_rank in (0, 0, 1):
         manager.attn_tp_rank = tp_rank
@@ -83,8 +79,8 @@ def two_ranks(pair: Pair, port: int) -> dict[str, Any]:
 
 
 def main() -> None:
-    first, second = (int(port) for port in sys.argv[1:])
-    engine_on_cpu.start_bootstrap = lambda port: None  # it is there already, and it is not SGLang's
+    first, second = map(int, sys.argv[1:])
+    engine_on_cpu.start_bootstrap = lambda port: None  # The test has started kvpoll's server.
     pair = Pair(first)
     info = dataclasses.asdict(pair.decode.prefill_info_table[pair.address])
     seen = {

@@ -1,5 +1,6 @@
-"""As many of SGLang's own bootstrap servers as are asked for, until standard input ends. Prints
-their ports as JSON.
+"""Runs a given number of SGLang's bootstrap servers until standard input ends.
+
+It prints their ports as JSON.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""SGLang's own rank mapping, asked without a network: reads questions from standard input, prints
-its answers.
+"""Answers the questions on standard input with SGLang's rank mapping, without a network.
 
 A question: ``prefill`` and ``decode`` (sizes), ``rank`` (TP index of the decode rank), and ``mla``.
 An answer: what ``CommonKVManager._resolve_rank_mapping`` leaves in the PrefillServerInfo, or the
@@ -32,7 +31,8 @@ class Manager(CommonKVManager):
 
 def constructed(question: dict[str, Any]) -> Any:
     """A real decode manager with these sizes and this rank."""
-    sizes, tp = SIZES | question["decode"], question["rank"]
+    sizes = SIZES | question["decode"]
+    tp = question["rank"]
     width = sizes["tp"]
     arguments = engine_on_cpu.configure(1)
     places = {
@@ -47,14 +47,17 @@ def constructed(question: dict[str, Any]) -> Any:
         **places, **others, pp_size=sizes["pp"], pp_rank=0, pp_group=stages
     )
     args = engine_on_cpu.Memory().described()
-    args.engine_rank, args.pp_rank, args.is_hybrid_mla_backend = tp, 0, False
+    args.engine_rank = tp
+    args.pp_rank = 0
+    args.is_hybrid_mla_backend = False
     Manager.__abstractmethods__ = frozenset()
     return Manager(args, DisaggregationMode.DECODE, arguments, question.get("mla", False))
 
 
 def described(question: dict[str, Any]) -> Any:
     """What the mapping reads of a decode manager."""
-    sizes, tp = SIZES | question["decode"], question["rank"]
+    sizes = SIZES | question["decode"]
+    tp = question["rank"]
     return SimpleNamespace(
         is_mla_backend=question.get("mla", False),
         is_hybrid_mla_backend=False,
@@ -98,8 +101,7 @@ def answer(question: dict[str, Any], manager: Any) -> dict[str, Any]:
     }
 
 
-make = constructed if sys.argv[1:] == ["construct"] else described
-print(
-    json.dumps([answer(question, make(question)) for question in json.load(sys.stdin)]), flush=True
-)
+make_manager = constructed if sys.argv[1:] == ["construct"] else described
+answers = [answer(question, make_manager(question)) for question in json.load(sys.stdin)]
+print(json.dumps(answers), flush=True)
 os._exit(0)
