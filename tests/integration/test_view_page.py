@@ -20,6 +20,8 @@ RELEASED = Path(__file__).parents[1] / "compat" / "fe572e7" / "files"
 MARKUP = "</script><img src=x onerror=alert(1)><!-- $data & \u2028 \u65e5\u672c"
 SELECTED = ".row[aria-selected=true] .label"
 STATE_COLOURS = ("F0E442", "D55E00", "56B4E9")
+DEFECT = "sglang-0.5.23+set-up-overwrites-failed"
+RACE_AND_FIX = ("sglang-24772", "--profile", DEFECT, "--compare", "after-sglang-24772")
 
 pytestmark = pytest.mark.slow
 
@@ -84,15 +86,8 @@ def pixels(pane, colour):
     return pane.locator("canvas").evaluate(count, list(bytes.fromhex(colour)))
 
 
-@pytest.fixture
-def race_page(view):
-    """A race under a defect, compared with its fix."""
-    profile = "sglang-0.5.23+set-up-overwrites-failed"
-    return view("sglang-24772", "--profile", profile, "--compare", "after-sglang-24772")
-
-
-def test_a_race_opens_at_its_violation(race_page):
-    before, _ = panes(race_page)
+def test_a_race_opens_at_its_violation(view):
+    before, _ = panes(view(*RACE_AND_FIX))
     expect(before.locator(".headline")).to_contain_text(
         "final state (S3) on D0: SetupFinished moved the room from Failed back"
     )
@@ -104,8 +99,8 @@ def test_a_race_opens_at_its_violation(race_page):
         assert pixels(before, colour) > 50, colour
 
 
-def test_keys_step_through_a_race_and_a_reload_keeps_the_place(race_page):
-    page = race_page
+def test_keys_step_through_a_race_and_a_reload_keeps_the_place(view):
+    page = view(*RACE_AND_FIX)
     before, _ = panes(page)
     press(page, "ArrowUp")
     expect(before.locator(".table-row code")).to_have_text(
