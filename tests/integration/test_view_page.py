@@ -1,5 +1,6 @@
 """The page of ``kvpoll view``, used in a real Chromium with no network."""
 
+import functools
 import json
 import re
 import shutil
@@ -34,15 +35,27 @@ def browser():
         yield driver.chromium.launch(executable_path=shutil.which("chromium"))
 
 
+@pytest.fixture(scope="module")
+def write_page(tmp_path_factory):
+    """Runs the command and returns its file. Tests with the same arguments share one run."""
+
+    @functools.cache
+    def written(*words):
+        out = tmp_path_factory.mktemp("view") / "page.html"
+        assert main(["view", *map(str, words), "--out", str(out)]) == 0
+        return out
+
+    return written
+
+
 @pytest.fixture
-def view(browser, tmp_path):
-    """Runs the command and opens its page, which must not raise, log, open a dialog or fetch."""
+def view(browser, write_page):
+    """Opens the command's page, which must not raise, log, open a dialog or fetch."""
     problems = []
     contexts = []
 
     def opened(*words, width=1280, scheme="light"):
-        out = tmp_path / f"page{len(contexts)}.html"
-        assert main(["view", *map(str, words), "--out", str(out)]) == 0
+        out = write_page(*words)
         context = browser.new_context(
             viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True
         )
