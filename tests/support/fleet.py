@@ -8,7 +8,7 @@ import copy
 import ctypes
 import gc
 import itertools
-import re
+import os
 import subprocess
 from collections import Counter
 from pathlib import Path
@@ -18,12 +18,12 @@ from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import KVPool
 from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.system.open_files import listeners, open_files
+from kvpoll.runtime.system.open_files import listeners
 from kvpoll.runtime.transports.agents import agent_peer
 from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.runtime.transports.writing.posting import Write
 from kvpoll.runtime.transports.writing.writer_thread import Peer
-from support import libfabric
+from support import libfabric, processes
 from support.host_engine import LAYOUT, HostEngine
 from support.host_network import LIMIT_S, Host, Network
 from support.host_soak import until
@@ -96,13 +96,13 @@ class FleetEngine(HostEngine):
         heap_kib: what malloc has allocated, also for the libraries, less the free bounce buffers.
         """
         gc.collect()
-        status = Path("/proc/self/status").read_text()
+        process = processes.usage(os.getpid())
         rank = self.endpoint.rank
         bounces = getattr(self.endpoint.transport, "bounces", None)
         free_bounce_bytes = bounces.nbytes * len(bounces._free) if bounces else 0
         return {
-            "files": len(open_files()),
-            "threads": int(re.search(r"Threads:\s+(\d+)", status)[1]),
+            "files": process.files,
+            "threads": process.threads,
             "shared_mappings": Path("/proc/self/maps").read_text().count("/memfd:"),
             "objects": sum(issubclass(type(each), Peer | Write) for each in gc.get_objects()),
             "peers": len(rank.peers.instances()),

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import socket
-import struct
 from pathlib import Path
 
-TCP_LISTEN = "0A"
-"""The state of a listening socket in /proc/net/tcp."""
+from support import tcp_sockets
 
 
 def sockets() -> set[str]:
@@ -23,12 +20,8 @@ def sockets() -> set[str]:
 def listening() -> set[tuple[str, int]]:
     """Return the host and port of every IPv4 TCP socket on which this process listens."""
     own_inodes = sockets()
-    addresses = set()
-    _header, *rows = Path("/proc/self/net/tcp").read_text().splitlines()
-    for row in rows:
-        _, local_address, _, state, _, _, _, _, _, inode, *_ = row.split()
-        if state == TCP_LISTEN and inode in own_inodes:
-            host_hex, port_hex = local_address.split(":")
-            host = socket.inet_ntoa(struct.pack("=I", int(host_hex, 16)))
-            addresses.add((host, int(port_hex, 16)))
-    return addresses
+    return {
+        (each.host, each.port)
+        for each in tcp_sockets.table()
+        if each.state == tcp_sockets.LISTEN and each.inode in own_inodes
+    }

@@ -26,6 +26,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from support import fork_server, waiting
 
@@ -295,6 +296,40 @@ def descendants(pid):
 def has_ended(pid):
     """Return whether all threads of a process have ended, even if it has not been reaped yet."""
     return _thread_states(pid) <= set("ZX")
+
+
+def is_paused(pid):
+    """Return whether a signal has stopped all threads of a process. False if it has ended."""
+    return _thread_states(pid) - set("ZX") == {"T"}
+
+
+def parent_of(pid):
+    """Return the id of a process's parent."""
+    return _status(pid, "PPid")
+
+
+class Usage(NamedTuple):
+    """What a process holds."""
+
+    resident_bytes: int
+    files: int
+    threads: int
+
+
+def usage(pid):
+    """Return the ``Usage`` of a running process."""
+    return Usage(
+        resident_bytes=_status(pid, "VmRSS") * 1024,
+        files=len(list(Path(f"/proc/{pid}/fd").iterdir())),
+        threads=_status(pid, "Threads"),
+    )
+
+
+def _status(pid, field):
+    """Return a number from the kernel's status of a process."""
+    lines = _text(Path(f"/proc/{pid}/status").read_bytes()).splitlines()
+    values = dict(line.split(":", 1) for line in lines)
+    return int(values[field].split()[0])
 
 
 def _thread_states(pid):
