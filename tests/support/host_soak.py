@@ -82,7 +82,8 @@ class Soak:
         self.live = set()
         self.outcomes = Counter()
         self.faults = Counter()
-        self.wrong_pages = self.struck_writes = 0
+        self.wrong_pages = 0
+        self.struck_writes = 0
 
     def start(self, side):
         self.hosts[side].start(
@@ -142,6 +143,7 @@ class Soak:
 
     def _wait_for_write(self):
         """Wait a limited time for a write in flight, and return whether there is one."""
+        # Not ``until``: its TimeoutError could not be told from that of a prefill that hangs.
         end_s = time.monotonic() + self.pace.start_s
         while not self.prefill.call("counts").writes:
             if time.monotonic() >= end_s:

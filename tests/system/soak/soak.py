@@ -20,12 +20,12 @@ import argparse
 import contextlib
 import json
 import random
+import sched
 import signal
 import sys
 import tempfile
 import threading
 import time
-import urllib.error
 import urllib.request
 from collections import Counter, deque
 from collections.abc import Callable
@@ -34,17 +34,12 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from support import processes, waiting
+from support.short_timeouts import SHORT_TIMEOUTS
 from system.soak.hostile import damaged, deliver, whole
-from system.soak.soak_engine import (
-    REQUEST_BYTES,
-    Ready,
-    SoakEngine,
-    SoakServer,
-    Survey,
-    fate,
-    weight,
-)
+from system.soak.soak_engine import REQUEST_BYTES, Ready, SoakEngine, SoakServer, Survey, fate
 
+from kvpoll.harness.signals import handling_signals
 from kvpoll.harness.workers.engine import Ended, Over, Overwritten
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Place, Worker
@@ -59,127 +54,112 @@ from kvpoll.spec.trace import (
     Healed,
     NodeStopped,
     PageTag,
+    Pair,
     Resulted,
     Surveyed,
 )
 from kvpoll.spec.vocabulary import Incarnation
 
-ROUTER, OUTAGE, CUT = "R", "bootstrap_amnesia", "message_drop"
-WINDOW, REUSED_SHARE, PROBES = 96, 0.05, 16
-FIRST_FAULT_S, FAULT_EVERY_S = 3.0, (1.0, 4.0)
-DEEDS: Final = {"kill": (0.2, 2.0), "stop": (0.3, 4.0), "cut": (1.0, 1.0), "fill": (0.0, 0.0)}
+ROUTER: Final = "R"
+OUTAGE: Final = "bootstrap_amnesia"
+CUT: Final = "message_drop"
+
+IN_FLIGHT_MAX: Final = 96
+REUSED_SHARE: Final = 0.05
+PROBES: Final = 16
+
+FIRST_FAULT_S: Final = 3.0
+FAULT_EVERY_S: Final = (1.0, 4.0)
+FAULTS: Final = {"kill": (0.2, 2.0), "stop": (0.3, 4.0), "cut": (1.0, 1.0), "fill": (0.0, 0.0)}
 """The faults, and the range of their duration in seconds. fill: the disk of the process's trace."""
-PESTER_S, PATIENCE_S = 0.05, 1.0
-"""The pause between two rounds of malformed frames, and how long their sender waits for a paused
-process.
-"""
-TELL_S, LAG_S, TOLD_S = 0.3, 6.0, 5.0
-"""So long the router waits before it gives up the other leg; so old is an event when it is judged,
-since a process that was stopped between reading the clock and writing its line is the longest that
-one can be late.
-"""
-READY_S, QUIET_S = 60.0, 150.0
-GROWTH_MAX, OPENED_MAX = 0.05, 4
-"""Of its memory, so much may a process that lived through it all gain over the second half; and so
-many files or threads.
-"""
 
-NUMBERS: Final = {
-    "bootstrap_timeout_s": 25, "waiting_timeout_s": 25, "admission_timeout_s": 12, "announced_timeout_s": 30,
-    "tombstone_timeout_s": 35, "decode_tombstone_timeout_s": 5, "drain_timeout_s": 3, "register_slow_retry_s": 5,
-    "heartbeat_interval_s": 1,
-}  # fmt: skip
-"""The deadlines of ``reference`` in their order, shorter, so that a soak sees each of them many
-times.
-"""
+MALFORMED_EVERY_S: Final = 0.05
+MALFORMED_LIMIT_S: Final = 1.0
+"""How long the sender of malformed frames waits for a paused process."""
 
-END_S, PROPAGATE_S = 80.0, 6.0
-"""Bounds of L1 and L2 for these: the longest chain of deadlines with a stop of 4 s, and room for a
-slow machine.
-"""
+ABORT_DELAY_S: Final = 0.3
+"""How long after a kill the router aborts the other leg of a request."""
+
+CHECK_DELAY_S: Final = 6.0
+"""An event is checked at this age: a process can be paused between dating and writing it."""
+
+SAMPLES_PER_LINE: Final = 5
+START_LIMIT_S: Final = 60.0
+IDLE_LIMIT_S: Final = 150.0
+
+GROWTH_MAX: Final = 0.05
+OPENED_MAX: Final = 4
+"""The share of its memory, and the files or threads, that a surviving process may gain."""
+
+NUMBERS: Final = SHORT_TIMEOUTS | {"heartbeat_interval_s": 1}
+BOUNDS: Final = {"end_s": 80.0, "propagate_s": 6.0}
+"""For L1 and L2: the longest chain of timeouts, a pause of 4 s, and a margin for a slow machine."""
 
 
 class Member(Worker):
-    """One process of the soak. state: "down", "starting", "up" or "stopped". node: its name in the
-    trace.
+    """One process of the soak.
+
+    * state: "down", "starting", "up" or "stopped".
+    * node: its name in the trace.
+    * left: what it held at its last survey.
     """
 
     def __init__(self, name: str, side: str, folder: Path, **settings: Any) -> None:
         super().__init__(name, Place(log=folder / "stderr.log"))
-        self.side, self.settings = side, settings
-        self.state, self.node = "down", ""
+        self.side = side
+        self.settings = settings
+        self.state = "down"
+        self.node = ""
         self.ports: dict[str, int] = {}
         self.left: dict[str, int] | None = None
 
 
 class Soak:
-    """The router, the fault injector and the checker."""
+    """The router, the fault injector and the checker.
+
+    ``in_flight`` has, for each request, the names of the processes that have not finished with it.
+    """
 
     def __init__(self, requests: int, seed: int, folder: Path, transport: str = "shm") -> None:
-        self.requests, self.seed, self.folder, self.transport = requests, seed, folder, transport
+        self.requests = requests
+        self.seed = seed
+        self.folder = folder
+        self.transport = transport
         self.rng = random.Random(seed)
         ports = [free_port() for _ in range(2)]
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
         members = [
-            *(Member(f"bootstrap{i}", "server", folder, port=ports[i]) for i in range(2)),
-            *(
-                Member(f"prefill{i}", "prefill", folder, bootstrap=self.addresses[i])
-                for i in range(2)
-            ),
-            *(Member(f"decode{i}", "decode", folder) for i in range(2)),
+            Member("bootstrap0", "server", folder, port=ports[0]),
+            Member("bootstrap1", "server", folder, port=ports[1]),
+            Member("prefill0", "prefill", folder, bootstrap=self.addresses[0]),
+            Member("prefill1", "prefill", folder, bootstrap=self.addresses[1]),
+            Member("decode0", "decode", folder),
+            Member("decode1", "decode", folder),
         ]
         self.members = {member.name: member for member in members}
-        self.judge = LiveJudge(load().bounds._replace(end_s=END_S, propagate_s=PROPAGATE_S))
-        self.owing: dict[tuple[int, int], set[str]] = {}
-        self.unanswered: set[tuple[int, int]] = set()
-        self.outcomes, self.told_by_router, self.probed = (
-            Counter[str](),
-            Counter[str](),
-            Counter[str](),
-        )
+        self.checker = LiveJudge(load().bounds._replace(**BOUNDS))
+        self.timers = sched.scheduler()
+        self.in_flight: dict[Pair, set[str]] = {}
+        self.unanswered: set[Pair] = set()
+        self.outcomes = Counter[str]()
+        self.probe_outcomes = Counter[str]()
+        self.router_aborts = Counter[str]()
         self.faults: list[dict[str, Any]] = []
         self.samples: list[dict[str, Any]] = []
         self.problems: list[str] = []
-        self.admitted = self.room = self.hostile = 0
-        self.interrupted = self.is_healed = False
-        self.due: list[tuple[float, Callable[..., None], tuple[Any, ...]]] = []
-        self._causes: dict[tuple[int, int], str] = {}
-        self._sources: dict[tuple[int, int], str] = {}
-        self._reusable: deque[tuple[int, int]] = deque(maxlen=1000)
+        self.admitted = 0
+        self.room = 0
+        self.malformed_frames = 0
+        self.interrupted = False
+        self.is_healed = False
+        self._causes: dict[Pair, str] = {}
+        self._sources: dict[Pair, str] = {}
+        self._reusable: deque[Pair] = deque(maxlen=1000)
 
-    # -- processes
+    # -- time
 
-    def launch(self, member: Member) -> None:
-        """Start or restart a process."""
-        member.state, number = "starting", member.epoch + 1
-        if member.side == "server":
-            member.start(SoakServer, member.settings["port"])
-            return
-        settings = member.settings | ({"name": member.name} if member.side == "decode" else {})
-        settings |= {
-            "epoch": number + 1,
-            "numbers": NUMBERS,
-            "trace": self.folder / f"{member.name}.{number}",
-        }
-        member.start(SoakEngine, member.side, self.seed, settings | {"transport": self.transport})
-
-    def kill(self, member: Member) -> None:
-        """SIGKILL a process, record its end, and fail its requests."""
-        member.kill()
-        member.state = "down"
-        if member.side != "server" and member.node:
-            self.judge.add(NodeStopped(time.monotonic(), member.node, member.epoch + 1))
-        for pair in [pair for pair, names in self.owing.items() if member.name in names]:
-            self.answer(pair, "engine_crashed")
-            for other in self.owing[pair] - {member.name}:
-                self.due.append((time.monotonic() + TELL_S, self._tell_other, (pair, other)))
-            self._causes.setdefault(pair, "killed")
-            self.settle(pair, member.name)
-
-    def _tell_other(self, pair: tuple[int, int], name: str) -> None:
-        if name in self.owing.get(pair, ()):
-            self.told_by_router["killed"] += 1
-            self.members[name].post("abort_request", pair, "other_side_failed")
+    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        self.timers.enter(delay_s, 0, function, arguments)
 
     def turn(self, limit_s: float = 0.02) -> None:
         """Receive reports, run what is due, and check the traces."""
@@ -194,10 +174,66 @@ class Soak:
                 self.kill(member)
                 self.launch(member)
         now = time.monotonic()
-        for entry in [entry for entry in self.due if entry[0] <= now]:
-            self.due.remove(entry)
-            entry[1](*entry[2])
-        self.judge.look(now - LAG_S)
+        self.timers.run(blocking=False)
+        self.checker.look(now - CHECK_DELAY_S)
+
+    def wait(self, condition: Callable[[], bool], limit_s: float) -> None:
+        """Turn until the condition holds, or Ctrl-C. The verdict reports what a timeout leaves."""
+        with contextlib.suppress(TimeoutError):
+            waiting.until(
+                lambda: condition() or self.interrupted,
+                limit_s=limit_s,
+                pause=lambda _: self.turn(),
+            )
+
+    # -- processes
+
+    def members_of(self, side: str) -> list[Member]:
+        return [member for member in self.members.values() if member.side == side]
+
+    def launch(self, member: Member) -> None:
+        """Start or restart a process."""
+        member.state = "starting"
+        if member.side == "server":
+            member.start(SoakServer, member.settings["port"])
+            return
+        number = member.epoch + 1
+        settings = member.settings | {
+            "epoch": number + 1,
+            "numbers": NUMBERS,
+            "trace": self.folder / f"{member.name}.{number}",
+            "transport": self.transport,
+        }
+        if member.side == "decode":
+            settings["name"] = member.name
+        member.start(SoakEngine, member.side, self.seed, settings)
+
+    def kill(self, member: Member) -> None:
+        """SIGKILL a process, record its end, and fail its requests."""
+        member.kill()
+        member.state = "down"
+        if member.side != "server" and member.node:
+            self.checker.add(NodeStopped(time.monotonic(), member.node, member.epoch + 1))
+        for pair in [pair for pair, names in self.in_flight.items() if member.name in names]:
+            self.answer(pair, "engine_crashed")
+            for other in self.in_flight[pair] - {member.name}:
+                self.after(ABORT_DELAY_S, self._abort_leg, pair, other)
+            self._causes.setdefault(pair, "killed")
+            self.settle(pair, member.name)
+
+    def _abort_leg(self, pair: Pair, name: str) -> None:
+        if name in self.in_flight.get(pair, ()):
+            self.router_aborts["killed"] += 1
+            self.members[name].post("abort_request", pair, "other_side_failed")
+
+    def close(self) -> None:
+        """End every process."""
+        for member in self.members.values():
+            member.resume()
+            member.disconnect()
+        for member in self.members.values():
+            member.wait(10)
+            member.kill()
 
     # -- reports
 
@@ -207,23 +243,17 @@ class Soak:
         """Handle one report of a process."""
         match report:
             case Ready(node, origin, ports):
-                member.node, member.ports, member.state = node, ports, "up"
+                member.node = node
+                member.ports = ports
+                member.state = "up"
                 if member.side != "server":
-                    self.judge.follow(self.folder / f"{member.name}.{member.epoch}", origin)
+                    self.checker.follow(self.folder / f"{member.name}.{member.epoch}", origin)
             case Ended(pair, str(failure)):
-                self._causes.setdefault(pair, cause := failure.partition(":")[0])
+                cause, _, _ = failure.partition(":")
+                self._causes.setdefault(pair, cause)
                 self.answer(pair, cause)
-            case Ended(pair, None, t, intact, has_row) if member.side == "decode":  # for S5
-                source, own = self._sources[pair], Incarnation(*pair, member.epoch + 1)
-                tags = tuple(
-                    PageTag(pair, source, part, 0) if right else None
-                    for part, right in enumerate(intact)
-                )
-                self.judge.add(
-                    Committed(
-                        t, member.node, own, (source,), {source: tags}, pair if has_row else None
-                    )
-                )
+            case Ended(pair, None) if member.side == "decode":
+                self.checker.add(self._commit_of(member, report))
                 self.answer(pair, None)
             case Overwritten(pair):
                 self.problems.append(
@@ -237,58 +267,57 @@ class Soak:
                 found = [f"{member.name}: {text}" for text in (*texts, *counts)]
                 self.problems += [text for text in found if text not in self.problems]
 
-    def answer(self, pair: tuple[int, int], cause: str | None) -> None:
-        """The client has its answer: decode's success, or the first failure of a side."""
+    def _commit_of(self, decode: Member, ended: Ended) -> Committed:
+        """Turn decode's comparison of the bytes into the event that S5 checks."""
+        pair = ended.pair
+        source = self._sources[pair]
+        tags = tuple(
+            PageTag(pair, source, position, 0) if is_intact else None
+            for position, is_intact in enumerate(ended.intact)
+        )
+        own = Incarnation(*pair, decode.epoch + 1)
+        row = pair if ended.has_row else None
+        return Committed(ended.t, decode.node, own, (source,), {source: tags}, row)
+
+    def answer(self, pair: Pair, cause: str | None) -> None:
+        """Trace the client's answer: decode's success, or the first failure of a side."""
         if pair in self.unanswered:
             self.unanswered.discard(pair)
-            rid = f"{pair[0]}/{pair[1]}"
-            self.judge.add(
-                Resulted(time.monotonic(), ROUTER, rid, pair, cause is None, cause, None)
-            )
+            is_ok = cause is None
+            now = time.monotonic()
+            self.checker.add(Resulted(now, ROUTER, rid_of(pair), pair, is_ok, cause, None))
 
-    def settle(self, pair: tuple[int, int], name: str) -> None:
-        """One side is through with a request; when both are, the request is over."""
-        names = self.owing.get(pair, set())
+    def settle(self, pair: Pair, name: str) -> None:
+        """Note that one side has finished with a request, and count it once both have."""
+        names = self.in_flight.get(pair, set())
         names.discard(name)
-        if pair in self.owing and not names:
-            del self.owing[pair]
-            outcome = self._causes.pop(pair, "ok")
+        if pair in self.in_flight and not names:
+            del self.in_flight[pair]
             del self._sources[pair]
-            (self.probed if self.is_healed else self.outcomes)[outcome] += 1
+            outcomes = self.probe_outcomes if self.is_healed else self.outcomes
+            outcomes[self._causes.pop(pair, "ok")] += 1
             self._reusable.append(pair)
 
     # -- requests
 
-    def admit(self, pair: tuple[int, int], prefill: Member, decode: Member) -> None:
-        """Bring a request to both sides."""
-        self.owing[pair], self._sources[pair] = {prefill.name, decode.name}, prefill.node
+    def admit(self, pair: Pair, prefill: Member, decode: Member) -> None:
+        """Send a request to both sides."""
+        self.in_flight[pair] = {prefill.name, decode.name}
+        self._sources[pair] = prefill.node
         self.unanswered.add(pair)
-        self.judge.add(
-            Admitted(
-                time.monotonic(),
-                ROUTER,
-                f"{pair[0]}/{pair[1]}",
-                pair,
-                (prefill.node,),
-                (decode.node,),
-            )
-        )
+        now = time.monotonic()
+        self.checker.add(Admitted(now, ROUTER, rid_of(pair), pair, (prefill.node,), (decode.node,)))
         for member in (prefill, decode):
             member.post("admit", *pair, prefill.settings["bootstrap"])
 
     def route(self) -> None:
-        """Admit as many requests as the window has room for; a twentieth reuse the number of an
-        earlier room.
-        """
-        up = [
-            [
-                each
-                for each in self.members.values()
-                if each.side == side and each.state in ("up", "stopped")
-            ]
-            for side in ("prefill", "decode")
-        ]
-        while len(self.owing) < WINDOW and self.admitted < self.requests and all(up):
+        """Admit requests up to ``IN_FLIGHT_MAX``. Some reuse the room of an earlier one."""
+        routable = ("up", "stopped")
+        prefills = [member for member in self.members_of("prefill") if member.state in routable]
+        decodes = [member for member in self.members_of("decode") if member.state in routable]
+        if not prefills or not decodes:
+            return
+        while len(self.in_flight) < IN_FLIGHT_MAX and self.admitted < self.requests:
             self.admitted += 1
             if self._reusable and self.rng.random() < REUSED_SHARE:
                 room, attempt = self._reusable.popleft()
@@ -296,192 +325,172 @@ class Soak:
             else:
                 self.room += 1
                 pair = (self.room, 0)
-            self.admit(pair, *map(self.rng.choice, up))
+            self.admit(pair, self.rng.choice(prefills), self.rng.choice(decodes))
 
     def probe(self) -> None:
-        """The faults are over: from here on every request must succeed (L4). All pairs of engines
-        get some.
-        """
+        """Declare the faults over, and send each pair of engines requests that must succeed (L4)."""
         self.is_healed = True
-        self.judge.add(Healed(time.monotonic(), ROUTER))
+        self.checker.add(Healed(time.monotonic(), ROUTER))
         for number in range(PROBES):
             self.room += 1
             while not fate(self.seed, self.room, 0).is_good:
                 self.room += 1
-            ends = (self.members[f"prefill{number % 2}"], self.members[f"decode{number // 2 % 2}"])
-            self.admit((self.room, 0), *ends)
+            prefill = self.members[f"prefill{number % 2}"]
+            decode = self.members[f"decode{number // 2 % 2}"]
+            self.admit((self.room, 0), prefill, decode)
 
     # -- faults
 
     def strike(self) -> None:
-        """One fault, drawn. The first member of each kind is never killed."""
-        deed = self.rng.choice(list(DEEDS))
-        up = [
-            each
-            for each in self.members.values()
-            if each.state == "up" and (deed != "kill" or each.name[-1] == "1")
-        ]
-        if deed in ("cut", "fill"):
-            up = [each for each in up if each.side != "server"]
-        if not up:
+        """Inject one random fault. The first member of each kind is never killed."""
+        fault = self.rng.choice(list(FAULTS))
+        targets = [member for member in self.members.values() if member.state == "up"]
+        if fault == "kill":
+            targets = [member for member in targets if member.name.endswith("1")]
+        elif fault in ("cut", "fill"):
+            targets = [member for member in targets if member.side != "server"]
+        if not targets:
             return
-        member, now, name = self.rng.choice(up), time.monotonic(), f"f{len(self.faults)}"
-        for_s = self.rng.uniform(*DEEDS[deed])
+        member = self.rng.choice(targets)
+        for_s = self.rng.uniform(*FAULTS[fault])
+        now = time.monotonic()
+        name = f"f{len(self.faults)}"
         at_s = now - self.began_s
         self.faults.append(
-            {"deed": deed, "whom": member.name, "at_s": round(at_s, 2), "for_s": round(for_s, 2)}
+            {"deed": fault, "whom": member.name, "at_s": round(at_s, 2), "for_s": round(for_s, 2)}
         )
-        kind = {"stop": PAUSE, "cut": CUT}.get(deed, OUTAGE if member.side == "server" else None)
-        if kind is not None:  # NodeStopped covers a killed rank, and a full disk excuses nothing
-            self.judge.add(FaultBegan(now, member.node, name, kind, (member.node,)))
-        if deed == "kill":
+
+        if fault == "kill":
             self.kill(member)
-            self.due.append((now + for_s, self.launch, (member,)))
-        elif deed == "stop":
+            self.timers.enterabs(now + for_s, 0, self.launch, (member,))
+        elif fault == "stop":
             member.pause()
             member.state = "stopped"
         else:
-            member.post(deed)
-        if kind is not None:
-            self.due.append(
-                (now + for_s, self._go_on, (member, FaultEnded(0.0, member.node, name, kind)))
-            )
+            member.post(fault)
 
-    def _go_on(self, member: Member, ended: FaultEnded) -> None:
-        """Resume a paused process. A server's outage ends once its engine's rank has registered
-        again.
-        """
-        if member.state == "stopped" and ended.kind == PAUSE:
+        # NodeStopped covers a killed rank, and a full disk excuses nothing.
+        kind = {"stop": PAUSE, "cut": CUT}.get(fault, OUTAGE if member.side == "server" else None)
+        if kind is not None:
+            began = FaultBegan(now, member.node, name, kind, (member.node,))
+            self.checker.add(began)
+            self.timers.enterabs(now + for_s, 1, self._end_fault, (member, began))
+
+    def _end_fault(self, member: Member, began: FaultBegan) -> None:
+        """Resume a paused process. A server's outage lasts until its rank has registered again."""
+        if member.state == "stopped" and began.kind == PAUSE:
             member.resume()
             member.state = "up"
-        elif ended.kind == OUTAGE and not is_ready(self.addresses[int(member.name[-1])]):
-            self.due.append((time.monotonic() + 0.1, self._go_on, (member, ended)))
+        elif began.kind == OUTAGE and not is_ready(self.addresses[int(member.name[-1])]):
+            self.after(0.1, self._end_fault, member, began)
             return
-        self.judge.add(ended._replace(t=time.monotonic()))
+        self.checker.add(FaultEnded(time.monotonic(), began.node, began.fault, began.kind))
 
-    def pester(self) -> None:
-        """In a thread of its own: damaged bytes to every port, until the faults are over."""
+    def send_malformed_frames(self) -> None:
+        """Send damaged bytes to every port until the faults are over. It has its own thread."""
         rng = random.Random(self.seed)
         while not self.is_healed:
             for member in list(self.members.values()):
-                sent = whole(member.node or "nobody", max(0, member.epoch) + 1)
+                intact = whole(member.node or "nobody", max(0, member.epoch) + 1)
                 for kind, port in member.ports.items():
-                    with contextlib.suppress(OSError):  # it is down or paused
-                        deliver(
-                            port,
-                            [damaged(rng, rng.choice(sent[kind])) for _ in range(4)],
-                            PATIENCE_S,
-                        )
-                        self.hostile += 4
-            time.sleep(PESTER_S)
+                    frames = [damaged(rng, rng.choice(intact[kind])) for _ in range(4)]
+                    with contextlib.suppress(OSError):  # It is down or paused.
+                        deliver(port, frames, MALFORMED_LIMIT_S)
+                        self.malformed_frames += len(frames)
+            time.sleep(MALFORMED_EVERY_S)
 
     # -- the run
 
-    def run(self, tell: Callable[[str], None]) -> None:
-        """Serve all requests, then wait until idle. ``tell`` receives a progress line now
-        and then.
-        """
+    def run(self, show_progress: Callable[[str], None]) -> None:
+        """Serve all requests under faults, then probe, and wait until nothing is left."""
         self.began_s = time.monotonic()
         for side in ("server", "prefill", "decode"):
-            for member in self.members.values():
-                if member.side == side:
-                    self.launch(member)
-            self.wait(
-                lambda side=side: all(
-                    each.state == "up" for each in self.members.values() if each.side == side
-                ),
-                READY_S,
-            )
-        threading.Thread(target=self.pester, daemon=True).start()
-        strike_s = sampled_s = time.monotonic() + FIRST_FAULT_S
-        while sum(self.outcomes.values()) < self.requests and not self.interrupted:
+            self._start(self.members_of(side))
+        threading.Thread(target=self.send_malformed_frames, daemon=True).start()
+        next_fault_s = time.monotonic() + FIRST_FAULT_S
+        next_sample_s = next_fault_s
+        while self.outcomes.total() < self.requests and not self.interrupted:
             self.route()
             self.turn()
             now = time.monotonic()
-            if now >= strike_s and self.admitted < self.requests:
+            if now >= next_fault_s and self.admitted < self.requests:
                 self.strike()
-                strike_s = now + self.rng.uniform(*FAULT_EVERY_S)
-            if now >= sampled_s:
-                sampled_s = now + 1.0
+                next_fault_s = now + self.rng.uniform(*FAULT_EVERY_S)
+            if now >= next_sample_s:
+                next_sample_s = now + 1.0
                 self.sample()
-                if len(self.samples) % int(TOLD_S) == 0:
-                    tell(self.line())
+                if len(self.samples) % SAMPLES_PER_LINE == 0:
+                    show_progress(self.line())
         self.traffic_s = time.monotonic() - self.began_s
-        tell(f"{self.line()}; quiet now, until every table is empty")
-        self.heal()
+        show_progress(f"{self.line()}; quiet now, until every table is empty")
 
-    def heal(self) -> None:
-        """No more requests or faults: everybody is up and idle until nothing is left, or the limit
-        is over.
-        """
-        self.interrupted = False  # the next Ctrl-C ends the quiet, too
-        self.wait(
-            lambda: (
-                not self.owing
-                and not self.due
-                and all(each.state == "up" for each in self.members.values())
-            ),
-            QUIET_S,
-        )
+        self.interrupted = False  # A second Ctrl-C ends the waits below.
+        self.wait(self._has_recovered, IDLE_LIMIT_S)
         self.probe()
-        self.wait(lambda: not self.owing, QUIET_S)
+        self.wait(lambda: not self.in_flight, IDLE_LIMIT_S)
+        self._survey_until_empty()
+        self._check_what_is_left()
+
+    def _start(self, members: list[Member]) -> None:
+        for member in members:
+            self.launch(member)
+        self.wait(lambda: all(member.state == "up" for member in members), START_LIMIT_S)
+
+    def _has_recovered(self) -> bool:
+        are_all_up = all(member.state == "up" for member in self.members.values())
+        return are_all_up and not self.in_flight and self.timers.empty()
+
+    def _survey_until_empty(self) -> None:
+        """Ask every process once a second what it holds, until none holds anything."""
+        members = self.members.values()
         asked_s = 0.0
 
         def is_empty() -> bool:
             nonlocal asked_s
             if time.monotonic() > asked_s + 1.0:
                 asked_s = time.monotonic()
-                for member in self.members.values():
+                for member in members:
                     member.post("survey")
-            return all(
-                each.left is not None and not any(each.left.values())
-                for each in self.members.values()
-            )
+            return all(each.left is not None and not any(each.left.values()) for each in members)
 
-        self.wait(is_empty, QUIET_S)
+        self.wait(is_empty, IDLE_LIMIT_S)
+
+    def _check_what_is_left(self) -> None:
         for member in self.members.values():
-            tables = tuple(({"answer": 1} if member.left is None else member.left).items())
+            # A missing answer counts as a leak.
+            left = {"answer": 1} if member.left is None else member.left
+            tables = tuple(left.items())
             gauges = tuple(
                 (name, float(count)) for name, count in tables if name.startswith("kvpoll_")
             )
-            self.judge.add(Surveyed(time.monotonic(), member.node, tables, gauges, 0))
-        self.judge.look(float("inf"))
-        self.judge.watch.finish(time.monotonic())
-
-    def wait(self, holds: Callable[[], bool], limit_s: float) -> None:
-        """Turn until ``holds`` or for ``limit_s``. A timeout is left for the verdict to report."""
-        end_s = time.monotonic() + limit_s
-        while not holds() and not self.interrupted and time.monotonic() < end_s:
-            self.turn()
+            self.checker.add(Surveyed(time.monotonic(), member.node, tables, gauges, 0))
+        self.checker.look(float("inf"))
+        self.checker.watch.finish(time.monotonic())
 
     def sample(self) -> None:
         """Record the memory, files and threads of every process."""
-        weights = {
-            name: weight(each.pid)
-            for name, each in self.members.items()
-            if each.pid and each.state != "down"
+        usages = {
+            name: processes.usage(member.pid)
+            for name, member in self.members.items()
+            if member.pid and member.state != "down"
         }
-        over = sum(self.outcomes.values())
-        self.samples.append(
-            {"t_s": round(time.monotonic() - self.began_s, 2), "over": over, "processes": weights}
-        )
+        t_s = round(time.monotonic() - self.began_s, 2)
+        self.samples.append({"t_s": t_s, "over": self.outcomes.total(), "processes": usages})
 
     def line(self) -> str:
-        """Progress in one line."""
-        over, broken = sum(self.outcomes.values()), self.judge.watch.counts
+        """Return the progress in one line."""
+        over = self.outcomes.total()
+        rate = over / (time.monotonic() - self.began_s)
+        violated = self.checker.watch.counts or "nothing"
         return (
-            f"{over:,} of {self.requests:,} over ({over / (time.monotonic() - self.began_s):,.0f}/s, {self.outcomes['ok']:,} "
-            f"ok), {len(self.faults)} faults, {self.judge.judged:,} events judged, {broken or 'nothing'} violated"
+            f"{over:,} of {self.requests:,} over ({rate:,.0f}/s, {self.outcomes['ok']:,} ok), "
+            f"{len(self.faults)} faults, {self.checker.judged:,} events judged, {violated} violated"
         )
 
-    def close(self) -> None:
-        """End every process."""
-        for member in self.members.values():
-            member.resume()
-            member.disconnect()
-        for member in self.members.values():
-            member.wait(10)
-            member.kill()
+
+def rid_of(pair: Pair) -> str:
+    room, attempt = pair
+    return f"{room}/{attempt}"
 
 
 def is_ready(address: str) -> bool:
@@ -489,47 +498,50 @@ def is_ready(address: str) -> bool:
     try:
         with urllib.request.urlopen(f"http://{address}/ready", timeout=5) as answer:
             return bool(answer.status == 200)
-    except (OSError, urllib.error.URLError):
+    except OSError:
         return False
 
 
 # -- the verdict
 
 
-def verdict(soak: Soak) -> dict[str, Any]:
-    """All figures, "holds", and the one "line"."""
-    over, deeds = sum(soak.outcomes.values()), Counter(fault["deed"] for fault in soak.faults)
-    steady = [name for name, member in soak.members.items() if member.epoch == 0]
-    # until then tables and memory grow as they should
-    is_settled = soak.traffic_s / 2 > NUMBERS["tombstone_timeout_s"]
-    broken = [
-        f"invariant {each.invariant} at {each.t:.3f}, {each.node}: {each.text}"
-        for each in soak.judge.watch.violations[:9]
-    ]
+def problems_of(soak: Soak, is_settled: bool) -> list[str]:
+    """Describe violations, failed probes, leaks and requests that are stuck."""
     problems = [
-        *broken,
-        *soak.problems,
-        *(f"probe: {cause}" for cause in soak.probed if cause != "ok"),
-        *(
-            f"{name} still has {member.left}"
-            for name, member in soak.members.items()
-            if not member.left or any(member.left.values())
-            if member.side != "server"
-        ),
-        *(text for name in steady for text in grown(soak.samples, name, is_settled)),
-        *([f"{len(soak.owing)} requests never ended"] if soak.owing else []),
+        f"invariant {each.invariant} at {each.t:.3f}, {each.node}: {each.text}"
+        for each in soak.checker.watch.violations[:9]
     ]
-    memory = "memory flat" if is_settled else "too short to judge memory"
-    said = (
-        f"{len(problems)} problems, the first: {problems[0]}"
-        if problems
-        else f"nothing violated, nothing leaked, {memory}"
-    )
+    problems += soak.problems
+    problems += [f"probe: {cause}" for cause in soak.probe_outcomes if cause != "ok"]
+    for name, member in soak.members.items():
+        if member.side != "server" and (not member.left or any(member.left.values())):
+            problems.append(f"{name} still has {member.left}")
+    for name, member in soak.members.items():
+        if member.epoch == 0:
+            problems += grown(soak.samples, name, is_settled)
+    if soak.in_flight:
+        problems.append(f"{len(soak.in_flight)} requests never ended")
+    return problems
+
+
+def verdict(soak: Soak) -> dict[str, Any]:
+    """Return all figures. "holds" is the verdict, and "line" its summary."""
+    over = soak.outcomes.total()
+    faults = Counter(fault["deed"] for fault in soak.faults)
+    # Until the first tombstones expire, tables and memory grow as they should.
+    is_settled = soak.traffic_s / 2 > NUMBERS["tombstone_timeout_s"]
+    problems = problems_of(soak, is_settled)
+    if problems:
+        result = f"{len(problems)} problems, the first: {problems[0]}"
+    else:
+        memory = "memory flat" if is_settled else "too short to judge memory"
+        result = f"nothing violated, nothing leaked, {memory}"
     line = (
-        f"soak: {over:,} requests in {soak.traffic_s:,.0f} s ({over / soak.traffic_s:,.0f}/s), {soak.outcomes['ok']:,} ok, "
-        f"{deeds['kill']} kills, {deeds['stop']} stops, {deeds['cut']} cuts, {deeds['fill']} full disks, "
-        f"{soak.hostile:,} hostile frames, {soak.judge.judged:,} events judged, "
-        f"{soak.outcomes['ok'] * REQUEST_BYTES / 1e6:,.0f} MB compared: {said}"
+        f"soak: {over:,} requests in {soak.traffic_s:,.0f} s ({over / soak.traffic_s:,.0f}/s), "
+        f"{soak.outcomes['ok']:,} ok, {faults['kill']} kills, {faults['stop']} stops, "
+        f"{faults['cut']} cuts, {faults['fill']} full disks, "
+        f"{soak.malformed_frames:,} hostile frames, {soak.checker.judged:,} events judged, "
+        f"{soak.outcomes['ok'] * REQUEST_BYTES / 1e6:,.0f} MB compared: {result}"
     )
     return {
         "line": line,
@@ -539,10 +551,10 @@ def verdict(soak: Soak) -> dict[str, Any]:
         "asked_for": soak.requests,
         "seed": soak.seed,
         "outcomes": dict(soak.outcomes.most_common()),
-        "told_by_router": dict(soak.told_by_router),
-        "probes": dict(soak.probed),
-        "judged": soak.judge.judged,
-        "late": soak.judge.late,
+        "told_by_router": dict(soak.router_aborts),
+        "probes": dict(soak.probe_outcomes),
+        "judged": soak.checker.judged,
+        "late": soak.checker.late,
         "lives": {name: member.epoch + 1 for name, member in soak.members.items()},
         "strikes": soak.faults,
         "samples": soak.samples[:: max(1, len(soak.samples) // 240)],
@@ -550,35 +562,36 @@ def verdict(soak: Soak) -> dict[str, Any]:
 
 
 def grown(samples: list[dict[str, Any]], name: str, is_settled: bool) -> list[str]:
-    """Memory that a process has in the end above its most in the first half, and files or threads
-    that it has more of in the end than at most in the first third: peers that died and came back,
-    however often, may not have left any.
+    """Describe what a process has gained, however often its peers were restarted.
+
+    Its final memory is compared with its peak in the first half, and its final files and threads
+    with their peaks in the first third.
     """
-    seen = [sample["processes"][name] for sample in samples if name in sample["processes"]]
-    if len(seen) < 12:
+    usages = [sample["processes"][name] for sample in samples if name in sample["processes"]]
+    if len(usages) < 12:
         return []
-    tenth = max(1, len(seen) // 10)
-    # it goes up and down by a twentieth, with the tombstones
-    half = max(each[0] for each in seen[: len(seen) // 2])
-    end = median(each[0] for each in seen[-tenth:])
-    told = (
-        [f"{name} grew by {end / half - 1:.1%}"]
-        if is_settled and end / half - 1 > GROWTH_MAX
-        else []
-    )
-    for place, what in ((1, "open files"), (2, "threads")):
-        early = max(each[place] for each in seen[: len(seen) // 3])
-        if seen[-1][place] > early + OPENED_MAX:
-            told.append(
-                f"{name} has {seen[-1][place]} {what}, and had {early} at most in the first third"
+    memory, files, threads = zip(*usages, strict=True)
+    problems = []
+
+    # Memory goes up and down by a twentieth with the tombstones, so one sample would not do.
+    final_memory = median(memory[-(len(memory) // 10) :])
+    growth = final_memory / max(memory[: len(memory) // 2]) - 1
+    if is_settled and growth > GROWTH_MAX:
+        problems.append(f"{name} grew by {growth:.1%}")
+
+    for what, counts in (("open files", files), ("threads", threads)):
+        early = max(counts[: len(counts) // 3])
+        if counts[-1] > early + OPENED_MAX:
+            problems.append(
+                f"{name} has {counts[-1]} {what}, and had {early} at most in the first third"
             )
-    return told
+    return problems
 
 
 def main(words: list[str]) -> int:
     """Run a soak, print a verdict in one line, write the figures. Returns the exit status."""
     parser = argparse.ArgumentParser(
-        prog="soak", description="Real processes under aborts, stops and kills, and judged."
+        prog="soak", description="Check real processes under aborts, pauses and kills."
     )
     parser.add_argument(
         "--requests", type=int, default=100_000, metavar="N", help="how many requests (100,000)"
@@ -598,11 +611,12 @@ def main(words: list[str]) -> int:
     given = parser.parse_args(words)
     with tempfile.TemporaryDirectory(prefix="kvpoll-soak-") as folder:
         soak = Soak(given.requests, given.seed, Path(folder), given.transport)
-        signal.signal(signal.SIGINT, lambda number, frame: setattr(soak, "interrupted", True))
-        try:
+
+        def interrupt(*_: object) -> None:
+            soak.interrupted = True
+
+        with handling_signals(interrupt, signal.SIGINT), contextlib.closing(soak):
             soak.run(lambda line: print(line, file=sys.stderr, flush=True))
-        finally:
-            soak.close()
     found = verdict(soak)
     if given.out:
         given.out.write(json.dumps(found, indent=1) + "\n")

@@ -1,7 +1,6 @@
 """The processes of the soak: bootstrap servers, and engines that abort some of their requests.
 
-What happens to a request follows from the seed, the room and the attempt alone, so both sides know
-it.
+The seed, the room and the attempt alone decide what happens to a request, so both sides know it.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpo
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.spec.protocol import load
 
-SLOTS, PAGES_EACH, PAGE_BYTES = 192, 4, 256
+SLOTS: Final = 192
+PAGES_EACH: Final = 4
+PAGE_BYTES: Final = 256
 LAYOUT: Final = Layout(
     (0, 1), pages=SLOTS * PAGES_EACH, page_tokens=1, heads=1, head_dim=128, rows=SLOTS
 )
 REQUEST_BYTES: Final = PAGES_EACH * PAGE_BYTES * len(LAYOUT.planes)
-NO_ROOM: Final = os.strerror(errno.ENOSPC)
+DISK_FULL: Final = os.strerror(errno.ENOSPC)
 SHARE: Final = 0.04
-"""The share of requests that prefill aborts; as many are aborted by decode, and as many by their
-client on both sides.
-"""
+"""The share of requests that prefill aborts. Decode and the client each abort as many."""
 
 LEFT: Final = (
     "kvpoll_rooms",
@@ -43,8 +42,10 @@ WRONG: Final = ("kvpoll_violations", "kvpoll_defects", "kvpoll_callback_errors")
 
 
 class Ready(NamedTuple):
-    """A process is up. node: its name in the trace. origin: the ``time.monotonic()`` from which its
-    trace counts.
+    """A process is up.
+
+    * node: its name in the trace.
+    * origin: the ``time.monotonic()`` from which its trace counts.
     """
 
     node: str
@@ -74,28 +75,32 @@ class Fate(NamedTuple):
 
 
 def fate(seed: int, room: int, attempt: int) -> Fate:
-    """The same on both sides. A client's abort reaches both; a side that aborts alone must notify
-    the other itself.
+    """Draw a request's fate, which is the same on both sides.
+
+    A client's abort reaches both sides. A side that aborts alone must notify the other itself.
     """
     rng = random.Random(f"{seed}/{room}/{attempt}")
-    client, *sides = (
-        rng.choice(("admitted", "waiting", "given")) if rng.random() < SHARE else None
-        for _ in range(3)
-    )
-    return Fate(*(client or side for side in sides), chunks=1 + (rng.random() < 0.3))
+
+    def draw_abort() -> Moment | None:
+        return rng.choice(("admitted", "waiting", "given")) if rng.random() < SHARE else None
+
+    by_client = draw_abort()
+    by_prefill = draw_abort()
+    by_decode = draw_abort()
+    chunks = 2 if rng.random() < 0.3 else 1
+    return Fate(by_client or by_prefill, by_client or by_decode, chunks)
 
 
 class SoakEngine(Engine):
-    """A monitored endpoint and its engine, with the faults that can only be injected from inside
-    the process.
-    """
+    """A monitored endpoint and its engine, with the faults that act inside its process."""
 
     def __init__(self, report: Report, side: str, seed: int, settings: dict[str, Any]) -> None:
         logging.disable(logging.ERROR)  # a fault every second is intended
         kind: Any = PrefillEndpoint if side == "prefill" else DecodeEndpoint
         super().__init__(kind(Settings(LAYOUT, monitored=True, **settings)), report)
         endpoint = self.endpoint
-        self.seed, self.traces = seed, [endpoint._trace]
+        self.seed = seed
+        self.traces = [endpoint._trace]
         ports = {"control": int(endpoint.host.plane.endpoint.rpartition(":")[2])}
         if endpoint.transport.name == "tcp" and not self.is_prefill:  # only decode listens
             ports["transport"] = endpoint.transport._receiver.port
@@ -119,8 +124,9 @@ class SoakEngine(Engine):
                     copy.shutdown(socket.SHUT_RDWR)
 
     def fill(self) -> None:
-        """Make the trace's disk full, which ends the trace. The checker needs one, so a new one
-        continues the file.
+        """Make the trace's disk full, which ends the trace.
+
+        A new trace continues the file, because the checker needs all events.
         """
         self.endpoint.do(self._fill)
 
@@ -133,14 +139,14 @@ class SoakEngine(Engine):
 
     def survey(self) -> None:
         """Report a ``Survey``. The errors that ``fill`` has caused do not count."""
-        read, node = self.endpoint.metrics.registry.get_sample_value, {"node": self.endpoint.node}
-        left, wrong = (
-            {name: int(read(name, node) or 0) for name in names} for names in (LEFT, WRONG)
-        )
+        read = self.endpoint.metrics.registry.get_sample_value
+        labels = {"node": self.endpoint.node}
+        left = {name: int(read(name, labels) or 0) for name in LEFT}
+        wrong = {name: int(read(name, labels) or 0) for name in WRONG}
         defects = {
             text: count
             for text, count in self.endpoint.host.loop.failed.items()
-            if NO_ROOM not in text
+            if DISK_FULL not in text
         }
         wrong["kvpoll_defects"] = sum(defects.values())
         texts = [str(text) for text in (*self.endpoint.violations[:3], *list(defects)[:3])]
@@ -153,10 +159,8 @@ class SoakServer:
     def __init__(self, report: Report, port: int) -> None:
         logging.disable(logging.ERROR)
         protocol = load()
-        self.report, self.server = (
-            report,
-            BootstrapServer(protocol, protocol.profile("reference"), port=port).start(),
-        )
+        self.report = report
+        self.server = BootstrapServer(protocol, protocol.profile("reference"), port=port).start()
         report(Ready(self.server.address, 0.0, {"bootstrap": self.server.port}))
 
     def survey(self) -> None:
@@ -164,16 +168,3 @@ class SoakServer:
 
     def close(self) -> None:
         self.server.close()
-
-
-def weight(pid: int) -> list[int]:
-    """Resident bytes, open files and threads of a process."""
-    status = dict(
-        line.split(":", 1)
-        for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
-    )
-    return [
-        int(status["VmRSS"].split()[0]) * 1024,
-        len(list(Path(f"/proc/{pid}/fd").iterdir())),
-        int(status["Threads"]),
-    ]
