@@ -1,69 +1,72 @@
-"""A small real cluster in the hands of a test: stop it at a moment, kill, pause, look into its
-memory, judge it.
+"""Lets a test drive the harness's cluster step by step: pause, kill, read memory, check the traces.
 
-A test never hopes to be quick enough. It tells a rank to stand still at a trace event
-(``halt_at``), waits until the kernel says that the process is stopped, does its violence, and sends
-it on. What is true is then read from three places: the traces that all processes have left, judged
-by all invariants; the kernel (pids, sockets); and the pages of a decode rank as they are in memory,
-through ``/proc``.
+No test depends on being quick enough. It has a rank pause itself at a trace event, waits until the
+kernel reports the process as stopped, injects its fault, and resumes the rank. The outcome is read
+from three places: the traces of all processes, on which every invariant is checked; the kernel's
+tables of processes and sockets; and the pages in a decode rank's memory, through ``/proc``.
 """
 
 from __future__ import annotations
 
-import ctypes
-import functools
-import os
-import signal
-import socket
+import contextlib
+import itertools
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-import numpy as np
-from support import waiting
+from support import processes, waiting
+from support.short_timeouts import SHORT_TIMEOUTS
 from support.slow_transports import SLOW
 
 from kvpoll.harness.cluster import pattern
-from kvpoll.harness.cluster.config import Lengths, Plan
-from kvpoll.harness.cluster.launcher import EngineProcess, Launcher, Member
+from kvpoll.harness.cluster.channel import Command
+from kvpoll.harness.cluster.config import LAUNCHER, Lengths, Plan
+from kvpoll.harness.cluster.launcher import EngineProcess, Launcher, Member, ServerNode
+from kvpoll.harness.real_run import PAGE
 from kvpoll.judge.merged import Tail, merged
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.transports.interface import Region
-from kvpoll.spec.invariants import PAUSE, Bounds, Watch, judge
-from kvpoll.spec.protocol import Protocol, load
+from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
+from kvpoll.spec.invariants import PAUSE, Bounds, judge
+from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import (
     Answered,
+    Delivered,
     FaultBegan,
     FaultEnded,
     Healed,
+    Marked,
     NodeStarted,
     PageTag,
+    Pair,
+    Queued,
     Released,
     Reserved,
     Resulted,
+    Sent,
     Stepped,
+    engine_of,
 )
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 
 SPEED: Final = 2.0
+"""The cluster's seconds per wall-clock second."""
+
 FAST: Final = 10.0
-"""How much faster than the wall a story's time runs; FAST only where it waits for deadlines."""
+"""The speed of a test that waits for timeouts."""
+
+IDLE_SPEED: Final = 40.0
+"""The speed once no request can miss a timeout any more."""
 
 LIMIT_S: Final = 60.0
-"""Wall seconds within which whatever is waited for must come, on the slowest machine."""
+"""The longest wait in wall-clock seconds, which leaves room for the slowest machine."""
 
-QUICK: Final[dict[str, Any]] = {
-    "bootstrap_timeout_s": 25, "waiting_timeout_s": 25, "admission_timeout_s": 12, "announced_timeout_s": 30,
-    "tombstone_timeout_s": 35, "decode_tombstone_timeout_s": 5, "drain_timeout_s": 3, "register_slow_retry_s": 5,
-    "heartbeat_interval_s": 4,
-    "heartbeat_max_silent": 2,
-}  # fmt: skip
-"""The deadlines of ``reference`` in their order, but shorter. A peer is suspected after 8 to 12 s,
-which is a second of the wall at FAST: a process that waits so long for a core is rare even on a
-loaded machine.
+TIMEOUTS: Final = SHORT_TIMEOUTS | {"heartbeat_interval_s": 4, "heartbeat_max_silent": 2}
+"""A peer is suspected after 8 to 12 s.
+
+At ``FAST`` that is a wall-clock second. Even on a busy machine, a process rarely waits that long
+for a core.
 """
 
 BOUNDS: Final = Bounds(
@@ -75,87 +78,86 @@ BOUNDS: Final = Bounds(
     ownerless_s=40,
     ownerless_rooms=4096,
 )
-"""The invariants' bounds, for QUICK. A second of the wall is up to FAST seconds here, so what must
-happen soon (L2, L6) has one second of the wall to happen in; it is still sooner than any deadline
-of QUICK.
+"""The invariants' bounds for ``TIMEOUTS``.
+
+At ``FAST``, what must happen promptly (L2, L6) gets one wall-clock second. That is still shorter
+than any timeout that would end a request.
 """
 
-QUIET_S: Final = 70.0
-"""After this time without traffic every tombstone of QUICK is gone, that of a room too which nobody
-ever opened: an abort for a request that a former life of prefill had is kept for
-``announced_timeout_s`` and then remembered.
-"""
+EXPIRY_S: Final = 70.0
+"""Every tombstone has expired after this time without traffic.
 
-QUIET_SPEED: Final = 40.0
-
-LAYOUT: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
-"""The model's memory: 4 layers, 8 heads of 32 bytes, 16 tokens a page; 32 KiB a page over all
-planes.
+The last is that of an abort for a request that prefill had before a restart. Such an abort is kept
+for ``announced_timeout_s``, and only then becomes a tombstone.
 """
 
 PAGE_TOKENS: Final = 64
-OVER: Final = ("Success", "Failed", "Retired", "Absent")
+ENGINE: Final = EngineShape(kv_pages=256, rows=32)
 
+FINAL_POLLS: Final = ("Success", "Failed", "Retired", "Absent")
 PREFILL_POLLS: Final = ("Bootstrapping", "WaitingForInput", "Transferring", "Success", "Failed")
 DECODE_POLLS: Final = ("Bootstrapping", "WaitingForInput", "Success", "Failed")
-MOMENTS: Final = tuple(
-    [("P0", poll) for poll in PREFILL_POLLS] + [("D0", poll) for poll in DECODE_POLLS]
+POLL_STATES: Final = (
+    *(("P0", poll) for poll in PREFILL_POLLS),
+    *(("D0", poll) for poll in DECODE_POLLS),
 )
-"""Every poll state of a request on each side. Success on D0 is before its commit."""
+"""Every poll state of a request on each rank. D0 reaches Success before it commits the request."""
+
+PEER: Final = {"P0": "D0", "D0": "P0"}
 
 
-@functools.lru_cache(maxsize=1)
-def protocol() -> Protocol:
-    """The protocol as it is shipped."""
-    return load()
+class Cluster:
+    """A running cluster. ``events`` has what its processes have traced so far.
 
-
-class Play:
-    """A running cluster, and everything that its processes have said so far (``events``, read from
-    their traces).
+    * numbers: changes to ``TIMEOUTS``.
+    * bytes_per_s: slows the transport down.
+    * late_servers: the bootstrap servers that do not start with the cluster.
+    * server_port: the port of B0, instead of a free one.
     """
 
     def __init__(
         self,
         folder: Path,
         *,
-        prefill: EngineShape | None = None,
-        decode: EngineShape | None = None,
+        prefill: EngineShape = ENGINE,
+        decode: EngineShape = ENGINE,
         numbers: dict[str, Any] | None = None,
         profile: str = "reference",
         transport: str = "shm",
-        options: dict[str, Any] | None = None,
+        bytes_per_s: float | None = None,
         speed: float = SPEED,
-        layout: Layout = LAYOUT,
-        servers_late: frozenset[str] = frozenset(),
+        layout: Layout = PAGE,
+        late_servers: frozenset[str] = frozenset(),
         server_port: int | None = None,
     ) -> None:
-        chosen = protocol().profile(profile).with_values({**QUICK, **(numbers or {})})
         plan = Plan(
-            prefill=prefill or EngineShape(kv_pages=256, rows=32),
-            decode=decode or EngineShape(kv_pages=256, rows=32),
-            lengths=Lengths(PAGE_TOKENS, 2048),
+            prefill=prefill,
+            decode=decode,
+            lengths=Lengths(PAGE_TOKENS, chunk_tokens=2048),
             layout=layout,
             speed=speed,
-            transport=SLOW[transport] if options else transport,
-            transport_options=options or {},
+            transport=SLOW[transport] if bytes_per_s else transport,
+            transport_options={"bytes_per_s": bytes_per_s} if bytes_per_s else {},
             folder=folder,
         )
-        self.launcher = Launcher(protocol(), chosen, plan)
+        timeouts = TIMEOUTS | (numbers or {})
+        self.launcher = Launcher(load(), load().profile(profile).with_values(timeouts), plan)
+        self.router = self.launcher.router
+        self.members = self.launcher.members
         self.events: list[Any] = []
+        self._events_by_kind_and_node: dict[tuple[type, str], list[Any]] = defaultdict(list)
         self._tails: dict[Path, Tail] = {}
-        self._of: defaultdict[tuple[type[Any], str], list[Any]] = defaultdict(list)
-        self._requests = 0
-        self._faults = 0
+        self._request_numbers = itertools.count(1)
+        self._fault_numbers = itertools.count(1)
         if server_port is not None:
             self.launcher.servers[0].port = server_port
         try:
-            self.launcher.start(servers_late)
+            self.launcher.start(late_servers)
         except BaseException:
             self.launcher.close()
             raise
 
-    def __enter__(self) -> Play:
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -163,378 +165,276 @@ class Play:
 
     # -- time
 
-    def until(self, condition: Callable[[], Any], what: str, limit_s: float = LIMIT_S) -> Any:
-        """Turn the cluster until this is true, and return what it gave. Fails after ``limit_s`` of
-        the wall.
-        """
+    def until(self, condition: Callable[[], Any], what: str) -> Any:
+        """Run the cluster until ``condition()`` is true, and return its value."""
 
-        def look() -> Any:
-            self.listen()
+        def check() -> Any:
+            self._read_traces()
             return condition()
 
         def turn(_: float) -> None:
             self.launcher.loop.turn(self.launcher.receive, 0.005)
 
-        return waiting.until(look, lambda: f"{what}\n{self.story()}", limit_s, turn)
+        return waiting.until(check, lambda: f"{what}\n{self._describe()}", LIMIT_S, turn)
 
-    def past(self, seconds: float) -> None:
-        """Let this much of the cluster's time go by."""
+    def run_for(self, seconds: float) -> None:
+        """Let this much of the cluster's time pass."""
         self.launcher.run_until(self.launcher.now + seconds)
-        self.listen()
+        self._read_traces()
 
-    def hurry(self) -> None:
-        """Nobody can be late for anything any more: from here on time runs at QUIET_SPEED."""
-        self.launcher.change_speed(max(self.launcher.loop.speed, QUIET_SPEED))
+    def speed_up(self) -> None:
+        """Run at ``IDLE_SPEED`` from now on."""
+        self.launcher.change_speed(max(self.launcher.loop.speed, IDLE_SPEED))
 
-    def listen(self) -> None:
-        """Take what the processes have recorded since the last look."""
-        for path in self.launcher.traces:
-            for event in self._tails.setdefault(path, Tail(path)).new_events():
-                self.events.append(event)
-                self._of[type(event), event.node].append(event)
+    # -- traces
 
-    def story(self) -> str:
-        """The last events, for a failed test."""
-        log = self.launcher.log.read_text(errors="replace")[-2000:]
-        chosen = [
-            event
-            for event in self.events
-            if type(event).__name__ not in ("Sent", "Delivered", "Queued")
-        ]
-        return "\n".join([*map(str, sorted(chosen, key=lambda event: event.t)[-60:]), log])
+    def traced(self, kind: type, node: str, **fields: Any) -> list[Any]:
+        """Return a node's events of one kind whose fields match, as in ``Event.fits``."""
+        return [event for event in self._events_by_kind_and_node[kind, node] if event.fits(fields)]
 
-    # -- what is known
+    def wait_for(self, kind: type, node: str, **fields: Any) -> list[Any]:
+        """Wait until ``traced`` finds events, and return them."""
+        what = f"{kind.__name__} on {node} with {fields}"
+        return self.until(lambda: self.traced(kind, node, **fields), what)
 
-    def seen(self, kind: type[Any], **fields: Any) -> list[Any]:
-        """Events of this kind with these fields, of the router where no node is named; a text that
-        ends with * matches by its beginning.
-        """
-        return [event for event in self._of[kind, fields.pop("node", "R")] if event.fits(fields)]
-
-    def child(self, node: str) -> Member:
-        """The process of a node."""
-        return self.launcher.members[node]
-
-    def pid(self, node: str) -> int:
-        """Its pid."""
-        pid = self.child(node).pid
-        assert pid is not None, f"{node} is down"
-        return pid
+    def steps(self, node: str, pair: Pair) -> list[Stepped]:
+        """Return the steps of a request on a rank, in any epoch."""
+        return [step for step in self.traced(Stepped, node) if step.incarnation.pair == pair]
 
     def poll_of(self, node: str, request: Request) -> str:
-        """The poll of a request on a rank, in its present or last life; Absent where it was never
-        opened.
-        """
-        epoch = self.child(node).epoch
-        steps = [
-            step for step in self.seen(Stepped, node=node) if step.incarnation.pair == request.pair
-        ]
-        steps = [step for step in steps if step.incarnation.epoch == epoch]
+        """Return a request's poll in a rank's latest epoch, or "Absent" if it has none there."""
+        epoch = self.members[node].epoch
+        steps = [step for step in self.steps(node, request.pair) if step.incarnation.epoch == epoch]
         return str(steps[-1].poll_after) if steps else "Absent"
 
-    def result_of(self, request: Request) -> Resulted | None:
-        """The client's answer."""
-        found = self.seen(Resulted, rid=request.rid)
-        return found[0] if found else None
-
-    def held(self, node: str, pool: str = "kv") -> dict[tuple[int, int], tuple[int, ...]]:
-        """Pages that requests hold on a node in its present life, by (room, attempt)."""
-        held: dict[tuple[int, int], tuple[int, ...]] = {}
+    def held_pages(self, node: str) -> dict[Pair, tuple[int, ...]]:
+        """Return the KV pages that each request holds in a rank's latest epoch."""
+        held: dict[Pair, tuple[int, ...]] = {}
         for event in self.events:
             if event.node != node:
                 continue
             if isinstance(event, NodeStarted):
                 held.clear()
-            elif isinstance(event, Reserved) and event.pool == pool:
+            elif isinstance(event, Reserved) and event.pool == "kv":
                 held[event.incarnation.pair] = event.pages
-            elif isinstance(event, Released) and event.pool == pool:
+            elif isinstance(event, Released) and event.pool == "kv":
                 held.pop(event.incarnation.pair, None)
         return held
+
+    def _read_traces(self) -> None:
+        for path in self.launcher.traces:
+            for event in self._tails.setdefault(path, Tail(path)).new_events():
+                self.events.append(event)
+                self._events_by_kind_and_node[type(event), event.node].append(event)
+
+    def _describe(self) -> str:
+        """Return the last events and the end of the log, for the message of a failed test."""
+        events = [each for each in self.events if not isinstance(each, Sent | Delivered | Queued)]
+        events.sort(key=lambda event: event.t)
+        log = self.launcher.log.read_text(errors="replace")
+        return "\n".join([*map(str, events[-60:]), log[-2000:]])
 
     # -- requests
 
     def submit(self, tokens: int = 512, output: int = 4) -> Request:
-        """A client's request."""
-        self._requests += 1
-        return self.launcher.router.submit(f"r{self._requests}", tokens, output)
+        """Submit a client's request."""
+        return self.router.submit(f"r{next(self._request_numbers)}", tokens, output)
 
-    def answered(self, request: Request) -> Resulted:
-        """Wait for the client's answer."""
-        found: Resulted = self.until(
-            lambda: self.result_of(request), f"the answer to {request.rid}"
-        )
-        return found
+    def wait_for_answer(self, request: Request) -> Resulted:
+        """Wait for the answer to the client, and return it."""
+        return self.wait_for(Resulted, LAUNCHER, rid=request.rid)[0]
 
-    def over(self, request: Request, *nodes: str) -> None:
-        """Wait until the request has ended on these ranks."""
-        for node in nodes:
-            self.until(
-                lambda node=node: self.poll_of(node, request) in OVER,
-                f"the end of {request.rid} on {node}",
-            )
-
-    def served(self, tokens: int = 512) -> Request:
-        """A request that must succeed."""
-        request = self.submit(tokens)
-        answer = self.answered(request)
-        assert answer.ok, f"{answer}\n{self.story()}"
-        return request
-
-    # -- violence
-
-    def halt_at(self, node: str, event: type[Any], **fields: Any) -> None:
-        """From now on the rank stands still, once, at the first event that matches. Waits for its
-        word: what comes by way of another rank could overtake the order.
-        """
-        wanted = {"event": event.__name__, "node": node, **fields}
-        assert self.child(node).send("halt", **wanted)
+    def wait_until_ended(self, request: Request, *nodes: str) -> None:
+        """Wait until a request has ended on these ranks."""
         self.until(
-            lambda: self.child(node).stats.get("halts_at") == wanted,
-            f"{node} knowing where to stand still",
+            lambda: all(self.poll_of(node, request) in FINAL_POLLS for node in nodes),
+            f"the end of {request.rid} on {nodes}",
         )
 
-    def halted(self, node: str) -> None:
-        """Wait until the kernel says that the process stands still."""
-        self.until(lambda: process_state(self.pid(node)) == "T", f"{node} standing still")
-        self.listen()  # what it said before it stood still
+    def serve(self, tokens: int = 512) -> None:
+        """Submit a request, and assert that it succeeds."""
+        answer = self.wait_for_answer(self.submit(tokens))
+        assert answer.ok, f"{answer}\n{self._describe()}"
 
-    def bring(self, node: str, poll: str, tokens: int = 512) -> Request:
-        """A request that has reached this poll on this rank, which stands still there.
-
-        A prefill rank that is slower than decode finds its destinations there when it opens a room,
-        and passes over Bootstrapping; and a request may have succeeded before its abort comes. So
-        there the other side waits.
-        """
+    def submit_and_pause_at(self, node: str, poll: str, tokens: int = 512) -> Request:
+        """Submit a request, and have a rank pause itself when that reaches a poll state."""
         is_prefill = node.startswith("P")
-        waits = poll == "Failed" or (is_prefill and poll == "Bootstrapping")
-        go_on = self.pause("D0" if is_prefill else "P0") if waits else lambda: None
+        # A running peer could complete the request before its abort arrives. And prefill skips
+        # Bootstrapping if decode's metadata is already there when it opens the room.
+        must_pause_peer = poll == "Failed" or (is_prefill and poll == "Bootstrapping")
 
-        def halt(request: Request) -> None:
-            """At a step of this one: the request before it may still be on its way to the rank."""
-            self.halt_at(
-                node, Stepped, poll_after=poll, incarnation=f"Incarnation(room={request.pair[0]},*"
-            )
+        def set_breakpoint(request: Request) -> None:
+            # It names the room, because the previous request may still be on its way to the rank.
+            room, _ = request.pair
+            self._set_breakpoint(node, poll_after=poll, incarnation=f"Incarnation(room={room},*")
 
-        self.launcher.router.before_dispatch.append(halt)
-        request = self.submit(tokens)
-        self.launcher.router.before_dispatch.remove(halt)
-        if poll == "Failed":
-            side = "prefill" if is_prefill else "decode"
-            self.launcher.router.cancel(request, side, f"{side}_abort")
-        self.halted(node)
-        go_on()
+        with contextlib.ExitStack() as pauses:
+            if must_pause_peer:
+                pauses.enter_context(self.paused("D0" if is_prefill else "P0"))
+            self.router.before_dispatch.append(set_breakpoint)
+            request = self.submit(tokens)
+            self.router.before_dispatch.remove(set_breakpoint)
+            if poll == "Failed":
+                self.abort_on("prefill" if is_prefill else "decode", request)
+            self._wait_until_paused(node)
         assert self.poll_of(node, request) == poll
         return request
 
-    def go_on(self, node: str) -> None:
-        """SIGCONT, if it is up."""
-        self.child(node).process.signal(signal.SIGCONT)
+    def abort_on(self, side: str, request: Request) -> None:
+        """Have the router abort a request on "prefill" or on "decode" alone."""
+        self.router.cancel(request, side, f"{side}_abort")
 
-    def pause(self, node: str) -> Callable[[], None]:
-        """SIGSTOP, and it stands still, until what this returns is called."""
-        fault, go_on, paused = self.began(node, PAUSE), self.launcher.pause(node), [True]
-        self.halted(node)
+    def _set_breakpoint(self, node: str, **fields: Any) -> None:
+        """Have a rank pause itself, once, at its first step that has these fields."""
+        member = self.members[node]
+        step = {"event": "Stepped", "node": node, **fields}
+        is_sent = member.send(Command.HALT, **step)
+        assert is_sent, f"{node} is not listening"
+        # A message that comes by way of another rank could overtake the command.
+        self.until(lambda: member.stats.get("halts_at") == step, f"the breakpoint of {node}")
 
-        def end() -> None:
-            if paused and paused.pop():
-                go_on()
-                self.ended(node, PAUSE, fault)
+    # -- faults
 
-        return end
+    def begin_fault(self, node: str, kind: str) -> FaultBegan:
+        """Trace that a fault cuts a node off, as the injector does. The invariants allow for it."""
+        name = f"fault{next(self._fault_numbers)}"
+        fault = FaultBegan(self.launcher.now, node, name, kind, severs=(engine_of(node),))
+        self.launcher.emit(fault)
+        return fault
 
-    def began(self, node: str, kind: str) -> str:
-        """Say that a fault cuts a node off from the others, as the injector does. Returns the
-        fault's name.
-        """
-        self._faults += 1
-        name = f"fault{self._faults}"
-        self.launcher.emit(
-            FaultBegan(self.launcher.now, node, name, kind, (node.partition("/")[0],))
-        )
-        return name
+    def end_fault(self, fault: FaultBegan) -> None:
+        self.launcher.emit(FaultEnded(self.launcher.now, fault.node, fault.fault, fault.kind))
 
-    def ended(self, node: str, kind: str, name: str) -> None:
-        """Say that the fault is over."""
-        self.launcher.emit(FaultEnded(self.launcher.now, node, name, kind))
+    @contextlib.contextmanager
+    def fault(self, node: str, kind: str) -> Iterator[None]:
+        """Trace a fault that lasts for the block."""
+        fault = self.begin_fault(node, kind)
+        yield
+        self.end_fault(fault)
 
-    def engine(self, name: str) -> EngineProcess:
-        """The engine of that name."""
-        engine = self.launcher.engine(name)
-        assert engine is not None
-        return engine
+    @contextlib.contextmanager
+    def paused(self, node: str) -> Iterator[None]:
+        """Pause a node's process for the block, and trace that as a fault."""
+        with self.fault(node, PAUSE):
+            resume = self.launcher.pause(node)
+            self._wait_until_paused(node)
+            yield
+            resume()
+
+    def resume(self, node: str) -> None:
+        """Resume a rank that has paused itself, unless it has been killed."""
+        self.members[node].process.resume()
+
+    def _wait_until_paused(self, node: str) -> None:
+        self.until(lambda: processes.is_paused(self.pid(node)), f"the pause of {node}")
+        self._read_traces()  # It may have traced more between the last read and its pause.
 
     def kill(self, name: str) -> None:
-        """SIGKILL to a server, or to every rank of an engine; then nothing of it is left."""
-        target = next((server for server in self.launcher.servers if server.name == name), None)
-        if target is not None:
-            pids = [self.pid(name)]
+        """SIGKILL a bootstrap server or an engine, and assert that its process is gone."""
+        pids = [self.pid(member.node) for member in self.launcher.members_of(name)]
+        target = self._server_or_engine(name)
+        if isinstance(target, ServerNode):
             target.stop()
         else:
-            pids = [self.pid(node) for node in self.engine(name).ranks]
-            self.engine(name).crash()
-        assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
+            target.crash()
+        assert [pid for pid in pids if Path(f"/proc/{pid}").exists()] == []
 
-    def restart(self, name: str) -> None:
-        """A new life, and wait until it serves."""
-        launcher = self.launcher
-        server = next((server for server in launcher.servers if server.name == name), None)
-        if server is not None:
-            server.start()
-        else:
-            self.engine(name).start()
-        for node in [name] if server is not None else list(self.engine(name).ranks):
-            life = {"node": node, "epoch": self.child(node).epoch}
-            self.until(lambda life=life: self.seen(NodeStarted, **life), f"{node} being back")
+    def start(self, name: str) -> None:
+        """Start a bootstrap server or an engine that is down, and wait until it runs."""
+        self._server_or_engine(name).start()
+        for member in self.launcher.members_of(name):
+            self.wait_for(NodeStarted, member.node, epoch=member.epoch)
 
-    def registered(self, node: str = "P0") -> None:
-        """Wait until the rank's present life stands in the table of the present life of
-        its server.
-        """
-        server = self.launcher.server_of(node.partition("/")[0])
-        life = (self.child(node).epoch, server.epoch)
+    def wait_until_registered(self, node: str = "P0") -> None:
+        """Wait until a prefill rank has registered since it and its server have last started."""
+        server = self.launcher.server_of(engine_of(node))
+        started_t = max(self._start_time(self.members[node]), self._start_time(server))
 
-        def stands() -> bool:
-            lives = (
-                self.seen(NodeStarted, node=node, epoch=life[0]),
-                self.seen(NodeStarted, node=server.name, epoch=life[1]),
-            )
-            puts = self.seen(Answered, node=node, route="PUT /route", status=200)
-            return all(lives) and any(
-                answer.t >= max(lives[0][0].t, lives[1][0].t) for answer in puts
-            )
+        def is_registered() -> bool:
+            answers = self.traced(Answered, node, route="PUT /route", status=200)
+            return any(answer.t >= started_t for answer in answers)
 
-        self.until(stands, f"{node} being registered")
+        self.until(is_registered, f"the registration of {node}")
 
-    # -- memory
+    def _start_time(self, member: Member) -> float:
+        return self.wait_for(NodeStarted, member.node, epoch=member.epoch)[0].t
 
-    def memory(self, node: str) -> KVPool:
-        """A copy of a rank's pool as it is in the memory of its process now."""
-        address, nbytes = self.child(node).memory or (0, 0)
-        block = np.zeros(nbytes + 64, np.uint8)
-        start = -block.ctypes.data % 64
-        with Path(f"/proc/{self.pid(node)}/mem").open("rb", buffering=0) as file:
-            file.seek(address)
-            read = file.readinto(memoryview(block)[start : start + nbytes])
-        assert read == nbytes
-        shape = self.engine(node.partition("/")[0]).shape
-        layout = self.launcher.plan.layout_of(shape, 0, 0)
-        return KVPool.on_host(layout, Region(block.ctypes.data + start, nbytes, "host", block))
+    # -- processes and their memory
 
-    def tags(self, node: str, pages: tuple[int, ...], component: str) -> list[PageTag | None]:
-        """Whose these pages are, by their bytes, as far as this prefill rank's share goes."""
-        memory, (source, *_) = self.memory(node), self.launcher.plan.sources().values()
-        return [pattern.read(memory, page, {component: source}).get(component) for page in pages]
+    def _server_or_engine(self, name: str) -> ServerNode | EngineProcess:
+        return self.launcher.engine(name) or self.members[name]
 
-    # -- the verdict
+    def pid(self, node: str) -> int:
+        pid = self.members[node].pid
+        assert pid is not None, f"{node} is down"
+        return pid
 
-    def heal(self, probes: int = 2) -> None:
-        """All violence is over: new requests succeed from here on."""
-        self.launcher.emit(Healed(self.launcher.now, "R"))
+    def pids(self) -> set[int]:
+        """Return the ids of the processes that are up."""
+        return {member.pid for member in self.members.values() if member.pid}
+
+    def ports(self) -> set[int]:
+        """Return the control ports of the launcher and all processes, and the servers' ports."""
+        launcher_port = int(self.launcher.plane.endpoint.rpartition(":")[2])
+        control_ports = {each.control_port for each in self.members.values() if each.endpoint}
+        server_ports = {server.port for server in self.launcher.servers}
+        return {launcher_port, *control_ports, *server_ports}
+
+    def copy_of_pool(self, node: str) -> KVPool:
+        """Return a copy of a rank's pool, read from the memory of its process."""
+        address, nbytes = self.members[node].memory
+        copy = zeros(nbytes)
+        with Path(f"/proc/{self.pid(node)}/mem").open("rb", buffering=0) as memory:
+            memory.seek(address)
+            read_bytes = memory.readinto(bytes_of(copy))
+        assert read_bytes == nbytes
+        shape = self.launcher.engine(engine_of(node)).shape
+        return KVPool.on_host(self.launcher.plan.layout_of(shape, pp=0, tp=0), copy)
+
+    def tags(self, node: str, pages: tuple[int, ...], writer: str) -> list[PageTag | None]:
+        """Return whose KV each page holds, by the bytes in the share of the rank ``writer``."""
+        pool = self.copy_of_pool(node)
+        writer_layout, *_ = self.launcher.plan.sources().values()
+        return [pattern.read(pool, page, {writer: writer_layout}).get(writer) for page in pages]
+
+    # -- the end of a test
+
+    def assert_recovered(self, probes: int = 2) -> None:
+        """Trace that all faults are over, and assert that new requests succeed."""
+        self.launcher.emit(Healed(self.launcher.now, LAUNCHER))
         for _ in range(probes):
-            self.served()
+            self.serve()
 
-    def verdict(self) -> Verdict:
-        """Quiet, a survey, the end of all processes, and the judgement of what they
-        have recorded.
-        """
+    def finish(self) -> Outcome:
+        """Let all tombstones expire, survey the ranks, stop the cluster, and check its traces."""
         launcher = self.launcher
-        self.hurry()
-        self.past(QUIET_S)
+        self.speed_up()
+        self.run_for(EXPIRY_S)
         launcher.survey()
         ended_s = launcher.now
         launcher.close()
-        assert not launcher.unexpected, launcher.unexpected
+        assert launcher.unexpected == []
+
         events = list(merged(launcher.traces))
         watch = judge(events, BOUNDS)
         watch.finish(ended_s)
-        return Verdict(watch, events)
+        violations = {
+            invariant: f"{first.t:.2f} {first.node}: {first.text}"
+            for invariant, first in watch.first.items()
+        }
+        return Outcome(violations, events)
 
 
-class Verdict(NamedTuple):
-    """What the invariants say, and of what."""
+class Outcome(NamedTuple):
+    """The first violation of each broken invariant, and the merged traces of all processes."""
 
-    watch: Watch
+    violations: dict[str, str]
     events: list[Any]
 
+    def traced(self, kind: type) -> list[Any]:
+        """Return the events of one kind."""
+        return [event for event in self.events if isinstance(event, kind)]
+
     @property
-    def broken(self) -> dict[str, str]:
-        """The first violation of each invariant that broke, as text."""
-        return {name: f"{v.t:.2f} {v.node}: {v.text}" for name, v in self.watch.first.items()}
-
-
-def process_state(pid: int) -> str | None:
-    """State letter of a process (T: stopped); None when there is none."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return stat.rpartition(")")[2].split()[0]
-
-
-def listening() -> set[int]:
-    """TCP ports that somebody on this machine listens on."""
-    ports = set()
-    for name in ("tcp", "tcp6"):
-        path = Path(f"/proc/net/{name}")
-        for line in path.read_text().splitlines()[1:] if path.exists() else []:
-            _, local, _, state, *_ = line.split()
-            if state == "0A":
-                ports.add(int(local.rpartition(":")[2], 16))
-    return ports
-
-
-def unread_bytes(port: int) -> int:
-    """What lies in the kernel for the process that listens on this port, because it has not read
-    it.
-    """
-    lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
-    rows = [line.split() for line in lines]
-    return sum(
-        int(row[4].partition(":")[2], 16)
-        for row in rows
-        if row[3] == "01" and row[1].endswith(f":{port:04X}")
-    )
-
-
-_PIDFD_OPEN: Final = 434  # some builds of Python have no os.pidfd_open
-_PIDFD_GETFD: Final = 438
-_libc: Final = ctypes.CDLL(None, use_errno=True)
-
-
-def cut_connections(pid: int, port: int) -> int:
-    """Break a process's TCP connections that were made to its port; what it has not read is lost.
-    Returns how many.
-
-    The sockets are borrowed (pidfd_getfd) and dissolved: connecting to AF_UNSPEC resets the
-    connection and empties its queues, as a host does that forgets it. Raises PermissionError where
-    borrowing is forbidden.
-    """
-    cut, pidfd = 0, _libc.syscall(_PIDFD_OPEN, pid, 0)
-    if pidfd < 0:
-        raise OSError(ctypes.get_errno(), "pidfd_open")
-    try:
-        for entry in Path(f"/proc/{pid}/fd").iterdir():
-            if not str(entry.readlink()).startswith("socket:"):
-                continue
-            number = _libc.syscall(_PIDFD_GETFD, pidfd, int(entry.name), 0)
-            if number < 0:
-                raise PermissionError(ctypes.get_errno(), "pidfd_getfd")
-            with socket.socket(fileno=number) as borrowed:
-                cut += _dissolve(borrowed, port)
-    finally:
-        os.close(pidfd)
-    return cut
-
-
-def _dissolve(borrowed: socket.socket, port: int) -> bool:
-    """Reset an accepted connection of this port; leave every other socket as it is."""
-    if borrowed.family != socket.AF_INET or borrowed.type != socket.SOCK_STREAM:
-        return False
-    try:
-        borrowed.getpeername()
-    except OSError:
-        return False  # it listens
-    if borrowed.getsockname()[1] != port:
-        return False
-    nobody = ctypes.create_string_buffer(16)  # a struct sockaddr of family AF_UNSPEC
-    return bool(_libc.connect(borrowed.fileno(), nobody, 16) == 0)
+    def marks(self) -> set[str]:
+        return {event.mark for event in self.traced(Marked)}

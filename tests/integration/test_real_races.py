@@ -1,79 +1,92 @@
-"""The founding races on real processes: SIGKILL, real sockets and real pages give the verdicts of
-the simulator.
-"""
+"""The founding races have the simulator's verdicts with SIGKILL, real sockets and real pages."""
 
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Any, Final
 
 import pytest
-from integration.real_cluster import protocol
 from support.real_runs import keeping_up
 
 from kvpoll.harness.real_run import RealRun
 from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.sim.simulator.run import Outcome
+from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Admitted, Assigned
 
-RACES: Final = [("sglang-24772", 0), ("sglang-24772", 1), ("sglang-25125", 0)]
-"""A scenario and the number of its expectation. The second one of sglang-24772 crashes decode's
-scheduler.
+RACES: Final = [
+    # A scenario, and the index of one of its expectations.
+    ("sglang-24772", 0),
+    ("sglang-24772", 1),  # This one crashes decode's scheduler.
+    ("sglang-25125", 0),
+]
+
+PATIENT: Final = {
+    "register_backoff_first_s": 3,
+    "heartbeat_interval_s": 10,
+    "http_timeout_s": 20,
+    "http_calls": "asynchronous",
+}
+"""A server that starts, and a peer that answers, get a wall-clock second.
+
+The run without the defect must not fail because a process had to wait for a core.
 """
 
-MENDED: Final = {
-    "register_backoff_first_s": 3, "heartbeat_interval_s": 10, "http_timeout_s": 20, "http_calls": "asynchronous"
-}  # fmt: skip
-"""Without the defect nothing may go wrong, not even because a process had to wait for a core: a
-server that starts and a peer that answers are given a second of the wall.
-"""
+
+def violations_of(outcome: Outcome) -> dict[str, str]:
+    return {invariant: first.text for invariant, first in outcome.violations.items()}
 
 
-@pytest.mark.parametrize(("race", "number"), RACES)
+@pytest.mark.parametrize(("race", "index"), RACES)
 @pytest.mark.slow
 def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(
-    race: str, number: int
+    race: str, index: int
 ) -> None:
-    """With the defect more may break than the scenario says: between real processes messages come
-    in any order.
-    """
-    scenario = load_scenario(find(race), protocol())
-    defect = scenario.expectations[number]
-    reference = protocol().profile("reference").with_values(MENDED)
-    stagings = (
-        RealRun(protocol(), scenario, defect.profile, speed=scenario.timing.real_speed),
-        RealRun(protocol(), scenario, reference, speed=10.0),
+    scenario = load_scenario(find(race), load())
+    expected = scenario.expectations[index]
+    reference = load().profile("reference").with_values(PATIENT)
+    runs = (
+        RealRun(load(), scenario, expected.profile, speed=scenario.timing.real_speed),
+        RealRun(load(), scenario, reference, speed=10.0),
     )
-    with ThreadPoolExecutor(2) as pool:  # they spend their time waiting
-        broken, fixed = pool.map(keeping_up, stagings)
-    assert set(defect.shows) <= broken.violations.keys() and not broken.unfired
-    assert set(defect.causes) <= broken.causes.keys()
-    assert {name: found.text for name, found in fixed.violations.items()} == {}
-    assert not fixed.unfired
+    with ThreadPoolExecutor(2) as pool:  # Both runs mostly wait.
+        with_defect, without_defect = pool.map(keeping_up, runs)
+
+    # More may break than the scenario expects, because real messages arrive in any order.
+    assert set(expected.shows) <= with_defect.violations.keys()
+    assert set(expected.causes) <= with_defect.causes.keys()
+    assert not with_defect.unfired
+
+    assert violations_of(without_defect) == {}
+    assert not without_defect.unfired
 
 
 @pytest.mark.slow
 def test_requests_are_followed_across_real_ranks_without_attempt_numbers() -> None:
     """S6 compares the ranks that the router chose for a request with those that took its pages."""
-    scenario = load_scenario(find("sglang-22901"), protocol())
-    defect, events = scenario.expectations[0].profile, []
-    speed = scenario.timing.real_speed
-    outcome = RealRun(
-        protocol(),
+    scenario = load_scenario(find("sglang-22901"), load())
+    events: list[Any] = []
+    run = RealRun(
+        load(),
         scenario.as_adapter("sglang"),
-        defect,
+        scenario.expectations[0].profile,
         collect=events,
-        speed=speed,
+        speed=scenario.timing.real_speed,
         transport="tcp",
-    )()
-    assert "S6" in outcome.violations and not outcome.unfired
+    )
+
+    outcome = run()
+
+    assert "S6" in outcome.violations
+    assert not outcome.unfired
     assigned = {event.request for event in events if isinstance(event, Assigned)}
-    assert assigned == {event.pair for event in events if isinstance(event, Admitted)}
+    admitted = {event.pair for event in events if isinstance(event, Admitted)}
+    assert assigned == admitted
 
 
 @pytest.mark.slow
 def test_a_real_run_without_attempt_numbers_waits_for_room_numbers_to_expire() -> None:
-    """The survey came too early, and reported them as a leak."""
-    scenario = load_scenario(find("happy"), protocol()).as_adapter("sglang")
-    reference = protocol().profile("reference")
-    outcome = keeping_up(RealRun(protocol(), scenario, reference, speed=10.0, transport="tcp"))
-    assert {name: found.text for name, found in outcome.violations.items()} == {}
+    """An earlier survey would report them as a leak."""
+    scenario = load_scenario(find("happy"), load()).as_adapter("sglang")
+    run = RealRun(load(), scenario, load().profile("reference"), speed=10.0, transport="tcp")
+    assert violations_of(keeping_up(run)) == {}

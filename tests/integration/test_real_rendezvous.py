@@ -1,154 +1,158 @@
-"""Finding each other for real: a late, dead, restarted and empty bootstrap server, and links that
-break.
-"""
+"""Real ranks find each other despite a late or restarted bootstrap server, or a broken link."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from integration.real_cluster import FAST, Play, cut_connections, unread_bytes
+from integration.real_cluster import FAST, Cluster
+from support.tcp_sockets import reset_connections, unread_bytes
 
-from kvpoll.spec.trace import Answered, Delivered, Marked, Sent
+from kvpoll.spec.trace import Answered, Delivered, Marked, Resulted, Sent
 
 
-def test_the_bootstrap_server_comes_after_the_first_request(tmp_path: Path) -> None:
-    """sglang#25125: ranks register again and again, decode asks again and again, and the request is
-    served.
-    """
-    # longer than a server takes to start
-    patient = {"bootstrap_timeout_s": 70, "topology_attempts": 70}
-    with Play(tmp_path, servers_late=frozenset({"B0"}), numbers=patient, speed=1.0) as play:
-        fault = play.began("B0", "bootstrap_late")
-        request = play.submit()
-        play.until(lambda: play.seen(Answered, node="D0", status="refused"), "decode being refused")
-        play.until(
-            lambda: play.seen(Answered, node="P0", status="refused"), "prefill being refused"
-        )
-        play.restart("B0")
-        play.ended("B0", "bootstrap_late", fault)
-        assert play.answered(request).ok
-        play.heal()
-        verdict = play.verdict()
-    assert verdict.broken == {}
-    assert any(
-        isinstance(event, Marked) and event.mark == "registration_retried"
-        for event in verdict.events
-    )
+def test_a_request_that_arrives_before_the_bootstrap_server_is_served(tmp_path: Path) -> None:
+    """Prefill retries its registration, and decode its lookup (sglang#25125)."""
+    longer_than_a_start = {"bootstrap_timeout_s": 70, "topology_attempts": 70}
+    with Cluster(
+        tmp_path, late_servers=frozenset({"B0"}), numbers=longer_than_a_start, speed=1.0
+    ) as cluster:
+        with cluster.fault("B0", "bootstrap_late"):
+            request = cluster.submit()
+            cluster.wait_for(Answered, "D0", status="refused")
+            cluster.wait_for(Answered, "P0", status="refused")
+            cluster.start("B0")
+        assert cluster.wait_for_answer(request).ok
+
+        cluster.assert_recovered()
+        outcome = cluster.finish()
+    assert outcome.violations == {}
+    assert "registration_retried" in outcome.marks
 
 
 @pytest.mark.slow
-def test_a_prefill_engine_and_its_bootstrap_server_die_and_come_back_together(
-    tmp_path: Path,
-) -> None:
-    """As when the server lives in the engine's process tree: the new server is empty, and decode
-    asks it anew.
-    """
-    with Play(tmp_path) as play:
-        play.registered()
+def test_decode_finds_a_prefill_that_has_restarted_with_its_server(tmp_path: Path) -> None:
+    """That happens when the server is in the engine's process tree. The new server is empty."""
+    with Cluster(tmp_path) as cluster:
+        cluster.wait_until_registered()
+
         for poll in ("Bootstrapping", "WaitingForInput"):
-            request = play.bring("D0", poll)
-            fault = play.began("P0", "rank_crash")
-            play.kill("B0")
-            play.kill("P0")
-            play.go_on("D0")
-            assert play.answered(request).ok is False
-            play.over(request, "D0")
-            play.restart("B0")
-            waiting = play.submit()
-            play.restart("P0")
-            play.ended("P0", "rank_crash", fault)
-            play.registered()
-            play.answered(waiting)
-            play.over(waiting, "D0")
-            play.served()
-        play.heal()
-        verdict = play.verdict()
-    assert verdict.broken == {}
+            in_flight = cluster.submit_and_pause_at("D0", poll)
+            with cluster.fault("P0", "rank_crash"):
+                cluster.kill("B0")
+                cluster.kill("P0")
+                cluster.resume("D0")
+                assert cluster.wait_for_answer(in_flight).ok is False
+                cluster.wait_until_ended(in_flight, "D0")
+
+                cluster.start("B0")
+                before_prefill = cluster.submit()
+                cluster.start("P0")
+            cluster.wait_until_registered()
+            cluster.wait_for_answer(before_prefill)
+            cluster.wait_until_ended(before_prefill, "D0")
+            cluster.serve()
+
+        cluster.assert_recovered()
+        outcome = cluster.finish()
+    assert outcome.violations == {}
 
 
 @pytest.mark.slow
-def test_a_server_that_lost_its_memory_while_prefill_stood_still_is_told_again(
+def test_prefill_registers_again_with_a_server_that_restarted_during_its_pause(
     tmp_path: Path,
 ) -> None:
-    """C5: a decode rank that is new, too, asks a server that knows nobody until prefill goes on and
-    notices.
+    """Decode restarts too, so it has no cached route and must ask the empty server (C5)."""
+    with Cluster(tmp_path) as cluster:
+        cluster.wait_until_registered()
+        cluster.serve()
+
+        with cluster.fault("B0", "bootstrap_amnesia"), cluster.paused("P0"):
+            cluster.kill("B0")
+            cluster.kill("D0")
+            cluster.start("B0")
+            cluster.start("D0")
+            request = cluster.submit()
+            cluster.wait_for(Answered, "D0", status=503)
+        cluster.wait_until_registered()
+        cluster.wait_for_answer(request)
+        cluster.wait_until_ended(request, "P0", "D0")
+
+        cluster.assert_recovered()
+        outcome = cluster.finish()
+    assert outcome.violations == {}
+
+
+# -- a status that is lost with its connection
+
+
+def delivered_serials(cluster: Cluster) -> set[int]:
+    """Return the serials of the messages from P0 that D0 has read."""
+    return {event.serial for event in cluster.traced(Delivered, "D0", sender="P0")}
+
+
+def unread_statuses(cluster: Cluster) -> list[Sent]:
+    """Return the statuses that P0 has sent, and D0 has not read."""
+    delivered = delivered_serials(cluster)
+    sent = cluster.traced(Sent, "P0", to="D0", message="Status*")
+    return [status for status in sent if status.serial not in delivered]
+
+
+def lose_the_status_of_a_request(cluster: Cluster) -> Resulted:
+    """Reset decode's connection while prefill's Success is unread. Return the client's answer.
+
+    Both processes keep running, and the next connection shows decode that a message is missing.
     """
-    with Play(tmp_path) as play:
-        play.registered()
-        play.served()
-        fault = play.began("B0", "bootstrap_amnesia")
-        go_on = play.pause("P0")
-        play.kill("B0")
-        play.kill("D0")
-        play.restart("B0")
-        play.restart("D0")
-        request = play.submit()
-        play.until(lambda: play.seen(Answered, node="D0", status=503), "a server that is not ready")
-        go_on()
-        play.ended("B0", "bootstrap_amnesia", fault)
-        play.registered()
-        play.answered(request)
-        play.over(request, "P0", "D0")
-        play.heal()
-        verdict = play.verdict()
-    assert verdict.broken == {}
+    port = cluster.members["D0"].control_port
+    request = cluster.submit_and_pause_at("P0", "Transferring")
+    with cluster.paused("D0"):
+        unread_before = unread_bytes(port)
+        cluster.resume("P0")
+        cluster.until(lambda: unread_statuses(cluster), "prefill's status")
+        cluster.until(lambda: unread_bytes(port) > unread_before, "the status in decode's socket")
+        (status,) = unread_statuses(cluster)
 
-
-FORGETFUL = "reference+lost-messages-stay-lost"
-
-
-@pytest.mark.parametrize(
-    ("profile", "result"), [("reference", (True, None)), (FORGETFUL, (False, "waiting_timeout"))]
-)
-@pytest.mark.slow
-def test_a_status_is_lost_with_its_connection_and_is_sent_again(
-    profile: str, result: tuple[bool, str | None], tmp_path: Path
-) -> None:
-    """Prefill's Success lies unread in the socket of a decode rank that stands still, and the
-    connection breaks.
-
-    Both processes live on. What comes over the next connection shows the gap; decode publishes its
-    pages again and gets the answer again. Where neither side remembers, it waits for its own
-    deadline.
-    """
-    with Play(tmp_path, profile=profile) as play:
-        play.registered()
-        play.served()
-        request = play.bring("P0", "Transferring")
-        go_on = play.pause("D0")
-        port = int((play.child("D0").endpoint or "").rpartition(":")[2])
-        before = unread_bytes(port)
-        play.go_on("P0")
-        play.until(lambda: lost_status(play), "the status being sent")
-        play.until(lambda: unread_bytes(port) > before, "the status being in the socket of D0")
-        (status,) = lost_status(play)
-        fault = play.began("D0", "message_drop")
+        drop = cluster.begin_fault("D0", "message_drop")
         try:
-            assert cut_connections(play.pid("D0"), port) > 0
+            reset_count = reset_connections(cluster.pid("D0"), port)
         except PermissionError:
-            pytest.skip(
-                "this kernel or container forbids to borrow another process's sockets (pidfd_getfd)"
-            )
-        go_on()
-        play.ended("D0", "message_drop", fault)
-        play.until(lambda: play.seen(Marked, node="D0", mark="link_restored"), "the gap being seen")
-        play.launcher.change_speed(FAST)
-        answer = play.answered(request)
-        assert (answer.ok, answer.cause) == result
-        heard = [event.serial for event in play.seen(Delivered, node="D0", sender="P0")]
-        assert status.serial not in heard, "the status was read before the connection broke"
-        play.over(request, "P0", "D0")
-        play.heal()
-        verdict = play.verdict()
-    assert profile == FORGETFUL or verdict.broken == {}
+            pytest.skip("this kernel or container forbids pidfd_getfd, which borrows a socket")
+        assert reset_count > 0
+    cluster.end_fault(drop)
+
+    cluster.wait_for(Marked, "D0", mark="link_restored")
+    cluster.launcher.change_speed(FAST)
+    answer = cluster.wait_for_answer(request)
+    assert status.serial not in delivered_serials(cluster), "decode has read it before the reset"
+    cluster.wait_until_ended(request, "P0", "D0")
+    return answer
 
 
-def lost_status(play: Play) -> list[Sent]:
-    """Outcomes that P0 has sent and D0 has not read."""
-    read = {event.serial for event in play.seen(Delivered, node="D0", sender="P0")}
-    return [
-        event
-        for event in play.seen(Sent, node="P0", to="D0", message="Status*")
-        if event.serial not in read
-    ]
+@pytest.mark.slow
+def test_a_status_that_is_lost_with_its_connection_is_sent_again(tmp_path: Path) -> None:
+    """Decode publishes its pages again, and prefill repeats its answer."""
+    with Cluster(tmp_path) as cluster:
+        cluster.wait_until_registered()
+        cluster.serve()
+
+        answer = lose_the_status_of_a_request(cluster)
+        assert answer.ok is True
+        assert answer.cause is None
+
+        cluster.assert_recovered()
+        outcome = cluster.finish()
+    assert outcome.violations == {}
+
+
+@pytest.mark.slow
+def test_a_lost_status_that_is_not_sent_again_times_the_request_out(tmp_path: Path) -> None:
+    with Cluster(tmp_path, profile="reference+lost-messages-stay-lost") as cluster:
+        cluster.wait_until_registered()
+        cluster.serve()
+
+        answer = lose_the_status_of_a_request(cluster)
+        assert answer.ok is False
+        assert answer.cause == "waiting_timeout"
+
+        cluster.assert_recovered()
+        cluster.finish()  # The defect may violate invariants, but no process may have crashed.
