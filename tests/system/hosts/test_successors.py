@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support import libfabric
+from support import libfabric, processes
 from support.fleet import ONE_HOST, TRANSPORTS, Fleet, FleetEngine, Member
 from support.host_engine import LAYOUT
 from support.host_soak import until
@@ -224,17 +224,13 @@ def pause_a_write_for_a_restart(fleet, restart):
     room = hold_a_request(fleet, prefill, decode)
     prefill.call("pause_inside_next_write")
     prefill.call("send_held", room)
-    until(lambda: is_stopped(prefill), "prefill's pause")
+    until(lambda: processes.is_paused(prefill.worker.pid), "prefill's pause")
 
     successor = restart(decode)
     prefill.resume()
     until(lambda: room in prefill.call("collect"), "the end of the write")
     time.sleep(WRITE_S)  # Mooncake goes on writing after its error.
     return successor
-
-
-def is_stopped(member):
-    return "State:\tT" in Path(f"/proc/{member.worker.pid}/status").read_text()
 
 
 @pytest.mark.parametrize("transport", ["nixl", *libfabric.IF_INSTALLED])
