@@ -22,6 +22,7 @@ def test_each_chat_has_a_transfer_and_a_single_servers_answer(chat_model, tmp_pa
     }
     pair = VLLMPair(chat_model, tmp_path, policy="fail", arguments=arguments, rust=GUIDES_PORTS)
     with running(pair):
+        assert "behind the Rust frontend" in pair.prefill.log.read_text(), "it is no worker"
         for number, own in enumerate(commands(PAGE, f"python -m {MODULE}", ports)):
             sidecar = pair.adopt(Server(f"sidecar-{number}", tmp_path))
             variables = environment(tmp_path) | {"DYN_SYSTEM_PORT": str(sidecar.port)}
