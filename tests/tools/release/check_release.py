@@ -28,6 +28,13 @@ FAILED = "failed"
 SKIP = re.compile(r"SKIPPED\S* \[(\d+)\] ")
 """Begins a line of pytest's summary, with the number of tests that were skipped for one reason."""
 
+UNCHECKED = re.compile(
+    r"^SKIPPED.*(?:could not import|No module|not installed).*"
+    r"|^[= ]*\d+ skipped(?:, \d+ (?:deselected|warnings?))* in .*",
+    re.MULTILINE,
+)
+"""A line of pytest that fails a part: a test lacks a package, or a whole call was skipped."""
+
 INTRODUCTION = """\
 # Release checks
 
@@ -49,7 +56,7 @@ class Part(NamedTuple):
     """One call of make.
 
     needs: a program that only a machine with the right hardware has, or "".
-    files: the files and folders whose change makes it stale. If empty, all code does.
+    files: git's pathspecs of the code whose change makes it stale. If empty, all code does.
     """
 
     name: str
@@ -185,9 +192,13 @@ def run(root, part):
         ["bash", "-o", "pipefail", "-c", command], cwd=root, env=environment, check=False
     )
     minutes = (time.monotonic() - began_s) / 60
-    counts = SKIP.findall(log.read_text(encoding="utf-8", errors="replace"))
+    output = log.read_text(encoding="utf-8", errors="replace")
+    counts = SKIP.findall(output)
+    unchecked = UNCHECKED.findall(output)
+    for line in unchecked:
+        print(f"{part.name} cannot pass with this skip; install what the tests need: {line}")
     return Row(
-        result=PASSED if done.returncode == 0 else FAILED,
+        result=PASSED if done.returncode == 0 and not unchecked else FAILED,
         commit=commit,
         minutes=f"{minutes:.1f}",
         skipped=str(sum(map(int, counts))),

@@ -226,7 +226,7 @@ def test_the_parts_divide_all_of_the_rdma_tests():
 
 
 def test_the_files_of_a_narrow_part_exist():
-    files = {file for part in PARTS.values() for file in part.files}
+    files = {file.removeprefix(":!") for part in PARTS.values() for file in part.files}
     assert files
     assert not [file for file in files if not (ROOT / file).exists()]
 

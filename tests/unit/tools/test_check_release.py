@@ -124,6 +124,25 @@ def test_the_tests_that_a_part_skips_are_counted_in_the_table_and_the_summary(ch
     assert "Tests that first has skipped: 1;" in capfd.readouterr().out
 
 
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "def test_skips(): pytest.skip('it needs another machine')\n",
+        "def test_skips(): pytest.importorskip('an_absent_package')\ndef test_passes(): pass\n",
+    ],
+    ids=["all tests", "a missing package"],
+)
+def test_a_part_fails_if_its_skips_leave_it_unchecked(checkout, tests):
+    (checkout.root / "test_some.py").write_text(f"import pytest\n{tests}")
+    run_pytest = f"{processes.python()[0]} -B -m pytest -p no:cacheprovider -q -ra test_some.py"
+    (checkout.root / "Makefile").write_text(f"first:\n\t@{run_pytest}\n")
+    checkout.commit()
+
+    check_release.main(checkout.root, ["first"])
+
+    assert check_release.read_rows(checkout.root)["first"].result == check_release.FAILED
+
+
 def test_a_new_commit_repeats_the_parts_only_if_it_changes_code(checkout):
     checkout.check()
     (checkout.root / "README.md").write_text("A page.")
@@ -155,8 +174,9 @@ def test_the_other_parts_take_turns_and_a_failed_one_blocks_until_it_passes(chec
     assert checkout.check("--all") == ["second", "slow"]
 
 
-def test_a_narrow_part_runs_again_only_when_its_files_change(checkout):
-    rule = '[[narrow]]\nparts = ["slow"]\nfiles = ["tables.toml"]\n'
+@pytest.mark.parametrize("files", ['["tables.toml"]', '[".", ":!code.py"]'])
+def test_a_narrow_part_runs_again_only_when_its_files_change(checkout, files):
+    rule = f'[[narrow]]\nparts = ["slow"]\nfiles = {files}\n'
     (checkout.root / check_release.PARTS).write_text(PARTS + rule)
     checkout.check()
     checkout.edit("code.py")
