@@ -1,4 +1,4 @@
-"""The protocols by which UCX may read a peer's memory (docs/decisions/0017-fences.md).
+"""The protocols by which UCX may read or write a peer's memory (docs/decisions/0017-fences.md).
 
 UCX picks a protocol for each transfer, by its size and by the links, and NIXL does not report
 which. The fence holds only for some. With ``get/rndv``, for example, a "read" asks the peer to
@@ -19,6 +19,11 @@ READS: Final = ("get/bcopy", "get/zcopy")
 
 NO_EMULATION: Final = "PROTO_EMULATION_ENABLE=n"
 """With it, UCX 1.21 and later explain a read that has no protocol."""
+
+FOR_WRITES: Final = "PROTOS=^put/rndv"
+"""The setting of all other agents. ``put/rndv`` leaves requests open on decode, whose UCX crashes
+over them when the fence destroys the agent.
+"""
 
 
 def for_reads() -> str:

@@ -23,7 +23,8 @@ NIXL's limits, and how this transport handles them:
 - Over TCP, UCX also emulates a write to GPU memory, and aborts the owner if the writer vanishes. So
   a decode without RDMA asks for offers, and what it cannot read arrives over kvpoll's tcp.
 - Where a NIC cannot reach the GPU, the owner's UCX may take a write in host memory and queue the
-  copy to the GPU (``put/rndv``). So a fence after writes waits for the GPU.
+  copy to the GPU (``put/rndv``). Its fence then crashes, so a writer does not use that protocol. An
+  older writer may, so a fence after writes also waits for the GPU.
 - UCX's cache keeps a peer's GPU memory mapped until this process ends; see ``ipc_cache.py``.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer
   reaches the memory by itself (``BYPASSES``).
@@ -271,6 +272,8 @@ class NixlTransport(TwoPathTransport):
         parameters = dict(self._parameters)
         if reads:
             parameters["engine_config"] += f",{protocols.for_reads()}"
+        elif self._backend == "UCX":
+            parameters["engine_config"] = f"{protocols.FOR_WRITES},{parameters['engine_config']}"
         if not maps:
             parameters["engine_config"] += f",{TLS_PATTERN}=^{self._ipc}"
         has_thread = not (self.needs_progress or reads)

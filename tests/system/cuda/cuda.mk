@@ -32,7 +32,7 @@ $(MOCK_CUDA)/libcuda.so.1: $(MOCK_CUDA)/.unpacked $(wildcard $(MOCK_SOURCE)/*.[c
 	@$(call MOCK_LIBRARY,libcudart.so.13) -Wl,--default-symver $(MOCK_SOURCE)/runtime.c $@
 
 engines test-cuda: export KVPOLL_MOCK_CUDA := $(abspath $(MOCK_CUDA))
-engines: $(MOCK_CUDA)/libcuda.so.1
+engines: $(MOCK_CUDA)/libcuda.so.1 $(MOCK_CUDA)/previous/.unpacked
 
 # In a PID namespace of their own, the tests can give a process the id of a dead one.
 test-cuda: $(FULL_STAMP) $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)

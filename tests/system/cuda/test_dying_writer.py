@@ -68,8 +68,7 @@ def test_decode_frees_its_pages_and_serves_the_next_prefill(tmp_path, transport,
 
 @pytest.mark.parametrize("option", ["reads", "tcp_fallback"])
 def test_ucx_aborts_a_decode_whose_options_rule_out_the_fallback(tmp_path, option):
-    """NIXL 1.6.0 emulates these writes by another protocol."""
-    with Cluster(tmp_path, "nixl", NO_IPC | {"MOCK_NIXL": "previous"}) as cluster:
+    with Cluster(tmp_path, "nixl", NO_IPC) as cluster:
         decode = cluster.decode(node=9, settings={"options": {option: False}})
         kill_prefill_while_decode_lags(cluster, decode, way="writes")
         until(lambda: decode.status, "the end of decode")

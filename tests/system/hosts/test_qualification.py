@@ -36,8 +36,8 @@ ON_GPUS = pytest.mark.skipif(not driver.FOLDER, reason="make engines builds the 
 
 EMULATOR = "import support.doctor_on_gpus"
 IDLE_FENCE = """
-from kvpoll.runtime.transports.agents.generations import AgentTransport
-AgentTransport.close_generation = lambda self, generation: None
+from kvpoll.runtime.transports.reading.paths import TwoPathTransport
+TwoPathTransport.close_generation = lambda self, generation: None
 """
 SHORT_COPY = """
 from kvpoll.runtime.transports.nixl import NixlAgent
@@ -57,14 +57,18 @@ class Hosts:
         )
         self.both[1].limit(800)
 
-    def at_startup(self, code, **variables):
-        """The fork server of each host runs this before it starts test processes."""
+    def at_startup(self, code, nixl="", **variables):
+        """The fork server of each host runs this before it starts test processes.
+
+        nixl: the folder of an older NIXL below that of the mock driver.
+        """
+        libraries = f"{driver.FOLDER}/{nixl}:{driver.FOLDER}"
         (self.folder / "sitecustomize.py").write_text(
             f"import sys\nif 'forkserver' in sys.orig_argv[-1]: exec({code!r})"
         )
         for node, host in enumerate(self.both):
             host.environment |= variables | {"MOCK_NODE": str(node)}
-            host.environment["PYTHONPATH"] += f":{self.folder}:{launch.TESTS}:{driver.FOLDER}"
+            host.environment["PYTHONPATH"] += f":{self.folder}:{launch.TESTS}:{libraries}"
 
     def without_resets(self, code, **variables):
         """As ``at_startup``, for tests in which UCX's TCP stands in for RDMA writes to a GPU.
@@ -183,7 +187,8 @@ def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
 @ON_GPUS
 @pytest.mark.long
 def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
-    hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y")
+    """With NIXL 1.6.0, the memory comes back in spite of the cache."""
+    hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y", nixl="previous")
     [pair] = hosts.as_vllm("--limit-s", "20", "--options", '{"fence": null}')
     assert results(pair) == dict.fromkeys(STEPS, "ok") | {"memory": "failed"}
     assert "keep_mappings" in pair["steps"][-2]["note"]
