@@ -167,7 +167,8 @@ def test_the_page_shows_each_adapter() -> None:
 
 def test_a_change_of_anything_that_a_cell_runs_makes_the_matrix_stale_for_a_release():
     root = REPORTS.resolve().parent
-    [rule] = tomllib.loads((root / "tests/tools/release/parts.toml").read_text())["narrow"]
+    rules = tomllib.loads((root / "tests/tools/release/parts.toml").read_text())["narrow"]
+    [rule] = [each for each in rules if "matrix-1" in each["parts"]]
     with cProfile.Profile() as profile:
         matrix.perform(Task("run", "sglang-24772", "reference"))
         matrix.perform(Task("explored", "one-room-small", "sglang-0.5.23"), states=100)

@@ -15,6 +15,8 @@ import msgspec
 from tools.upstream import measured_search
 from tools.upstream.upstream_races import RACES
 
+from kvpoll.spec import RELEASE
+
 FOLDER = Path(__file__).parents[3] / "reports" / "results" / "upstream"
 
 
@@ -44,7 +46,7 @@ def search(numbers, seed):
         at, case = found.get(number, (progress, None))
         result = {"cpu_s": at.cpu_s, "cases": at.cases, "swept": at.swept, "case": case}
         results = stored(number)
-        results["searches"][str(seed)] = result
+        results["searches"][str(seed)] = result | {"kvpoll": RELEASE}
         store(number, results)
         print(f"#{number}, seed {seed}: {'found' if case else 'not found'} after {at.cpu_s} CPU s")
 
