@@ -281,16 +281,19 @@ recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/system/upstream $(ARGS)
 
-# With make -j2, the engines run at the same time. INCIDENTS_OF=vllm selects one, and ARGS names incidents.
+# On the newest releases. With make -j2, the engines run at the same time. INCIDENTS_OF=vllm selects one, and ARGS names incidents.
 INCIDENTS_OF ?= vllm sglang
 incidents: $(INCIDENTS_OF:%=incidents-%) $(FULL_STAMP)
 	@$(BUILD) builders.engines reports/results
 
 incidents-vllm: BUILT_IN = nixl
 incidents-sglang: BUILT_IN = mooncake
-incidents-vllm: $(VLLM)/nixl/.unpacked
-incidents-vllm incidents-sglang: incidents-%: .venv-%/.installed
-	@for connector in kvpoll $(BUILT_IN); do $(WITH_TESTS):"$$PWD/.venv-$*/nixl" \
+incidents-vllm: ON_NEWEST = UCX_MODULES=^ib $(call ON_VLLM,$(VLLM_NEWEST)):'$(abspath $(VLLM))/nixl'
+incidents-sglang: ON_NEWEST = $(call ON_SGLANG,$(SGLANG_NEWEST))
+incidents-vllm: $(NEWEST_VLLM_UNPACKED) $(VLLM)/nixl/.unpacked
+incidents-sglang: $(NEWEST_SGLANG_UNPACKED)
+incidents-vllm incidents-sglang: incidents-%:
+	@for connector in kvpoll $(BUILT_IN); do $(ON_NEWEST) \
 	    $(ALONE) .venv-$*/bin/python -P -m tools.incidents $* $$connector reports/results/engines.json $(ARGS) || exit 1; done
 
 # $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.

@@ -23,6 +23,7 @@ import shutil
 import sys
 import time
 from dataclasses import asdict
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +77,7 @@ def main(engine: str, connector: str, path: Path, names: list[str]) -> None:
             else {**asdict(result), "problems": result.problems}
         )
         cell["kvpoll"] = RELEASE
+        cell["engine_release"] = version(engine).partition("+")[0]
         machine = {
             "python": platform.python_version(),
             "cores": len(os.sched_getaffinity(0)),
