@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any, Final
 
 import pytest
@@ -86,7 +87,8 @@ def test_requests_are_followed_across_real_ranks_without_attempt_numbers() -> No
 
 @pytest.mark.slow
 def test_a_real_run_without_attempt_numbers_waits_for_room_numbers_to_expire() -> None:
-    """An earlier survey would report them as a leak."""
-    scenario = load_scenario(find("happy"), load()).as_adapter("sglang")
+    """The scenario's quiet time ends before they do, and a survey then would report a leak."""
+    happy = load_scenario(find("happy"), load()).as_adapter("sglang")
+    scenario = replace(happy, timing=replace(happy.timing, quiet_s=1.0))
     run = RealRun(load(), scenario, load().profile("reference"), speed=10.0, transport="tcp")
     assert violations_of(keeping_up(run)) == {}
