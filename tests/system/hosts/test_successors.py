@@ -140,8 +140,16 @@ class AlikeFleet(Fleet):
         decode.sh(AWAIT_FREE_PORTS)
         successor = decode.beside()
         self.members.append(successor)
-        settings = {"numbers": self.numbers, "limits": {}, "skips_check": True}
-        successor.start("decode", self.transport, port=7900, bootstrap=decode.bootstrap, **settings)
+        successor.start(
+            "decode",
+            self.transport,
+            port=7900,
+            bootstrap=decode.bootstrap,
+            numbers=self.numbers,
+            limits={},
+            options=self.options,
+            skips_check=True,
+        )
         return successor
 
     def replace(self, decode):
@@ -180,6 +188,21 @@ class PodMember(Member):
 
 class PodFleet(AlikeFleet):
     host = PodMember
+
+
+class AnyPortEngine(AlikeEngine):
+    """A decode that reads needs more ports than the two fixed ones."""
+
+    def fix_ports(self):
+        pass
+
+
+class AnyPortMember(Member):
+    engine = AnyPortEngine
+
+
+class AnyPortFleet(AlikeFleet):
+    host = AnyPortMember
 
 
 def hold_a_request(fleet, prefill, decode):
@@ -245,6 +268,20 @@ def test_a_paused_mooncake_write_reaches_a_successor_that_has_no_record_of_its_p
     with AlikeFleet("mooncake", numbers=PATIENT) as fleet:
         successor = pause_a_write_for_a_restart(fleet, fleet.replace)
         assert successor.call("changed_bytes") > 0
+
+
+def test_with_reads_mooncake_has_no_write_that_could_reach_a_successor():
+    """Prefill would stop itself at its first write through the library, and serve nothing."""
+    with AnyPortFleet("mooncake", options={"reads": True}) as fleet:
+        prefill = fleet.add("prefill")
+        prefill.call("pause_inside_next_write")
+        decode = fleet.add("decode", prefill)
+        fleet.serve(prefill, decode)
+
+        successor = fleet.restart(decode)
+        fleet.serve(prefill, successor)
+
+        assert not processes.is_paused(prefill.worker.pid)
 
 
 def test_a_paused_mooncake_write_misses_a_container_that_has_restarted_in_its_pod():
