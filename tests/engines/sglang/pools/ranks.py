@@ -245,7 +245,8 @@ class Servers:
         if wanted != "Failed" and "Failed" in self.polls(side):
             # Prefill can fail before decode is notified, so decode may have no cause yet.
             until(lambda: self.polls("decode") == {"Failed"}, LIMIT_S)
-        assert self.polls(side) == {wanted}, self.call("decode", "cause", self.number)
+        # Tests search this message, and pytest would shorten one that is no string.
+        assert self.polls(side) == {wanted}, str(self.call("decode", "cause", self.number))
 
     def has_failed(self, wanted):
         """Return whether decode has failed although the test waits for another poll."""
