@@ -60,23 +60,44 @@ def hang_up(peers: Collection[tuple[str, int]], silent_s: float) -> None:
                 connection.shutdown(socket.SHUT_RDWR)
 
 
+def peers_with_unsent_bytes() -> set[tuple[str, int]]:
+    """The IP addresses and ports that have not acknowledged all that this host has sent them."""
+    peers = set()
+    for row in _tcp_rows(_ESTABLISHED):
+        unsent, _, _ = row[4].partition(":")
+        if int(unsent, 16):
+            host, _, port = row[2].partition(":")
+            peers.add((_ip_address(host), int(port, 16)))
+    return peers
+
+
+def _ip_address(text: str) -> str:
+    """Convert an address of Linux's tables, which print it as numbers of 32 bits."""
+    words = struct.iter_unpack(">I", bytes.fromhex(text))
+    packed = b"".join(struct.pack("=I", word) for (word,) in words)
+    return socket.inet_ntop(socket.AF_INET if len(packed) == 4 else socket.AF_INET6, packed)
+
+
 def _tcp_sockets(state: str) -> Iterator[tuple[int, int, int]]:
     """The descriptor, the local port and the peer's port of this process's TCP sockets in one
     state.
     """
     own = {name: number for number, name in open_files()}
+    for row in _tcp_rows(state):
+        if (number := own.get(f"socket:[{row[9]}]")) is not None:
+            yield (
+                number,
+                int(row[1].rpartition(":")[2], 16),
+                int(row[2].rpartition(":")[2], 16),
+            )
+
+
+def _tcp_rows(state: str) -> Iterator[list[str]]:
+    """The columns of each TCP socket of this network namespace in one state."""
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):
-            for row in map(
-                str.split,
-                Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()[1:],
-            ):
-                if row[3] == state and (number := own.get(f"socket:[{row[9]}]")) is not None:
-                    yield (
-                        number,
-                        int(row[1].rpartition(":")[2], 16),
-                        int(row[2].rpartition(":")[2], 16),
-                    )
+            lines = Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()
+            yield from (row for row in map(str.split, lines[1:]) if row[3] == state)
 
 
 @contextlib.contextmanager

@@ -26,6 +26,7 @@ from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
+from kvpoll.runtime.transports.nixl import stalled
 from kvpoll.runtime.transports.nixl.ipc_cache import VIEWS_FROM, allows_views
 from kvpoll.runtime.transports.nixl.lists import Lists
 from kvpoll.runtime.transports.plans.parts import Part, Side
@@ -328,6 +329,9 @@ class NixlAgent:
         return False
 
     def disconnect(self, body: Descriptor) -> None:
+        # Without a free descriptor this fails, and the remote agent must still be removed.
+        with contextlib.suppress(OSError):
+            stalled.end_stalled_connections(body.metadata)
         with self._lock:
             self._remove_remote(body.agent)
 

@@ -12,6 +12,7 @@ NIXL's limits, and how this transport handles them:
 - ``transfer`` may raise, or copy everything before it returns, so the peer's own thread calls it.
 - By default UCX connects over TCP with a blocking call, under the lock of the whole agent. If the
   peer drops packets, that takes two minutes. So it is told not to block.
+- UCX can crash after it has closed a TCP connection whose peer takes no bytes; see ``stalled.py``.
 - Without its progress thread, a target that is busy in Python receives nothing, so an owner always
   has one.
 - That thread has no CUDA context and can crash a process that writes from a GPU

@@ -18,6 +18,7 @@ from kvpoll.runtime.hosting import device_waiter
 from kvpoll.runtime.system import own_host, wakeups
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.mooncake import agent, transport
+from kvpoll.runtime.transports.nixl import stalled
 from kvpoll.runtime.transports.nixl.transport import NixlTransport
 from kvpoll.runtime.transports.plans import memcpy
 
@@ -55,6 +56,7 @@ def _adapt_kvpoll() -> None:
     # These look at the real process's sockets and files. Each now returns an empty collection.
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list)
+    vars(stalled).update(peers_with_unsent_bytes=set)
     vars(agent).update(listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
     # Each virtual process counts as a host, and the cache would show it the locks of the others.
     vars(own_host)["_life"] = inspect.unwrap(own_host._life)

@@ -1,0 +1,66 @@
+"""Prefill gives up on a NIXL decode whose data path drops packets, and must survive its repair."""
+
+import subprocess
+import time
+
+import pytest
+from support.fleet import Fleet
+from support.host_engine import LAYOUT
+from support.host_soak import until
+
+pytestmark = pytest.mark.engines
+
+LARGE_PACKETS = "meta length > 300"
+PATIENT = {"heartbeat_max_silent": 300, "heartbeat_max_failure": 300, "drain_timeout_s": 20}
+"""Neither a lost heartbeat nor a fence ends the connections."""
+RETRANSMISSION_S = 6
+PAGES = 42
+
+
+def fail_writes_to(fleet, prefill, sick):
+    """Have prefill give up on writes that fill its sockets."""
+    fleet.serve(prefill, sick)
+    fleet.cut_data_path(sick, LARGE_PACKETS)
+    stuck = fleet.admit(prefill, sick, LAYOUT.rows, PAGES)
+    assert fleet.finish(sick, stuck) == {"transfer_error": LAYOUT.rows}
+
+
+def data_connections(prefill, decode):
+    """Return the local addresses of prefill's open connections to a decode's library."""
+    wanted = f"dst {decode.address} and dport gt 8000 and sport gt 8000"
+    command = [*prefill.enter, "ss", "-tnH", "state", "established", wanted]
+    lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    return {line.split()[2] for line in lines}
+
+
+def test_prefill_survives_a_socket_that_drains_just_when_decode_closes_it():
+    """While prefill is paused, both events pile up, so UCX gets them in one poll."""
+    with Fleet("nixl", numbers=PATIENT, LIMIT_S=1.0, LOST_AFTER_S=2.0) as fleet:
+        prefill = fleet.add("prefill")
+        sick = fleet.add("decode", prefill)
+        fail_writes_to(fleet, prefill, sick)
+        time.sleep(2.5)  # The library's parts outlast their requests.
+
+        prefill.pause()
+        fleet.repair(sick)
+        time.sleep(RETRANSMISSION_S)
+        sick.call("close")
+        prefill.resume()
+
+        fleet.serve(prefill, fleet.add("decode", prefill))
+
+
+def test_only_the_connections_to_the_sick_decode_are_ended():
+    with Fleet("nixl", numbers=PATIENT, LIMIT_S=1.0, LOST_AFTER_S=2.0) as fleet:
+        prefill = fleet.add("prefill")
+        same_ports = {"UCX_TCP_PORT_RANGE": "9000-9009"}
+        healthy = fleet.add("decode", prefill, same_ports)
+        sick = fleet.add("decode", prefill, same_ports)
+        fleet.serve(prefill, healthy)
+        before = data_connections(prefill, healthy)
+        assert before
+
+        fail_writes_to(fleet, prefill, sick)
+
+        until(lambda: not data_connections(prefill, sick), "the end of the stalled connections")
+        assert data_connections(prefill, healthy) == before
