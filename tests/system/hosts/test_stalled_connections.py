@@ -15,6 +15,9 @@ PATIENT = {"heartbeat_max_silent": 300, "heartbeat_max_failure": 300, "drain_tim
 """Neither a lost heartbeat nor a fence ends the connections."""
 RETRANSMISSION_S = 6
 PAGES = 42
+FAMILY = "UCX_TCP_AF_PRIO"
+ENDED_WITHIN_S = 10
+"""Left to UCX, the connections end about 15 s after their requests have failed."""
 
 
 def fail_writes_to(fleet, prefill, sick):
@@ -27,7 +30,9 @@ def fail_writes_to(fleet, prefill, sick):
 
 def data_connections(prefill, decode):
     """Return the local addresses of prefill's open connections to a decode's library."""
-    wanted = f"dst {decode.address} and dport gt 8000 and sport gt 8000"
+    number = decode.address.rpartition(".")[2]
+    host = f"[fd00::{number}]" if decode.environment[FAMILY] == "inet6" else decode.address
+    wanted = f"dst {host} and dport gt 8000 and sport gt 8000"
     command = [*prefill.enter, "ss", "-tnH", "state", "established", wanted]
     lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     return {line.split()[2] for line in lines}
@@ -50,10 +55,11 @@ def test_prefill_survives_a_socket_that_drains_just_when_decode_closes_it():
         fleet.serve(prefill, fleet.add("decode", prefill))
 
 
-def test_only_the_connections_to_the_sick_decode_are_ended():
+@pytest.mark.parametrize("family", ["inet", "inet6"])
+def test_only_the_connections_to_the_sick_decode_are_ended(family):
     with Fleet("nixl", numbers=PATIENT, LIMIT_S=1.0, LOST_AFTER_S=2.0) as fleet:
-        prefill = fleet.add("prefill")
-        same_ports = {"UCX_TCP_PORT_RANGE": "9000-9009"}
+        prefill = fleet.add("prefill", variables={FAMILY: family})
+        same_ports = {FAMILY: family, "UCX_TCP_PORT_RANGE": "9000-9009"}
         healthy = fleet.add("decode", prefill, same_ports)
         sick = fleet.add("decode", prefill, same_ports)
         fleet.serve(prefill, healthy)
@@ -62,5 +68,9 @@ def test_only_the_connections_to_the_sick_decode_are_ended():
 
         fail_writes_to(fleet, prefill, sick)
 
-        until(lambda: not data_connections(prefill, sick), "the end of the stalled connections")
+        until(
+            lambda: not data_connections(prefill, sick),
+            "the end of the stalled connections",
+            limit_s=ENDED_WITHIN_S,
+        )
         assert data_connections(prefill, healthy) == before
