@@ -24,6 +24,7 @@ LENGTHS = range(8, 220)
 
 IS_NEWEST = Version(sglang.__version__).release >= (1, 0)
 RELEASE_TIMEOUT = "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT"
+FIRST_REPLICAS_ROOM = 1_000_000
 
 
 @contextlib.contextmanager
@@ -33,7 +34,7 @@ def stock_pair(model, folder, backend="mooncake", variables=None, **options):
     pair = SGLangPair(model, folder, backend, None, faults, variables, has_single=False, **options)
     pair.recordings = folder / "watch"
     with running(pair):
-        asyncio.run(pair.answer(prompt(20), 2))
+        asyncio.run(pair.answer(prompt(20), 2, FIRST_REPLICAS_ROOM))
         yield pair
 
 
@@ -116,12 +117,20 @@ DEPLOYED = {
 def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path):
     if name == "rust" and not IS_NEWEST:
         pytest.skip("the Rust frontend serves PD from 1.0 on")
+
+    def ask(tokens):
+        if name == "dp" and not IS_NEWEST:
+            # 0.5 rejects the second replica's requests unless they name it (sglang#29725).
+            rank = len(tokens) % 2
+            return pair.answer(tokens, 4, routed_dp_rank=rank, disagg_prefill_dp_rank=rank)
+        return pair.answer(tokens, 4)
+
     with stock_pair(model, tmp_path, **DEPLOYED[name]) as pair:
-        healthy = traffic(lambda tokens: pair.answer(tokens, 4), LENGTHS, 24)
+        healthy = traffic(ask, LENGTHS, 24)
         report = validated(pair.recordings)
         assert report["paired"] == healthy["answered"] + 1
         assert report["verdict"] == "holds"
-        leaving = traffic(lambda tokens: pair.answer(tokens, 4), LENGTHS, 60, leaving=0.5)
+        leaving = traffic(ask, LENGTHS, 60, leaving=0.5)
         time.sleep(CONFIRM_S)
         assert leaving["left"] > 0
         # A client that leaves at the wrong moment does make SGLang leak a room.
