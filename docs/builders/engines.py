@@ -79,12 +79,13 @@ DIFFERENCES: Final = """\
 
 kvpoll and the built-in connector do equally well in most of the incidents that both can run, and in
 most of [an ordinary day](day.md). [The grid](#all-incidents) shows every difference. One of them
-relates to an earlier report, and is from one run with SGLang 1.0.1:
+relates to an earlier report, and is from two runs with SGLang 1.0.1:
 
 | Injected fault | SGLang's built-in backend, over Mooncake | kvpoll | Earlier reports |
 |---|---|---|---|
 | Two requests get the same `bootstrap_room`, which SGLang's own router prevents \
-| The decode scheduler exits | One is served, and one refused \
+| One gets wrong tokens; on a busy machine, the decode scheduler exited \
+| One is served, and one refused \
 | [sglang#40125](https://github.com/sgl-project/sglang/issues/40125) |
 """
 """This summary is not computed, so compare it with the cells after each new measurement."""
@@ -269,8 +270,8 @@ def _introduction(recording: Recording) -> list[str]:
         "",
         "Each engine ran a prefill and a decode server with a tiny model on the CPU of one "
         f"machine ({recording.machine.cores} cores): vLLM {recording.releases('vllm')}, and "
-        f"SGLang {recording.releases('sglang')}. Other work shared those cores unevenly, so "
-        "times, and the counts of `storm`, are rough. Each row is a scenario; "
+        f"SGLang {recording.releases('sglang')}. The machine was otherwise idle, except in "
+        "vLLM's rows other than `storm`, whose times are rough. Each row is a scenario; "
         "repeat it with `kvpoll run NAME --engine ENGINE --connector CONNECTOR`.",
         "",
         "Every fault is injected, and each cell is one run, so its counts are not rates. "
