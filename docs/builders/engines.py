@@ -270,8 +270,8 @@ def _introduction(recording: Recording) -> list[str]:
         "",
         "Each engine ran a prefill and a decode server with a tiny model on the CPU of one "
         f"machine ({recording.machine.cores} cores): vLLM {recording.releases('vllm')}, and "
-        f"SGLang {recording.releases('sglang')}. The machine was otherwise idle, except in "
-        "vLLM's rows other than `storm`, whose times are rough. Each row is a scenario; "
+        f"SGLang {recording.releases('sglang')}. The machine was otherwise idle. "
+        "Each row is a scenario; "
         "repeat it with `kvpoll run NAME --engine ENGINE --connector CONNECTOR`.",
         "",
         "Every fault is injected, and each cell is one run, so its counts are not rates. "
