@@ -84,7 +84,7 @@ relates to an earlier report, and is from two runs with SGLang 1.0.1:
 | Injected fault | SGLang's built-in backend, over Mooncake | kvpoll | Earlier reports |
 |---|---|---|---|
 | Two requests get the same `bootstrap_room`, which SGLang's own router prevents \
-| One gets wrong tokens; on a busy machine, the decode scheduler exited \
+| In one run a request got wrong tokens, and in the other the decode scheduler exited \
 | One is served, and one refused \
 | [sglang#40125](https://github.com/sgl-project/sglang/issues/40125) |
 """
