@@ -49,6 +49,11 @@ def lose(loss: str) -> list[str]:
     return lost
 
 
+def digest_as(parameter: str) -> dict[str, bytes]:
+    """The prompt's digest as an argument, unless the release has no room for one."""
+    return {parameter: b"prompt"} if hasattr(Layout, "with_payload_room") else {}
+
+
 def serve(endpoint: Any, address: str, number: int) -> dict[str, Any]:
     """One request. Prefill aborts the one with the number ABORTED."""
     planes = [endpoint.pool.get(*each, page) for each in LAYOUT.planes for page in PAGES]
@@ -57,13 +62,13 @@ def serve(endpoint: Any, address: str, number: int) -> dict[str, Any]:
     transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
     began_s = time.monotonic()
     if not is_prefill:
-        transfer.publish(PAGES)
+        transfer.publish(PAGES, **digest_as("expect"))
     elif number == ABORTED:
         transfer.abort("prefill_abort")
     else:
         for each in planes:
             each[:] = number + 1
-        transfer.send(PAGES, last=True, first_token=number)
+        transfer.send(PAGES, last=True, first_token=number, **digest_as("payload"))
     poll = transfer.wait(timeout_s=LIMIT_S)
     found = {"poll": poll.name, "failure": transfer.failure, "seconds": time.monotonic() - began_s}
     if poll == KVPoll.Success and not is_prefill:
@@ -71,8 +76,10 @@ def serve(endpoint: Any, address: str, number: int) -> dict[str, Any]:
             "token": transfer.aux().first_token,
             "is_whole": all((each == number + 1).all() for each in planes),
         }
+    found["is_untouched"] = not any(each.any() for each in planes)
     transfer.release()
-    return found | {"is_free": transfer.wait_pages_free(LIMIT_S)}
+    wait = getattr(transfer, "wait_pages_reusable", None) or transfer.wait_pages_free
+    return found | {"is_free": wait(LIMIT_S)}
 
 
 def main(role: str, address: str, transport: str, loss: str) -> None:

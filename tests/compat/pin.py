@@ -4,11 +4,13 @@ tested against.
     mkdir /tmp/release && git archive COMMIT | tar -x -C /tmp/release
     PYTHONPATH=/tmp/release/src:tests .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
-Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that
-the examples of the README and of docs/library.md do not use. Likewise, put findings, files of known
-findings and corpora of a new format into COMMIT/files, as finding-*.jsonl, known-*.json and
-corpus-*.json; writing them needs an engine. The directory of a pinned release is never edited
-afterwards.
+Programs that already are in COMMIT/programs are kept. Put one there first for each documented
+feature that the examples do not use; those of the previous release serve if they follow the manual.
+Likewise, put findings, files of known findings and corpora of a new format into COMMIT/files, as
+finding-*.jsonl, known-*.json and corpus-*.json; writing them needs an engine.
+
+Then delete `programs/` and `interface.json` of the previous release. The stored files of a pinned
+release are never changed.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import snapshot
 from snapshot import LIMIT_S, run_json
@@ -34,6 +37,11 @@ DEFECTS = {
     "removes-a-row.toml": ("ready-after-enough-puts", "bootstrap-double-put", "reference"),
     "sets-a-number.toml": ("one-attempt-to-register", "sglang-25125", "after-sglang-25125"),
     "sets-a-decision.toml": ("dp-conflict-is-unchecked", "sglang-22901", "reference"),
+    "needs-another.toml": (
+        "early-abort-is-forgotten",
+        "retry-reaches-decode-first",
+        "reference+router-waits-for-both-legs",
+    ),
 }
 """Defect files, as a user would derive them: the shipped defect that is copied, and a scenario and
 profile to run it in.
@@ -52,6 +60,7 @@ COUNTEREXAMPLES = {
         "S1",
         "late-write --defect pages-reused-at-once --states 20000",
     ),
+    "counterexample-late-start.toml": ("S4", "late-start --profile sglang-1.0.1 --states 3000"),
 }
 
 FINDINGS = (
@@ -107,7 +116,8 @@ def copy_programs(programs: Path) -> None:
         dirs_exist_ok=True,
         ignore=shutil.ignore_patterns("*.yml", "__pycache__"),
     )
-    for name, page in (("readme", "README.md"), ("library", "docs/library.md")):
+    pages = {"readme": "README.md", "library": "docs/library.md", "transport": "docs/transports.md"}
+    for name, page in pages.items():
         for number, text in enumerate(blocks(SOURCE / page, "python"), 1):
             (programs / f"{name}_{number}.py").write_text(text, encoding="utf-8")
 
@@ -137,6 +147,11 @@ def write_scenarios() -> list[dict[str, Any]]:
         Path(found["broken"][invariant]["scenario"]).rename(name)
         runs[name] = ([f"./{name}"], [invariant])
     shutil.rmtree("explored")
+    late_start = Path("counterexample-late-start.toml").read_text(encoding="utf-8")
+    assert " passes: " in late_start
+    lone_deadline = late_start.replace(" passes: ", " passes before all others: ")
+    Path("lone-deadline.toml").write_text(lone_deadline, encoding="utf-8")
+    runs["lone-deadline.toml"] = (["./lone-deadline.toml"], ["S4"])
     for name, (shipped, scenario, profile) in DEFECTS.items():
         shutil.copy(SOURCE / "spec" / "defects" / f"{shipped}.toml", name)
         words = [scenario, "--profile", profile, "--defect", name]
@@ -145,6 +160,8 @@ def write_scenarios() -> list[dict[str, Any]]:
             re.search(r"^breaks = (.*)", Path(name).read_text(encoding="utf-8"), re.MULTILINE)[1],
         )
         runs[name] = (words, sorted(set(meant) & broken(run_json("run", *words)[1])))
+    shrunk = run_json("shrink", *runs["needs-another.toml"][0], "--out", "shrunk-needs.toml")[1]
+    runs["shrunk-needs.toml"] = (["./shrunk-needs.toml"], [shrunk["invariant"]])
     return [
         {"file": name, "run": words, "breaks": invariants}
         for name, (words, invariants) in runs.items()
@@ -197,7 +214,9 @@ def record_endpoints() -> None:
         PrefillEndpoint(
             Settings(layout, bootstrap=server.address, trace="endpoint-prefill.jsonl")
         ) as prefill,
-        DecodeEndpoint(Settings(layout, name="decode0", trace="endpoint-decode.jsonl")) as decode,
+        DecodeEndpoint(
+            Settings(layout, name="decode0", trace="endpoint-decode.jsonl", skip_checks=["prompt"])
+        ) as decode,
     ):
         prefill.wait_registered(LIMIT_S)
         for room in (1, 2):
@@ -211,7 +230,52 @@ def record_endpoints() -> None:
             for transfer in (source, target):
                 transfer.wait(timeout_s=LIMIT_S)
                 transfer.release()
-                assert transfer.wait_pages_free(LIMIT_S)
+                assert transfer.wait_pages_reusable(LIMIT_S)
+
+
+def write_recordings() -> list[dict[str, Any]]:
+    """Folders of the watcher, whose own code records scripted events of both engines. Returns what
+    `kvpoll validate` reports for each.
+    """
+    from support import recordings
+
+    from kvpoll.engines.watch import files
+    from kvpoll.spec import recording
+
+    for name in ("sglang", "vllm", "gap"):
+        Path(f"recording-{name}").mkdir()
+    recordings.late_write(Path("recording-sglang")).until(45)
+
+    vllm = recordings.VllmStory(Path("recording-vllm"))
+    vllm.prefill.at(0.5).leased("warm-up")
+    vllm.read(0.6, 0.7, "warm-up", "warm-up", decode=1)
+    vllm.prefill.at(1.0).leased("lease")
+    vllm.read(1.1, 1.2, "first", "lease")
+    vllm.prefill.at(1.2).lease_ended("lease", has_expired=False)
+    vllm.read(3.0, 3.1, "retry", "lease", decode=1)
+    vllm.prefill.at(4.0).leased("window")
+    decode = vllm.decodes[0]
+    decode.at(4.1).arrived("unlucky", "p", "window")
+    decode.events.reads("unlucky")
+    decode.at(4.2).read("unlucky", is_complete=True)
+    decode.events.runs("unlucky", recording.UNLOADED_WINDOW, "the block of token 31")
+    vllm.until(10)
+
+    with mock.patch.object(files, "FILE_BYTES", 4000):  # so that each rank has several files
+        story = recordings.SglangStory(Path("recording-gap"))
+        for room in range(1, 7):
+            story.serve(room, f"r{room}", room, [1])
+            story.release(room + 0.2, room)
+            if room == 3:
+                story.prefill.at(3.5).gap()
+        story.until(8)
+
+    found = []
+    for folder in sorted(Path().glob("recording-*")):
+        status, printed = run_json("validate", folder.name)
+        names = sorted(path.as_posix() for path in folder.iterdir())
+        found.append({"folder": folder.name, "files": names, "status": status, "report": printed})
+    return found
 
 
 def write_stores() -> list[dict[str, Any]]:
@@ -301,6 +365,7 @@ def pin(release: Path) -> None:
             "scenarios": write_scenarios(),
             "traces": write_traces(),
             "stores": write_stores(),
+            "recordings": write_recordings(),
         }
         manifest |= {"findings": copy_findings(), "known": list_known(), "corpora": list_corpora()}
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):

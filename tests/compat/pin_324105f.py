@@ -159,13 +159,7 @@ def write_stores():
 
 
 def pin(release):
-    shutil.copytree(SOURCE / "examples", release / "programs", dirs_exist_ok=True)
-    readme = re.findall(
-        r"^```python\n(.*?)^```$", (SOURCE / "README.md").read_text(), re.MULTILINE | re.DOTALL
-    )
-    for number in (1, 3):  # the second is a fragment, which needs a transport of the reader's
-        (release / "programs" / f"readme_{number}.py").write_text(readme[number - 1])
-    (release / "files").mkdir()
+    (release / "files").mkdir(parents=True)
     with contextlib.chdir(release / "files"):
         Path("edited.toml").write_text(write_inputs())
         edited = old("run", "./late.toml", "--spec", "edited.toml", "--json")

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 from snapshot import ATTRIBUTES
 from support import processes
+from support.release_source import LAST_COMMIT
 from support.wheel import wheel
+from test_released_interface import INTENDED
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 
@@ -75,15 +77,15 @@ INSTANCES = {
 }
 
 
+GONE = INTENDED.get("python_api", [])
+
+
 def released_names() -> str:
     """A program that reveals the type of every released name, and of each member of an endpoint,
     transfer or result.
     """
-    pinned = [
-        json.loads(path.read_text(encoding="utf-8"))
-        for path in Path(__file__).parent.glob("*/interface.json")
-    ]
-    names = {name: found for each in pinned for name, found in each["python_api"].items()}
+    pinned = Path(__file__).with_name(LAST_COMMIT) / "interface.json"
+    names = json.loads(pinned.read_text(encoding="utf-8"))["python_api"]
     lines = []
     for number, (name, found) in enumerate(sorted(names.items())):
         module, _, last = name.rpartition(".")
@@ -99,6 +101,7 @@ def released_names() -> str:
                 if name == f"kvpoll.{own}"
             )
         )
+        members -= {each for each in members if f"/{name}/members/{each} is gone" in GONE}
         if members:
             lines.append(f"def members_{number}(own: name_{number}) -> None:")
             lines += [f"    reveal_type(own.{member})  # {name}" for member in sorted(members)]

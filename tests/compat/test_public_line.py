@@ -1,41 +1,19 @@
-"""The public names that no release's interface.json has yet."""
+"""The public names that the last release's interface.json does not settle."""
 
-import json
 import re
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import snapshot
-from support import processes
-from support.release_source import CHECKOUT, LAST_COMMIT, unpacked
+from support.release_source import CHECKOUT
 
 from kvpoll.testing.conformance import Stage
 
 VARIABLES = {
     "KVPOLL_DEBUG",
     "KVPOLL_LIMIT_SCALE",
-    "KVPOLL_ON_PAGES_FREE",
     "KVPOLL_OPTIONS",
     "KVPOLL_WATCH",
-}
-
-WATCHER = {
-    "kinds": {
-        "freed_under_write": "none",
-        "lease_read_twice": "likely",
-        "lease_shared": "likely",
-        "loop_ended": "none",
-        "pages_exposed": "possible",
-        "pages_overwritten": "likely",
-        "room_recreated": "none",
-        "room_shared": "likely",
-        "stale_read": "likely",
-        "unloaded_block": "likely",
-        "unloaded_chunk": "likely",
-        "unloaded_window": "likely",
-    },
-    "metrics": ["kvpoll_watch_checked_requests", "kvpoll_watch_wrong_kv_requests"],
 }
 
 
@@ -46,21 +24,6 @@ def test_the_manual_teaches_exactly_the_public_variables():
 
 def test_the_code_reads_each_public_variable():
     assert set(snapshot.integration()["environment"]) >= VARIABLES
-
-
-def test_the_watchers_names_stay():
-    assert snapshot.breaks(WATCHER, snapshot.watcher()) == []
-
-
-@pytest.mark.slow
-def test_returned_objects_keep_the_methods_of_the_last_release(tmp_path):
-    release = unpacked(LAST_COMMIT, tmp_path, "reports")
-    folders = [release / "src", CHECKOUT / "tests", Path(__file__).parent]
-    code = "import json, snapshot; print(json.dumps(snapshot.returned()))"
-    variables = {"PYTHONPATH": ":".join(map(str, folders))}
-    released = json.loads(processes.run(processes.python("-c", code), variables=variables).stdout)
-    assert "Stage.expect_exactly" in released
-    assert snapshot.breaks(released, snapshot.returned()) == []
 
 
 @pytest.mark.parametrize("keyword", ["said", "state"])

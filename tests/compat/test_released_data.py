@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +21,19 @@ from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from snapshot import run_json
 from support.release_source import COMMITS, LAST_COMMIT
 
+from kvpoll.judge.watched.files import Source, read_header
+from kvpoll.sim import load_scenario
+from kvpoll.spec import source
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
 
 Json = dict[str, Any]
-MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
+MANIFESTS = sorted(
+    Path(__file__).parent.glob("*/manifest.json"),
+    key=lambda path: (path.parent.name != LAST_COMMIT, path),
+)
+"""The last release comes first, so that a case which it shares is a quick one."""
+
 BEFORE_0_8 = COMMITS[: COMMITS.index("04520b63")]
 
 
@@ -80,6 +89,31 @@ def test_a_scenario_defect_or_counterexample_runs_and_shows_its_violation(case: 
     assert broken(printed) >= set(case["breaks"])
 
 
+def test_every_release_has_its_stored_files() -> None:
+    assert {path.parent.name for path in MANIFESTS} == {"fe572e7", *COMMITS}
+
+
+@pytest.mark.parametrize(
+    "name", ["counterexample-late-start.toml", "lone-deadline.toml", "shrunk-needs.toml"]
+)
+def test_a_scenario_of_format_4_keeps_its_steps_and_its_defects(name: str) -> None:
+    path = Path(__file__).with_name("508f5cee") / "files" / name
+    stored, scenario = tomllib.loads(path.read_text(encoding="utf-8")), load_scenario(path, load())
+    assert stored["format"] == 4
+    assert list(scenario.order) == stored.get("order", [])
+    assert {defect.name: defect.entry for defect in scenario.defects} == stored.get("defect", {})
+
+
+@pytest.mark.parametrize("name", ["needs-another.toml", "sets-a-number.toml"])
+def test_a_defect_of_format_2_keeps_what_it_needs(name: str) -> None:
+    text = (Path(__file__).with_name("508f5cee") / "files" / name).read_text(encoding="utf-8")
+    stored, defect = tomllib.loads(text), load().read_defect(source.Source(name, text))
+    assert stored["format"] == 2
+    assert defect.entry == stored
+    assert list(defect.needs) == stored["needs"]
+    assert set(defect.needs) <= load().defects.keys()
+
+
 @each("traces")
 def test_no_event_or_field_of_a_trace_is_lost_in_reading(case: Json) -> None:
     for name in case["files"]:
@@ -132,6 +166,45 @@ def test_a_trace_with_a_violation_can_be_shrunk(case: Json) -> None:
     )
     assert status in (0, 1) and printed["invariant"] == "S3"
     assert "S3" in broken(run_json("run", "./smaller.toml")[1])
+
+
+@each("recordings")
+def test_no_event_or_field_of_a_recording_is_lost_in_reading(case: Json) -> None:
+    sources: dict[tuple[str, str], Source] = {}
+    stored: dict[tuple[str, str], list[Json]] = {}
+    for name in case["files"]:
+        first, *events = records(name)
+        header = read_header(Path(name))
+        assert header is not None
+        assert json.loads(msgspec.json.encode(header)).items() >= first.items()
+        process = (header.node, header.instance)
+        sources.setdefault(process, Source(header)).add(Path(name), header.number)
+        stored.setdefault(process, []).extend(events)
+    for process, events in stored.items():
+        read = [json.loads(encode(event)) for event in sources[process].events()]
+        assert [
+            {key: new.get(key) for key in old} for old, new in zip(events, read, strict=True)
+        ] == events
+
+
+def findings_of(report: Json) -> list[tuple[str, str, str, list[Json]]]:
+    return [
+        (found["kind"], found["invariant"], found["harm"], found["requests"])
+        for found in report["findings"]
+    ]
+
+
+@each("recordings")
+def test_a_recording_names_the_same_requests(case: Json) -> None:
+    status, printed = run_json("validate", case["folder"])
+    report = case["report"]
+    assert status == case["status"]
+    for key in ("verdict", "wrong_kv", "exposed", "moved", "paired", "ranks"):
+        assert printed[key] == report[key]
+    assert findings_of(printed) == findings_of(report)
+    assert len(printed["incomplete"]) == len(report["incomplete"])
+    assert printed.keys() >= report.keys()
+    assert run_json("view", case["folder"], "--out", "page.html")[0] == 0
 
 
 @each("findings")

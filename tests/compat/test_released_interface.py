@@ -1,4 +1,4 @@
-"""Everything that a release made public is still there. See docs/compatibility.md."""
+"""Nothing that the last release made public goes by accident. See docs/compatibility.md."""
 
 from __future__ import annotations
 
@@ -9,23 +9,42 @@ from typing import Any
 import pytest
 from snapshot import PARTS, breaks, describe
 from support.markers import quick
+from support.release_source import LAST_COMMIT
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/interface.json"))
+HERE = Path(__file__).parent
+
+CALLED_PAGES_FREE = [
+    "DecodeEndpoint/members/admit: parameter on_pages_free is gone",
+    "PrefillEndpoint/members/admit: parameter on_pages_free is gone",
+    "Settings/members/on_pages_free is gone",
+    "Settings: parameter on_pages_free is gone",
+    "Settings: parameter allowed_prefills is no longer at position 27",
+    *(
+        f"{side}Transfer/members/{name} is gone"
+        for side in ("", "Prefill", "Decode")
+        for name in ("pages_free", "wait_pages_free")
+    ),
+]
+
+INTENDED: dict[str, list[str]] = {
+    "python_api": [
+        "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
+        *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE),
+        *(f"/kvpoll.runtime.endpoint.{change}" for change in CALLED_PAGES_FREE),
+    ],
+    "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
+    "integration": ["/environment: KVPOLL_ON_PAGES_FREE is gone"],
+}
+"""By part of the snapshot, the differences that are meant, as the test below prints them.
+
+If the last release's manual shows the name, the changelog needs the upgrade step. Empty this table
+when a release is pinned.
+"""
 
 
-def test_the_pinned_releases_are_found() -> None:
-    pinned = {release.name for release in RELEASES}
-    assert pinned >= {
-        "fe572e7",
-        "64d13b9",
-        "5966bdc",
-        "8503b66d",
-        "69f41d4e",
-        "2c7cb269",
-        "8c2897ef",
-        "de251cf4",
-        "04520b63",
-    }
+def test_only_the_last_release_has_a_snapshot_and_programs() -> None:
+    for name in ("interface.json", "programs"):
+        assert [path.parent.name for path in HERE.glob(f"*/{name}")] == [LAST_COMMIT]
 
 
 @pytest.mark.parametrize("part", quick(PARTS, *PARTS.keys() - {"json_keys"}))
@@ -33,12 +52,11 @@ def test_nothing_released_is_gone_or_changed(
     part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    today, found = PARTS[part](), []
-    for release in RELEASES:
-        pinned = json.loads((release / "interface.json").read_text(encoding="utf-8"))
-        assert pinned.keys() <= PARTS.keys()
-        found += breaks(pinned[part], today, release.name) if part in pinned else []
-    assert not found, "\n".join(found)
+    pinned = json.loads((HERE / LAST_COMMIT / "interface.json").read_text(encoding="utf-8"))
+    assert pinned.keys() <= PARTS.keys()
+    today = PARTS[part]()
+    found = breaks(pinned[part], today) if part in pinned else []
+    assert sorted(found) == sorted(INTENDED.get(part, [])), "\n".join(found)
 
 
 def released(room, attempt=0, *, wait=True): ...

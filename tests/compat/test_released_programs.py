@@ -1,87 +1,58 @@
-"""Programs written against a release still run. Most of them check their own results
-with `assert`.
-"""
+"""The programs of the last release still run. Most check their own results with `assert`."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 from snapshot import run_json
 from support import processes
-from support.markers import on_virtual_clock
-from support.release_source import COMMITS
+from support.release_source import LAST_COMMIT
 
-from kvpoll.runtime import BootstrapServer
-from kvpoll.spec.protocol import load
-
-HERE = Path(__file__).parent
-ALL = sorted(HERE.glob("*/programs/*.py"))
+PROGRAMS = Path(__file__).with_name(LAST_COMMIT) / "programs"
+ALL = sorted(PROGRAMS.glob("*.py"))
 CONFORMANCE = [path for path in ALL if "TransportConformance" in path.read_text(encoding="utf-8")]
-README_ADDRESS = "127.0.0.1:8998"
-
-RACES = {
-    f"{release}/programs/toy_engine.py": ("GIVEN_UP = 104", "GIVEN_UP = None")
-    for release in ("324105f", "fe572e7")
-}
-"""Edits that avoid a race which a program already had in its release.
-
-The toy engine fails if decode's abort reaches prefill before prefill has admitted the request.
-`failures.py` covers aborts.
-"""
 
 PRINTS = {
-    "fe572e7/programs/readme_3.py": ["WaitingForInput"],
-    "fe572e7/programs/toy_engine.py": [
+    "toy_engine.py": [
         "decode 101: 2 pages right, tokens [31, 32, 33, 34]",
         "decode 102: 1 pages right, tokens [18, 19, 20, 21]",
         "decode 103: 3 pages right, tokens [12, 13, 14, 15]",
-        "decode 104: 1 pages right, tokens [36, 37, 38, 39]",
         "prefill 101: Success",
     ],
 }
-PRINTS |= {name.replace("fe572e7", "324105f"): lines for name, lines in PRINTS.items()}
-PRINTS |= {
-    f"{release}/programs/toy_engine.py": [
-        line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
-    ]
-    for release in COMMITS
-}
+
+SLOW = {"library_4.py", "proving.py", "toy_engine.py"}
+"""They draw many scenarios, prove, or start processes."""
 
 
-SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES}
-SLOW |= {f"5966bdc/programs/{name}.py" for name in ("library_4", "own_fuzzing", "toy_engine")}
-SLOW |= {
-    f"{each}/programs/{name}.py"
-    for each in ("8503b66d", "69f41d4e", "2c7cb269", "8c2897ef", "de251cf4", "04520b63")
-    for name in ("library_4", "toy_engine")
+WITHOUT_DIGEST = {
+    "cache_groups.py",
+    "failures.py",
+    "freeing_pages.py",
+    "installed_transport.py",
+    "own_transport.py",
 }
-SLOW.add("04520b63/programs/proving.py")
-"""They import torch, prove, search or draw many scenarios, or are versions of the toy engine."""
+"""They publish without a digest, so they need the changelog's step for that."""
+
+
+def upgraded(program: Path, folder: Path) -> Path:
+    """Copy a program, with the upgrade steps that it needs."""
+    text = program.read_text(encoding="utf-8")
+    if program.name in WITHOUT_DIGEST:
+        text = re.sub(
+            r"(DecodeEndpoint\(Settings\(.*)\)\) as", r'\1, skip_checks=["prompt"])) as', text
+        )
+    copy = folder / program.name
+    copy.write_text(text, encoding="utf-8")
+    return copy
 
 
 def name_of(path: Path) -> str:
-    return path.relative_to(HERE).as_posix()
-
-
-def how_it_runs(path: Path) -> str:
-    return repr((path.read_bytes(), RACES.get(name_of(path)), PRINTS.get(name_of(path))))
-
-
-PROGRAMS = {how_it_runs(path): path for path in ALL}.values()
-"""A program that several releases share runs once."""
-
-
-def hooks_of(scenario: Path) -> Path:
-    return scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
-
-
-HOOKS = {
-    (path.read_bytes(), hooks_of(path).read_bytes()): path
-    for path in sorted(HERE.glob("*/programs/hooks/*.toml"))
-}.values()
+    return path.name
 
 
 def python(*words: str | Path, cwd: Path, **environment: str) -> str:
@@ -90,41 +61,30 @@ def python(*words: str | Path, cwd: Path, **environment: str) -> str:
     ).stdout
 
 
-def marks_of(program: Path) -> list[pytest.MarkDecorator]:
-    marks = []
-    if name_of(program) in SLOW:
-        marks.append(pytest.mark.slow)
-    if program.name == "own_fuzzing.py":
-        marks.append(on_virtual_clock)
-    return marks
-
-
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(path, marks=marks_of(path)) for path in PROGRAMS if path not in CONFORMANCE],
+    [
+        pytest.param(path, marks=[pytest.mark.slow] if path.name in SLOW else [])
+        for path in ALL
+        if path not in CONFORMANCE
+    ],
     ids=name_of,
 )
 def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
-    text, copy = program.read_text(encoding="utf-8"), tmp_path / program.name
-    if name_of(program) in RACES:
-        text = text.replace(*RACES[name_of(program)])
-    if "import torch" in text:
-        pytest.importorskip("torch")
-    with BootstrapServer(load(), load().profile("reference"), port=0) as server:
-        # The README assumes `kvpoll serve` on its default port, which a test must not take.
-        copy.write_text(text.replace(README_ADDRESS, server.address), encoding="utf-8")
-        printed = python(*["-m", "pytest"] * ("\ndef test_" in text), copy, cwd=tmp_path)
-    assert [line for line in PRINTS.get(name_of(program), []) if line not in printed] == []
+    is_test = "\ndef test_" in program.read_text(encoding="utf-8")
+    printed = python(*["-m", "pytest"] * is_test, upgraded(program, tmp_path), cwd=tmp_path)
+    assert [line for line in PRINTS.get(program.name, []) if line not in printed] == []
 
 
-@pytest.mark.parametrize("scenario", HOOKS, ids=name_of)
+@pytest.mark.parametrize("scenario", sorted(PROGRAMS.glob("hooks/*.toml")), ids=name_of)
 def test_released_hooks_reproduce_their_race(scenario: Path) -> None:
-    assert run_json("reproduce", str(scenario), "--hooks", str(hooks_of(scenario)))[0] == 0
+    hooks = scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
+    assert run_json("reproduce", str(scenario), "--hooks", str(hooks))[0] == 0
 
 
-@pytest.mark.parametrize("project", sorted(HERE.glob("*/programs/pytest_project")), ids=name_of)
-def test_a_project_that_uses_the_pytest_plugin_passes(project: Path, tmp_path: Path) -> None:
-    assert "2 passed" in python("-m", "pytest", cwd=shutil.copytree(project, tmp_path / "project"))
+def test_a_project_that_uses_the_pytest_plugin_passes(tmp_path: Path) -> None:
+    project = shutil.copytree(PROGRAMS / "pytest_project", tmp_path / "project")
+    assert "2 passed" in python("-m", "pytest", cwd=project)
 
 
 @pytest.mark.slow

@@ -63,13 +63,17 @@ EDITS = [
 
 def unquotable_rows(protocol: Protocol) -> Iterator[str]:
     """Yield each released row that a defect can no longer replace, with the error."""
-    for role, table in TABLES:
-        for fact, rows in table["rows"].items():
-            for row in rows:
-                try:
-                    rows_with(protocol, role, fact, f"- {row}", f"+ {row}")
-                except BadInput as error:
-                    yield f'role = "{role}", fact = "{fact}", was = ["{row}"] ({error})'
+    distinct = dict.fromkeys(
+        (role, fact, row)
+        for role, table in TABLES
+        for fact, rows in table["rows"].items()
+        for row in rows
+    )
+    for role, fact, row in distinct:
+        try:
+            rows_with(protocol, role, fact, f"- {row}", f"+ {row}")
+        except BadInput as error:
+            yield f'role = "{role}", fact = "{fact}", was = ["{row}"] ({error})'
 
 
 def lost_words(protocol: Protocol) -> set[str]:

@@ -13,7 +13,7 @@ async def engine(settings: Settings, any_transfer: Transfer) -> None:
     with PrefillEndpoint(settings) as prefill, prefill.admit(1) as source:
         prefill.admit(room="abc")  # arg-type
         source.commit()  # attr-defined
-        source.pages_free()  # operator
+        source.has_returned_pages()  # operator
         source.send([1], payload="text")  # arg-type
         prefill.health()["okay"]  # typeddict-item
     with DecodeEndpoint(settings) as decode:
